@@ -2,11 +2,12 @@
 
 use crate::bootstrap::{Voters, bootstrap_or_join};
 use crate::codec;
-use crate::command::{Command, CommandOutput, RequestId};
+use crate::command::{Command, CommandOutput};
 use crate::executor::{Executor, stopped};
 use crate::forward::CatalogForward;
 use crate::machine::Machine;
 use crate::record::Identity;
+use crate::request_id::RequestId;
 use crate::view::CatalogView;
 use bytes::Bytes;
 use std::collections::BTreeSet;

@@ -5,8 +5,8 @@
 
 use crate::access::{AccessChange, AccessPolicy, Permission, Principal, Privilege, SharedPolicy};
 use crate::codec::{self, Stored};
-use crate::command::RequestId;
 use crate::families::TableFamilies;
+use crate::request_id::RequestId;
 use crate::store;
 use std::path::Path;
 

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::access::{Grant, SharedEntry, TokenRecord};
-use crate::command::{Command, CommandOutput, Envelope, FamilySpec, LinkChange, Response};
+use crate::command::{Command, CommandOutput, Envelope, LinkChange, Response};
+use crate::families::spec::FamilySpec;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::schema::Layout;

@@ -15,10 +15,11 @@
 
 use crate::bootstrap::Voters;
 use crate::codec;
-use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
+use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, Response};
 use crate::forward::CatalogForward;
 use crate::machine::Published;
 use crate::record::Identity;
+use crate::request_id::RequestId;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;

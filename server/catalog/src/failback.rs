@@ -1,28 +1,7 @@
 //! What a failover or a drill has changed in a table, so that `tidemark dr failback` can undo it (ADR 64).
-//!
-//! The serde attributes define the stored format; see the `codec` module before changing a name.
 
-use crate::families::is_default;
-use crate::ownership::{Ownership, OwnershipChange};
+use crate::ownership::{Failback, Ownership, OwnershipChange};
 use crate::record::TableRecord;
-use serde::{Deserialize, Serialize};
-
-/// A table's pending failback. It travels with the ownership, and the greater value wins a merge.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Failback {
-    /// The epoch of the latest change in the upper half, and a count of the changes in that epoch in the lower.
-    pub version: u64,
-    /// The region that the table returns to; empty if no failback is pending. It may be the owner already.
-    #[serde(skip_serializing_if = "is_default")]
-    pub to: String,
-    /// A drill moves the table, and no failover has followed.
-    #[serde(skip_serializing_if = "is_default")]
-    pub drill: bool,
-    /// The max-rpo that a failover changed from throttle to alert; 0 if there was none, or it has been set since.
-    #[serde(skip_serializing_if = "is_default")]
-    pub throttle_ms: u64,
-}
 
 impl Failback {
     /// True until the table is back to normal.

@@ -13,9 +13,9 @@
 //! | `executor`, `forward` | sending a command to the leader, with retries |
 //! | `bootstrap` | the initial voters; one catalog per region |
 //! | `record`, `round`, `topology`, `view` | the records, and the immutable snapshot that readers use |
-//! | `command` | commands and their results |
+//! | `command`, `request_id`, `recovery` | commands, their arguments and their results |
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
-//! | `families` | the merge of two regions' families |
+//! | `families` | the settings of families, and the merge of two regions' families |
 //! | `copy` | what this region's copy of a table lacks, and its state |
 //! | `ownership`, `failback` | the region that owns a table, its epochs, and what a failover has left to undo |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
@@ -48,6 +48,8 @@ mod operation;
 mod ownership;
 mod placement;
 mod record;
+mod recovery;
+mod request_id;
 mod round;
 mod serde_adapter;
 mod state;
@@ -58,22 +60,21 @@ mod topology;
 mod view;
 
 pub use catalog::{Catalog, CatalogOptions};
-pub use command::{
-    Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, NewTable, RequestId, RoundStep,
-};
+pub use command::{Command, CommandOutput, LinkChange, MergeMode, NewTable, RoundStep};
 pub use copy::{Gap, Membership};
-pub use failback::Failback;
-pub use families::{
-    MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies,
-};
+pub use families::record::FamilyRecord;
+pub use families::spec::{FamilyChange, FamilySpec};
+pub use families::stamp::{Stamp, Stamps};
+pub use families::{MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;
-pub use operation::recover::{Recovery, TabletRecovery};
 pub use operation::register_node::check_address;
-pub use ownership::{Ownership, OwnershipChange, Promotion, Switchover};
+pub use ownership::{Failback, Ownership, OwnershipChange, Promotion, Switchover};
 pub use placement::{Candidate, place, replica_count};
-pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
+pub use record::{LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
+pub use recovery::{Recovery, TabletRecovery};
+pub use request_id::RequestId;
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};
 pub use view::CatalogView;

@@ -3,8 +3,10 @@
 
 use super::*;
 use crate::access::AccessChange;
-use crate::command::{BootstrapConfig, Command, Envelope, FamilySpec, LinkChange, RequestId};
+use crate::command::{BootstrapConfig, Command, Envelope, LinkChange};
+use crate::families::spec::FamilySpec;
 use crate::record::PeerRecord;
+use crate::request_id::RequestId;
 use crate::{MemberRole, NewTable, RoundMember, RoundPlan, RoundStep};
 use proptest::prelude::*;
 use std::collections::BTreeSet;

@@ -2,9 +2,8 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
-use crate::failback::Failback;
-use crate::families::is_default;
 use crate::serde_adapter;
+use crate::serde_adapter::is_default;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tidemark_base::names::check_name;
@@ -52,6 +51,23 @@ pub struct Promotion {
     pub at_ms: u64,
     /// Every peer has learned of it, and this region has the writes that they took until then.
     pub settled: bool,
+}
+
+/// A table's pending failback. It travels with the ownership, and the greater value wins a merge.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Failback {
+    /// The epoch of the latest change in the upper half, and a count of the changes in that epoch in the lower.
+    pub version: u64,
+    /// The region that the table returns to; empty if no failback is pending. It may be the owner already.
+    #[serde(skip_serializing_if = "is_default")]
+    pub to: String,
+    /// A drill moves the table, and no failover has followed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drill: bool,
+    /// The max-rpo that a failover changed from throttle to alert; 0 if there was none, or it has been set since.
+    #[serde(skip_serializing_if = "is_default")]
+    pub throttle_ms: u64,
 }
 
 /// A switchover between its fence and its decision (R22).

@@ -2,17 +2,18 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
-use crate::command::FamilySpec;
 use crate::copy::{Gap, Membership};
-use crate::families::{MaxRpo, Stamp, Stamps, is_default};
+use crate::families::max_rpo::MaxRpo;
+use crate::families::record::FamilyRecord;
+use crate::families::stamp::Stamp;
 use crate::ownership::Ownership;
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
+use crate::serde_adapter::is_default;
 use crate::topology::{NodeLiveness, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
     CopyUse, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound, TableId,
     TableSchema, WriteKind,
@@ -112,37 +113,6 @@ impl NodeRecord {
             .action(format!(
                 "mount the original directory if it is intact; otherwise, {REJOIN_ACTION}"
             )))
-    }
-}
-
-/// One family of a table with the generation that its id is derived from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FamilyRecord {
-    /// The settings that tablets receive.
-    pub settings: FamilySettings,
-    /// 0 for the first family of that name, one more after each drop.
-    pub generation: u32,
-    /// When its mutable settings were last changed, in any region.
-    pub stamps: Stamps,
-}
-
-impl FamilyRecord {
-    /// The request that creates a family with these settings.
-    pub fn spec(&self) -> FamilySpec {
-        let settings = &self.settings;
-        FamilySpec {
-            name: settings.name.clone(),
-            types: Some(settings.types.clone()),
-            ttl_micros: settings.ttl_micros,
-            max_versions: settings.max_versions,
-            compression: settings.compression,
-            layout: Some(settings.layout),
-        }
-    }
-
-    /// The ID, unless it follows from name and generation alone.
-    pub(crate) fn typed_id(&self) -> Option<FamilyId> {
-        self.settings.types.is_typed().then_some(self.settings.id)
     }
 }
 

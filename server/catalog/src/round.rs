@@ -2,9 +2,9 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
-use crate::families::is_default;
 use crate::ownership::Ownership;
 use crate::serde_adapter;
+use crate::serde_adapter::is_default;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::{RegionId, TableId};

@@ -191,3 +191,8 @@ enum LayoutJson {
     Cells,
     Series { block_micros: i64 },
 }
+
+/// For `skip_serializing_if`.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

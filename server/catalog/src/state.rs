@@ -1,13 +1,11 @@
 //! The replicated catalog state. Commands change it through `operation::dispatch`.
 
-use crate::command::{CommandOutput, RequestId, Response};
+use crate::command::{CommandOutput, Response};
 use crate::record::{Identity, TableRecord};
+use crate::request_id::RequestId;
 use crate::view::CatalogView;
 use std::collections::VecDeque;
 use tidemark_base::{NodeId, Result};
-
-/// The first tablet id. A tablet's Raft group has the tablet's id, and group 1 is the catalog.
-pub(crate) const TABLET_FIRST: u64 = 2;
 
 /// Everything that is replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]

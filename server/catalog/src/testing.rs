@@ -1,7 +1,8 @@
 //! [`CatalogModel`], the catalog's state machine without Raft, for the tests of the controllers.
 
-use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId};
+use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope};
 use crate::record::Identity;
+use crate::request_id::RequestId;
 use crate::state::CatalogState;
 use crate::view::CatalogView;
 use tidemark_base::{RegionId, Result};

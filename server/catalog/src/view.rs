@@ -7,6 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 
+/// The first tablet id. A tablet's Raft group has the tablet's id, and group 1 is the catalog.
+pub(crate) const TABLET_FIRST: u64 = 2;
+
 /// Everything that the catalog holds, at one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CatalogView {
@@ -50,7 +53,7 @@ impl CatalogView {
         CatalogView {
             region_name: region_name.to_owned(),
             region,
-            next_tablet: crate::state::TABLET_FIRST,
+            next_tablet: TABLET_FIRST,
             ..CatalogView::default()
         }
     }
@@ -139,7 +142,7 @@ impl CatalogView {
     /// never reused: a tablet newer than this view is not reported as dropped, so its files are kept.
     pub fn is_dropped(&self, tablet: TabletId) -> bool {
         let is_reserved = |parent: &TabletRecord| parent.children().iter().flatten().any(|child| child.id == tablet);
-        (crate::state::TABLET_FIRST..self.next_tablet).contains(&tablet.0)
+        (TABLET_FIRST..self.next_tablet).contains(&tablet.0)
             && !self.tablets.contains_key(&tablet)
             && !self.retired.contains_key(&tablet)
             && !self.tablets.values().any(is_reserved)

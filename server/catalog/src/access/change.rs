@@ -1,4 +1,4 @@
-//! The `ChangeAccess` command. Every change is idempotent, and a rejected one changes nothing.
+//! Changes of the access policy. Every change is idempotent, and a rejected one changes nothing.
 
 use super::grant::invalid;
 use super::rights::Rights;
@@ -6,13 +6,11 @@ use super::{
     AccessPolicy, Grant, Principal, Privilege, Provenance, Quota, Records, RevokedCertificate, SharedPolicy,
     TokenRecord,
 };
-use crate::command::{CommandOutput, RequestId};
 use crate::limits::ACCESS_ENTRIES_MAX;
+use crate::request_id::RequestId;
 use crate::serde_adapter;
-use crate::state::{CatalogState, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
@@ -68,22 +66,6 @@ pub enum AccessChange {
         /// The entries.
         policy: SharedPolicy,
     },
-}
-
-impl AccessChange {
-    pub(crate) fn apply(&self, state: &mut CatalogState, request: RequestId) -> Result<Outcome> {
-        if let AccessChange::Grant { principal, .. } = self
-            && *principal == Principal::Region(state.view.region_name.clone())
-        {
-            return Err(invalid(format!("{principal} is this region")).action("name the peer region"));
-        }
-        let policy = state.view.access.changed(self, request)?;
-        if policy.records == state.view.access.records {
-            return Ok(Outcome::unchanged(CommandOutput::Done));
-        }
-        state.view.access = Arc::new(policy);
-        Ok(Outcome::changed(CommandOutput::Done))
-    }
 }
 
 impl AccessPolicy {

@@ -9,13 +9,10 @@
 
 use super::rights::{Rights, Scopes, Withdrawal};
 use super::{AccessPolicy, Grant, Principal, Provenance, Quota, Records, RevokedCertificate, TokenRecord};
-use crate::codec;
 use crate::limits::{ACCESS_ENTRIES_MAX, ACCESS_IMPORT_MAX};
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, Reason, Result};
 
 /// An entry of the policy, as a peer sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,20 +47,6 @@ pub struct SharedPolicy {
 }
 
 impl SharedPolicy {
-    /// Encodes the entries for another region.
-    pub fn encode(&self) -> Bytes {
-        codec::encode_access(self)
-    }
-
-    /// The inverse of [`SharedPolicy::encode`].
-    pub fn decode(bytes: &[u8]) -> Result<SharedPolicy> {
-        // The parser's message is left out, because it can quote the peer's input at any length.
-        codec::decode_access(bytes).map_err(|_| {
-            Error::invalid(Reason::Unsupported, "the peer's access policy is malformed")
-                .action("check that the regions run compatible releases")
-        })
-    }
-
     /// The number of entries.
     pub fn len(&self) -> usize {
         self.own.len() + self.relayed.len()

@@ -1,7 +1,7 @@
 //! Principals, permissions and grants, with their text forms and validation.
 
-use crate::command::RequestId;
 use crate::limits::SUBJECT_BYTES_MAX;
+use crate::request_id::RequestId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -215,6 +215,6 @@ impl Grant {
     }
 }
 
-pub(super) fn invalid(message: impl Into<String>) -> Error {
+pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid(Reason::RequestInvalid, message)
 }

@@ -14,7 +14,7 @@
 
 mod change;
 mod exchange;
-mod grant;
+pub(crate) mod grant;
 #[cfg(test)]
 mod property_tests;
 mod rights;

@@ -2,8 +2,8 @@
 
 use super::Permission::{Admin, Monitor, Read, Replicate, Write};
 use super::*;
-use crate::command::RequestId;
 use crate::limits::{ACCESS_ENTRIES_MAX, ACCESS_IMPORT_MAX};
+use crate::request_id::RequestId;
 
 /// A region's policy, with a source of unique request IDs.
 #[derive(Clone, Debug)]

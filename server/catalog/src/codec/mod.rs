@@ -17,6 +17,7 @@
 //!
 //! `codec::state` describes the state's format, and `store` the file around it.
 
+mod exchange;
 mod records;
 mod state;
 #[cfg(test)]
@@ -25,10 +26,11 @@ mod tests;
 pub(crate) use state::Stored;
 
 use crate::access::SharedPolicy;
-use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
+use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, Response};
 use crate::families::TableFamilies;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::record::Identity;
+use crate::request_id::RequestId;
 use crate::serde_adapter;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -216,12 +218,7 @@ struct FamiliesJson<T> {
     families: T,
 }
 
-/// Encodes a table's families for another region.
-pub(crate) fn encode_families(families: &TableFamilies) -> Bytes {
-    to_bytes(&FamiliesJson { v: VERSION, families })
-}
-
-/// The inverse of [`encode_families`].
+/// Parses a table's families from another region, without checking them.
 pub(crate) fn decode_families(bytes: &[u8]) -> Result<TableFamilies, Malformed> {
     Ok(from_versioned::<FamiliesJson<TableFamilies>>(bytes)?.families)
 }
@@ -232,12 +229,7 @@ struct AccessJson<T> {
     access: T,
 }
 
-/// Encodes a part of the access policy for another region.
-pub(crate) fn encode_access(access: &SharedPolicy) -> Bytes {
-    to_bytes(&AccessJson { v: VERSION, access })
-}
-
-/// The inverse of [`encode_access`].
+/// Parses a part of another region's access policy.
 pub(crate) fn decode_access(bytes: &[u8]) -> Result<SharedPolicy, Malformed> {
     Ok(from_versioned::<AccessJson<SharedPolicy>>(bytes)?.access)
 }

@@ -1,8 +1,9 @@
 //! Serde implementations for the two records whose JSON is flatter than their Rust type: families and tablets.
 
-use crate::families::{Stamps, is_default};
-use crate::record::FamilyRecord;
+use crate::families::record::FamilyRecord;
+use crate::families::stamp::Stamps;
 use crate::serde_adapter;
+use crate::serde_adapter::is_default;
 use crate::topology::{Operation, Origin, TabletRecord};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

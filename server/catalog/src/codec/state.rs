@@ -9,12 +9,14 @@
 
 use super::{Malformed, RegionJson, ResponseJson, VERSION, from_versioned};
 use crate::access::AccessPolicy;
-use crate::command::{RequestId, Response};
+use crate::command::Response;
 use crate::limits::REQUESTS_MAX;
 use crate::record::{NodeRecord, PeerRecord, TableRecord};
+use crate::request_id::RequestId;
 use crate::serde_adapter;
-use crate::state::{CatalogState, TABLET_FIRST};
+use crate::state::CatalogState;
 use crate::topology::TabletRecord;
+use crate::view::TABLET_FIRST;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

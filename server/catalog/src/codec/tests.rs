@@ -1,7 +1,8 @@
 //! Golden tests of every JSON format. These texts must stay readable forever.
 
 use super::*;
-use crate::command::{Command, FamilyChange, FamilySpec, LinkChange, MergeMode};
+use crate::command::{Command, LinkChange, MergeMode};
+use crate::families::spec::{FamilyChange, FamilySpec};
 use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use crate::{FrozenTable, MemberRole, RoundMember, RoundPlan, RoundStep};

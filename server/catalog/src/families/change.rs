@@ -1,7 +1,7 @@
 //! What a merge changes and what it cannot, in words for operators.
 
 use super::MaxRpo;
-use crate::command::FamilyChange;
+use super::spec::FamilyChange;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::ColumnTypes;

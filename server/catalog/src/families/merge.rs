@@ -9,9 +9,10 @@
 //! Settings are compared only within one generation. Their stamps are equal only if no region has changed them since
 //! the family was created, so concurrent creations get the longer retention.
 
-use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
+use super::record::FamilyRecord;
+use super::stamp::{Stamp, Stamps};
+use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 use crate::operation::family;
-use crate::record::FamilyRecord;
 use tidemark_base::column_types::name_bytes;
 use tidemark_base::limits::{ADDED_TYPES_BYTES_MAX, DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX};
 use tidemark_base::schema::Compression;

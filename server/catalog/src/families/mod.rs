@@ -5,8 +5,11 @@
 //! link, [`TableFamilies::follow`] leaves out what could delete cells, unless an operator's command names it (INV-97).
 
 mod change;
-mod max_rpo;
+pub(crate) mod max_rpo;
 mod merge;
+pub(crate) mod record;
+pub(crate) mod spec;
+pub(crate) mod stamp;
 #[cfg(test)]
 mod tests;
 
@@ -14,67 +17,18 @@ pub use change::{RetentionScope, SchemaChange, SchemaConflict};
 pub use max_rpo::{MaxRpo, MaxRpoChange};
 pub use merge::Merged;
 
-use crate::codec;
-use crate::command::FamilySpec;
 use crate::operation::family;
-use crate::record::{FamilyRecord, TableRecord};
+use crate::record::TableRecord;
 use crate::serde_adapter;
-use bytes::Bytes;
+use crate::serde_adapter::is_default;
+use record::FamilyRecord;
 use serde::{Deserialize, Serialize};
+use spec::FamilySpec;
+use stamp::Stamp;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX, FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT};
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, FamilyId, Reason, RegionId, Result};
-
-/// Orders the changes of one setting. The value that a family or table is created with has the default stamp.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Stamp {
-    /// Milliseconds since the Unix epoch, or more if the replaced stamp was not below that.
-    pub ms: u64,
-    /// The ID of the region that made the change.
-    pub region: u16,
-}
-
-impl Stamp {
-    /// The stamp of a change that is made now.
-    pub fn new(now_ms: u64, region: RegionId) -> Stamp {
-        Stamp {
-            ms: now_ms,
-            region: region.0,
-        }
-    }
-
-    /// This stamp, advanced if necessary to exceed `replaced`. A fast clock thus cannot block later changes.
-    pub(crate) fn above(self, replaced: Stamp) -> Stamp {
-        let ms = self.ms.max(replaced.ms.saturating_add(1));
-        Stamp { ms, ..self }
-    }
-}
-
-/// The stamps of a family's mutable settings.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Stamps {
-    /// Of the TTL.
-    #[serde(skip_serializing_if = "is_default")]
-    pub ttl: Stamp,
-    /// Of the version limit.
-    #[serde(skip_serializing_if = "is_default")]
-    pub max_versions: Stamp,
-    /// Of the compression.
-    #[serde(skip_serializing_if = "is_default")]
-    pub compression: Stamp,
-    /// Of whether types are automatic.
-    #[serde(skip_serializing_if = "is_default")]
-    pub auto_types: Stamp,
-    /// Of whether this is the default family.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_default: Stamp,
-}
-
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
 
 /// A table's families, past and present, and its table-wide settings. The fields are those of [`TableRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,18 +127,6 @@ impl TableFamilies {
         }
     }
 
-    /// The form in which another region receives the value.
-    pub fn encode(&self) -> Bytes {
-        codec::encode_families(self)
-    }
-
-    /// The inverse of [`TableFamilies::encode`]. Rejects a value that no catalog can hold.
-    pub fn decode(bytes: &[u8]) -> Result<TableFamilies> {
-        let families = codec::decode_families(bytes).map_err(|error| malformed(&error.0))?;
-        families.check()?;
-        Ok(families)
-    }
-
     /// Checks what the merge relies on.
     pub(crate) fn check(&self) -> Result<()> {
         let ever: u64 = self.next_generations.values().map(|next| u64::from(*next)).sum();
@@ -214,7 +156,7 @@ impl TableFamilies {
     }
 }
 
-fn malformed(why: &str) -> Error {
+pub(crate) fn malformed(why: &str) -> Error {
     let message = format!("the families that another region sent are invalid: {why}");
     Error::invalid(Reason::TableMismatch, message).action("check that all regions run compatible releases")
 }

@@ -1,7 +1,7 @@
 //! Tests of the merge (INV-53), on states that three regions reach by random changes and exchanges.
 
+use super::spec::FamilyChange;
 use super::*;
-use crate::command::FamilyChange;
 use crate::operation::alter_table::{self, Request};
 use proptest::prelude::*;
 use tidemark_base::schema::{Compression, Layout};

@@ -1,9 +1,11 @@
 //! The `AlterTable` command: atomically drops, changes and adds families, in that order.
 
 use super::{columns, family};
-use crate::command::{CommandOutput, FamilyChange, FamilySpec};
-use crate::families::{MaxRpoChange, Stamp, TableFamilies};
-use crate::record::FamilyRecord;
+use crate::command::CommandOutput;
+use crate::families::record::FamilyRecord;
+use crate::families::spec::{FamilyChange, FamilySpec};
+use crate::families::stamp::Stamp;
+use crate::families::{MaxRpoChange, TableFamilies};
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
 use tidemark_base::column_types::default_family;

@@ -1,7 +1,7 @@
 //! The `ChangeOwnership` command: switchover, failover, mode changes, and what peers report (R20 to R22).
 
 use crate::command::CommandOutput;
-use crate::families::Stamp;
+use crate::families::stamp::Stamp;
 use crate::ownership::{Ownership, OwnershipChange, Promotion, Switchover};
 use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome};

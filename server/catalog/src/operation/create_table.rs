@@ -1,12 +1,15 @@
 //! The `CreateTable` command: validates the request, allocates ids and places the tablets.
 
 use super::family;
-use crate::command::{CommandOutput, FamilySpec, RequestId};
-use crate::families::{Stamp, TableFamilies};
+use crate::command::CommandOutput;
+use crate::families::TableFamilies;
+use crate::families::spec::FamilySpec;
+use crate::families::stamp::Stamp;
 use crate::limits::REPLICAS;
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
 use crate::placement::{Candidate, place};
 use crate::record::{NodeRecord, TableRecord};
+use crate::request_id::RequestId;
 use crate::state::{CatalogState, Outcome};
 use crate::topology::TabletRecord;
 use bytes::Bytes;

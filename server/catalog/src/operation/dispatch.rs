@@ -12,12 +12,13 @@
 
 use super::register_node::record as node_record;
 use super::{
-    alter_table, bootstrap, create_table, drop_table, merge_families, put_peer, register_node, relocate, remove_peer,
-    rename_table, set_link, sync_round,
+    alter_table, bootstrap, change_access, create_table, drop_table, merge_families, put_peer, register_node, relocate,
+    remove_peer, rename_table, set_link, sync_round,
 };
-use crate::command::{Command, CommandOutput, Envelope, RequestId, Response};
-use crate::families::Stamp;
+use crate::command::{Command, CommandOutput, Envelope, Response};
+use crate::families::stamp::Stamp;
 use crate::limits::REQUESTS_MAX;
+use crate::request_id::RequestId;
 use crate::state::{CatalogState, Outcome};
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result, TableId};
@@ -165,7 +166,7 @@ impl CatalogState {
                 revision,
                 change,
             } => super::change_tablet::apply(self, *tablet, *revision, change),
-            Command::ChangeAccess(change) => change.apply(self, envelope.request),
+            Command::ChangeAccess(change) => change_access::apply(self, change, envelope.request),
             Command::Recover(recovery) => Ok(super::recover::apply(self, recovery)),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
         }

@@ -1,9 +1,11 @@
 //! Validation of family settings and allocation of family ids, for the commands that add families.
 
-use crate::command::FamilySpec;
-use crate::families::{Stamps, TableFamilies};
+use crate::families::TableFamilies;
+use crate::families::record::FamilyRecord;
+use crate::families::spec::FamilySpec;
+use crate::families::stamp::Stamps;
 use crate::limits::{MAX_FUTURE_MICROS_MAX, SERIES_BLOCK_MICROS_MAX, SERIES_BLOCK_MICROS_MIN, TTL_MICROS_MIN};
-use crate::record::{FamilyRecord, TableRecord};
+use crate::record::TableRecord;
 use std::collections::BTreeSet;
 use tidemark_base::column_types::name_bytes;
 use tidemark_base::limits::{

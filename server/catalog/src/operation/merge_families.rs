@@ -1,7 +1,8 @@
 //! The `MergeFamilies` command: merges another region's families into a table's (INV-53).
 
 use crate::command::{CommandOutput, MergeMode};
-use crate::families::{Stamp, TableFamilies};
+use crate::families::TableFamilies;
+use crate::families::stamp::Stamp;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod alter_table;
 pub(crate) mod bootstrap;
+pub(crate) mod change_access;
 pub(crate) mod change_node;
 pub(crate) mod change_ownership;
 pub(crate) mod change_tablet;

@@ -2,8 +2,9 @@
 
 use super::change_ownership::{store, take_over};
 use super::create_table::new_history;
-use crate::command::{CommandOutput, RequestId};
+use crate::command::CommandOutput;
 use crate::record::NodeRecord;
+use crate::request_id::RequestId;
 use crate::state::{CatalogState, Outcome};
 
 /// Confirms the registered address of every node.

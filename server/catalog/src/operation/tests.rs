@@ -8,10 +8,12 @@ mod ownership;
 mod rounds;
 mod types;
 
-use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId};
+use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, LinkChange};
+use crate::families::spec::FamilySpec;
 use crate::limits;
 use crate::record::Identity;
 use crate::record::PeerRecord;
+use crate::request_id::RequestId;
 use crate::state::CatalogState;
 use bytes::Bytes;
 use tidemark_base::limits::{FAMILIES_MAX, ROW_BYTES_MAX, TABLETS_AT_CREATE_MAX};

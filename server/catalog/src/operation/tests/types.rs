@@ -1,7 +1,8 @@
 //! Tests of value types: they are stored, bounded, immutable and part of a family's id (INV-33).
 
 use super::{Alter, Create, Fixture, drop_family};
-use crate::command::{Command, FamilySpec};
+use crate::command::Command;
+use crate::families::spec::FamilySpec;
 use crate::record::TableRecord;
 use tidemark_base::limits::{SERIES_BLOCK_MICROS_DEFAULT, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX};
 use tidemark_base::schema::Layout;

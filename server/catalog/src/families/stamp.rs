@@ -1,0 +1,53 @@
+//! The stamps that decide which change of a setting wins a merge.
+//!
+//! The serde attributes define the stored format; see the `codec` module before changing a name.
+
+use crate::serde_adapter::is_default;
+use serde::{Deserialize, Serialize};
+use tidemark_base::RegionId;
+
+/// Orders the changes of one setting. The value that a family or table is created with has the default stamp.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Stamp {
+    /// Milliseconds since the Unix epoch, or more if the replaced stamp was not below that.
+    pub ms: u64,
+    /// The ID of the region that made the change.
+    pub region: u16,
+}
+
+impl Stamp {
+    /// The stamp of a change that is made now.
+    pub fn new(now_ms: u64, region: RegionId) -> Stamp {
+        Stamp {
+            ms: now_ms,
+            region: region.0,
+        }
+    }
+
+    /// This stamp, advanced if necessary to exceed `replaced`. A fast clock thus cannot block later changes.
+    pub(crate) fn above(self, replaced: Stamp) -> Stamp {
+        let ms = self.ms.max(replaced.ms.saturating_add(1));
+        Stamp { ms, ..self }
+    }
+}
+
+/// The stamps of a family's mutable settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stamps {
+    /// Of the TTL.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ttl: Stamp,
+    /// Of the version limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_versions: Stamp,
+    /// Of the compression.
+    #[serde(skip_serializing_if = "is_default")]
+    pub compression: Stamp,
+    /// Of whether types are automatic.
+    #[serde(skip_serializing_if = "is_default")]
+    pub auto_types: Stamp,
+    /// Of whether this is the default family.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_default: Stamp,
+}
