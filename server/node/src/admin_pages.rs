@@ -2,7 +2,7 @@
 
 use crate::health::status::NodeStatus;
 use crate::settings::Settings;
-use crate::wiring::SharedDeps;
+use crate::shared_deps::SharedDeps;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;

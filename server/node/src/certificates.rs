@@ -1,7 +1,8 @@
 //! Reloads the TLS files while the node runs, and reports how long the certificates remain valid.
 
 use crate::health::status::NodeStatus;
-use crate::wiring::{Layers, SharedDeps};
+use crate::layers::Layers;
+use crate::shared_deps::SharedDeps;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};

@@ -250,17 +250,17 @@ impl Storage for SystemStorage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::validate;
     use crate::identity::Identity;
     use crate::memory::AutoSize;
-    use crate::settings;
     use bytesize::ByteSize;
 
     #[test]
     fn the_memtables_setting_is_the_shared_budget() {
         let dir = tempfile::tempdir().unwrap();
-        let mut settings = settings::single_node(dir.path());
+        let mut settings = validate::single_node(dir.path());
         settings.raw.storage.memtables = AutoSize(Some(ByteSize::mib(48)));
-        let settings = settings::check(settings.raw, settings.origins).unwrap();
+        let settings = validate::check(settings.raw, settings.origins).unwrap();
         let identity = Identity::default();
         let data = DataDir::open(&settings.raw.node.data_dir, &identity, &SystemDisk).unwrap();
         let engines = SystemStorage.engines(&settings, &data, &SystemClock::shared()).unwrap();

@@ -13,7 +13,6 @@
 //! An empty file `REMOVED` records that the region has removed the node (INV-95). It needs no space for data, which
 //! the disk of such a node may lack.
 
-use crate::serve::Excluded;
 use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
@@ -222,6 +221,24 @@ impl DataDir {
         written.map_err(|error| anyhow!("cannot write {}: {error}", path.display()))
     }
 }
+
+/// The error of a node that can never run with its data directory again: it was removed, or its ID belongs to another
+/// directory.
+#[derive(Debug)]
+pub struct Excluded(pub(crate) anyhow::Error);
+
+impl Excluded {
+    /// The exit status, which tells a supervisor that a restart is useless.
+    pub const EXIT_STATUS: u8 = 3;
+}
+
+impl std::fmt::Display for Excluded {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:#}", self.0)
+    }
+}
+
+impl std::error::Error for Excluded {}
 
 #[cfg(test)]
 mod tests {

@@ -182,7 +182,8 @@ fn is_permanent(error: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::{SeedSection, check};
+    use crate::config::validate::check;
+    use crate::settings::SeedSection;
 
     fn settings(change: impl FnOnce(&mut RawSettings)) -> Settings {
         let mut raw = RawSettings::default();

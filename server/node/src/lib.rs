@@ -6,7 +6,8 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`config`], [`settings`] | the command line; loading and validating settings |
-//! | [`serve`], `wiring` | the node's lifecycle; constructing the layers and spawning their tasks |
+//! | [`serve`] | the node's lifecycle |
+//! | `shared_deps`, `layers`, `wiring` | what the layers share; constructing them; spawning their tasks |
 //! | [`mod@env`] | external dependencies: clock, randomness, network, storage |
 //! | [`identity`] | the data directory's lock and identity file |
 //! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
@@ -18,7 +19,7 @@
 //! | `listeners` | the limits of each port |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
-//! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.
+//! To add a setting, declare it in [`settings`], use it in [`mod@env`], `layers` or `wiring`, and run `./x docs`.
 
 mod admin_pages;
 mod certificates;
@@ -27,6 +28,7 @@ pub mod env;
 pub mod health;
 pub mod identity;
 mod join;
+mod layers;
 mod listeners;
 pub mod logging;
 pub mod memory;
@@ -35,5 +37,6 @@ mod registration;
 mod saved_time;
 pub mod serve;
 pub mod settings;
+mod shared_deps;
 mod tablets;
 mod wiring;

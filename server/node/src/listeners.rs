@@ -2,7 +2,7 @@
 
 use crate::env::{self, Network};
 use crate::settings::{LimitsSection, Settings};
-use crate::wiring::SharedDeps;
+use crate::shared_deps::SharedDeps;
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;

@@ -5,6 +5,7 @@ mod system;
 use clap::Parser;
 use std::process::ExitCode;
 use tidemark_node::config::args::{Cli, Command, ConfigAction};
+use tidemark_node::identity::Excluded;
 use tidemark_node::{config::check, serve};
 
 fn main() -> ExitCode {
@@ -22,8 +23,8 @@ fn main() -> ExitCode {
         Err(error) => {
             // Logging may not be set up yet, so print settings and startup errors directly.
             eprintln!("tidemarkd: {error:#}");
-            if error.is::<serve::Excluded>() {
-                ExitCode::from(serve::Excluded::EXIT_STATUS)
+            if error.is::<Excluded>() {
+                ExitCode::from(Excluded::EXIT_STATUS)
             } else {
                 ExitCode::FAILURE
             }

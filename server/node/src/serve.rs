@@ -9,16 +9,18 @@ use crate::config::args::Options;
 use crate::env::Env;
 use crate::health::disk::DiskGauge;
 use crate::health::metrics::NodeMetrics;
+use crate::health::probe::Probe;
 use crate::health::status::NodeStatus;
-use crate::health::watchdog::Probe;
-use crate::identity::DataDir;
+use crate::identity::{DataDir, Excluded};
 use crate::join;
+use crate::layers::Layers;
 use crate::listeners::{Listeners, Sockets};
 use crate::logging;
 use crate::open_files;
 use crate::saved_time;
 use crate::settings::Settings;
-use crate::wiring::{Layers, SharedDeps, spawn_tasks};
+use crate::shared_deps::SharedDeps;
+use crate::wiring::spawn_tasks;
 use anyhow::{Context, Result, anyhow};
 use sd_notify::NotifyState;
 use std::sync::Arc;
@@ -44,24 +46,6 @@ const FORCED_EXIT_UNFIT: Duration = Duration::from_secs(3);
 /// How long the disk probe and the async threads may both hang. Such a node cannot learn whether the other nodes have
 /// the same problem, so it waits far longer than its watchdog would.
 const FROZEN_SECONDS_MAX: u32 = 300;
-
-/// The error of a node that can never run with its data directory again: it was removed, or its ID belongs to another
-/// directory.
-#[derive(Debug)]
-pub struct Excluded(pub(crate) anyhow::Error);
-
-impl Excluded {
-    /// The exit status, which tells a supervisor that a restart is useless.
-    pub const EXIT_STATUS: u8 = 3;
-}
-
-impl std::fmt::Display for Excluded {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:#}", self.0)
-    }
-}
-
-impl std::error::Error for Excluded {}
 
 /// Runs the server until it receives a signal or fails. `exit_now` ends the process without waiting for any thread.
 pub fn run(options: &Options, exit_now: fn() -> !) -> Result<()> {
@@ -386,21 +370,21 @@ fn log_start(settings: &Settings) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings;
+    use crate::config::validate;
 
     /// INV-95.
     #[tokio::test]
     async fn a_node_that_has_learned_of_its_removal_never_starts_again() {
         use tidemark_base::{Error, ErrorKind};
         let root = tempfile::tempdir().unwrap();
-        let node = Node::start(settings::single_node(root.path())).await.unwrap();
+        let node = Node::start(validate::single_node(root.path())).await.unwrap();
         for reason in [Reason::NodeRemoved, Reason::CatalogMismatch] {
             node.peers
                 .note_rejection(&Error::new(ErrorKind::FailedPrecondition, reason, "rejected"));
         }
         let why = node.ended().await;
         node.stop(&why).await.unwrap_err();
-        let error = Node::start(settings::single_node(root.path()))
+        let error = Node::start(validate::single_node(root.path()))
             .await
             .map(drop)
             .unwrap_err();
@@ -414,7 +398,7 @@ mod tests {
     #[tokio::test]
     async fn no_group_runs_before_log_begun_is_durable() {
         let root = tempfile::tempdir().unwrap();
-        let settings = settings::single_node(root.path());
+        let settings = validate::single_node(root.path());
         let dir = settings.raw.node.data_dir.clone();
         let env = Env::system(&settings);
         let new = join::new_identity(&settings, &env.rng_source);

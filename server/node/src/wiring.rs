@@ -1,161 +1,29 @@
-//! Constructs the node's layers from the bottom up, connects them and spawns their background tasks.
+//! Starts the listeners and the background tasks on top of the node's layers.
 
-use crate::env::{LayerSettings, Listener, Storage};
+use crate::env::Listener;
 use crate::health::status::NodeStatus;
-use crate::health::watchdog::{Monitor, Probe};
-use crate::identity::DataDir;
+use crate::health::watchdog::Monitor;
+use crate::layers::Layers;
 use crate::listeners::{Listeners, Sockets, influx_memory_bytes};
 use crate::memory::control::{Gauges, MemoryControl};
 use crate::registration;
 use crate::saved_time;
 use crate::settings::Settings;
+use crate::shared_deps::SharedDeps;
 use crate::tablets::maintenance;
-use crate::tablets::router::TabletRouter;
-use anyhow::{Context, Result, anyhow};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use tidemark_access::AccessControl;
-use tidemark_base::{GroupId, NodeId, Reason};
-use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
-use tidemark_consensus::{FileLog, FileLogOptions, Host, HostOptions, LogError, LogStore};
+use tidemark_base::NodeId;
 use tidemark_control::health::HealthMonitor;
-use tidemark_control::{
-    Controller, Healer, Liveness, Mover, Pong, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
-};
+use tidemark_control::{Controller, Healer, Liveness, Mover, Pong, Splitter, schema_delivery};
 use tidemark_influx::Influx;
 use tidemark_ops::Readiness;
-use tidemark_proto::Dialer;
-use tidemark_replication::{Replicator, ReplicatorOptions};
-use tidemark_runtime::{
-    BUCKETS_SECONDS, ByteBudget, CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
-};
 use tidemark_services::console::Console;
 use tidemark_services::data::inline_reads::InlineReads;
 use tidemark_services::rpc::admission::Limits;
-use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
+use tidemark_services::{Admission, NodeClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
-use tidemark_tablet::EngineFactory;
-use tokio::sync::oneshot;
-
-/// A group id that the catalog never allocates, so a log record for it has no effect.
-const UNUSED_GROUP: GroupId = GroupId(0);
-/// Timeout for making the log's first segment durable. A slower disk is unusable anyway.
-const CREATE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The dependencies that all layers share.
-pub(crate) struct SharedDeps {
-    pub(crate) clock: SharedClock,
-    pub(crate) clock_verdict: Arc<ClockVerdict>,
-    pub(crate) rng_source: RngSource,
-    pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) probe: Arc<Probe>,
-    pub(crate) layer_settings: LayerSettings,
-    pub(crate) dialer: Dialer,
-    /// The certificates of a secure node.
-    pub(crate) tls: Option<tidemark_tls::Tls>,
-    pub(crate) metrics: Metrics,
-    pub(crate) tasks: Tasks,
-    pub(crate) shutdown: CancellationToken,
-}
-
-/// The node's layers, from the lowest to the highest.
-pub(crate) struct Layers {
-    identity: NodeIdentity,
-    pub(crate) peers: Arc<NodeClients>,
-    pub(crate) log: Arc<FileLog>,
-    pub(crate) engines: Arc<dyn EngineFactory>,
-    pub(crate) host: Host,
-    pub(crate) catalog: Catalog,
-    leaders: LeaderCache,
-    pub(crate) registry: Arc<TabletRegistry>,
-    router: Arc<TabletRouter>,
-    pub(crate) replicator: Replicator,
-    pub(crate) access: AccessControl,
-}
-
-impl Layers {
-    /// Opens the Raft log and starts each layer on top of it.
-    pub(crate) async fn build(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Layers> {
-        let identity = NodeIdentity {
-            cluster: settings.cluster.clone(),
-            region_name: settings.raw.region.name.clone(),
-            region: settings.region,
-            node: settings.node,
-            address: settings.advertise.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            incarnation: data.identity().incarnation,
-        };
-        let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), shared.dialer.clone());
-        let log = open_log(settings, data, shared).await?;
-        let host = Host::open(HostOptions {
-            node: settings.node,
-            log: log.clone() as Arc<dyn LogStore>,
-            snapshot_dir: data.join("snapshots"),
-            transport: peers.clone(),
-            settings: shared.layer_settings.consensus.clone(),
-            rng_source: shared.rng_source.fork(),
-            metrics: shared.metrics.clone(),
-            clock: shared.clock.clone(),
-        })
-        .await
-        .map_err(|e| anyhow!("cannot start consensus: {e}"))?;
-        // Link ages and lag are compared with commit timestamps, so they use the same time.
-        let commit_clock = shared.clock_verdict.clock(TimeKind::Commit);
-        let expiry_clock = shared.clock_verdict.clock(TimeKind::Expiry);
-        let catalog = start_catalog(settings, data, &host, &commit_clock, &shared.rng_source, &peers).await?;
-        peers.follow(catalog.clone());
-        let leaders = LeaderCache::default();
-        let engines = shared.storage.engines(settings, data, &expiry_clock)?;
-        let deps = TabletDeps {
-            node: settings.node,
-            host: host.clone(),
-            factory: engines.clone(),
-            clock: shared.clock.clone(),
-            clock_verdict: shared.clock_verdict.clone(),
-            tasks: shared.tasks.clone(),
-            settings: shared.layer_settings.tablet.clone(),
-            evaluation_memory: ByteBudget::new(settings.memory.apply as usize),
-            metrics: shared.metrics.clone(),
-        };
-        let registry = TabletRegistry::new(deps, catalog.clone());
-        let router = Arc::new(TabletRouter {
-            scrubber: Scrubber::new(registry.clone(), peers.clone(), shared.layer_settings.scrub.clone()),
-            registry: registry.clone(),
-            peers: peers.clone(),
-            catalog: catalog.clone(),
-            leaders: leaders.clone(),
-            node: settings.node,
-        });
-        let replicator = Replicator::start(ReplicatorOptions {
-            enforces_grants: shared.tls.is_some(),
-            address: identity.address.clone(),
-            catalog: catalog.clone(),
-            tablets: router.clone(),
-            peers: RegionClients::new(identity.clone(), shared.dialer.clone(), shared.clock.clone()),
-            clock: commit_clock,
-            rng_source: shared.rng_source.fork(),
-            tasks: shared.tasks.clone(),
-            metrics: shared.metrics.clone(),
-            settings: shared.layer_settings.replication.clone(),
-        });
-        Ok(Layers {
-            access: crate::config::access::start(settings, shared, &catalog)?,
-            identity,
-            peers,
-            log,
-            engines,
-            host,
-            catalog,
-            leaders,
-            registry,
-            router,
-            replicator,
-        })
-    }
-}
 
 /// Spawns the listeners, the controllers and the maintenance loops.
 pub(crate) fn spawn_tasks(
@@ -374,76 +242,4 @@ fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Op
         let clients = clients.clone();
         Box::pin(async move { clients.ping(node).await.ok() })
     }
-}
-
-/// Opens the Raft log and creates it on disk before any group runs. The catalog's group votes as soon as it starts, and
-/// no vote may be sent unless the next start would notice its loss.
-async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Arc<FileLog>> {
-    let help = "Duration of the Raft log's syncs to disk, which every write waits for";
-    let syncs = shared
-        .metrics
-        .histogram("tidemark_raft_log_sync_seconds", help, &[], BUCKETS_SECONDS);
-    let options = FileLogOptions {
-        sync_timer: Some((syncs.unlabelled(), shared.clock.clone())),
-        ..shared.storage.log_options(settings)
-    };
-    let log = FileLog::open(&data.join("log"), options).map_err(|e| match e {
-        LogError::Corrupt { .. } => anyhow!("cannot open the Raft log: {e}. {}", data.rejoin_advice()),
-        _ => anyhow!("cannot open the Raft log: {e}"),
-    })?;
-    create_log(data, &log).await?;
-    Ok(log)
-}
-
-/// Creates the Raft log on disk and records that in the identity file. From then on a directory without its log is
-/// rejected. A periodic check instead would leave a window in which a vote or entry could be lost unnoticed.
-async fn create_log(data: &DataDir, log: &FileLog) -> Result<()> {
-    if log.segments() == 0 {
-        let (written, done) = oneshot::channel();
-        let report = Box::new(move |result| drop(written.send(result)));
-        log.destroy(UNUSED_GROUP, report)
-            .context("cannot create the Raft log")?;
-        let waited = tokio::time::timeout(CREATE_LOG_TIMEOUT, done).await;
-        waited
-            .context("cannot create the Raft log: the disk is unresponsive or full")?
-            .context("the Raft log was closed while it was being created")?
-            .context("cannot create the Raft log")?;
-    }
-    data.mark_log_begun()
-}
-
-async fn start_catalog(
-    settings: &Settings,
-    data: &DataDir,
-    host: &Host,
-    clock: &SharedClock,
-    rng_source: &RngSource,
-    peers: &Arc<NodeClients>,
-) -> Result<Catalog> {
-    let joined = data.identity().catalog_id;
-    let mut voters = BTreeSet::new();
-    if joined.is_none() {
-        voters.extend(settings.seeds.keys().copied());
-        voters.remove(&settings.node);
-        voters.extend(settings.is_seed().then_some(settings.node));
-    }
-    Catalog::start(CatalogOptions {
-        host: host.clone(),
-        dir: data.join("catalog"),
-        cluster: settings.cluster.clone(),
-        region_name: settings.raw.region.name.clone(),
-        region: settings.region,
-        node: settings.node,
-        clock: clock.clone(),
-        rng_source: rng_source.fork(),
-        forward: peers.clone(),
-        initial_voters: voters,
-        bootstrap_delay: settings.raw.node.bootstrap_delay,
-        joined,
-    })
-    .await
-    .map_err(|e| match e.reason() {
-        Reason::DataCorrupt => anyhow!("cannot start the catalog: {}. {}", e.message(), data.rejoin_advice()),
-        _ => anyhow!("cannot start the catalog: {e}"),
-    })
 }

@@ -24,9 +24,10 @@ use tidemark_base::NodeId;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_catalog::Catalog;
 use tidemark_control::TabletRegistry;
+use tidemark_node::config::validate;
 use tidemark_node::env::{Env, LayerSettings};
 use tidemark_node::serve::Node;
-use tidemark_node::settings::{self, RawSettings, SeedSection, Settings};
+use tidemark_node::settings::{RawSettings, SeedSection, Settings};
 use tidemark_tablet::Tablet;
 
 /// Region names; a run uses the first two or all three. A node's name is its region's initial and its host's number.
@@ -404,7 +405,7 @@ impl Site {
         raw.cluster.moves_per_node = 2;
         raw.storage.disk_reserve = ByteSize::kib(256);
         raw.storage.gc_interval = Duration::from_millis(self.shape.gc_interval_ms);
-        settings::check(raw, Default::default())
+        validate::check(raw, Default::default())
     }
 
     fn env(&self, settings: &Settings, incarnation: u64) -> Env {

@@ -1,7 +1,7 @@
 //! Validates the `[auth]` and `[audit]` settings, and builds the node's access control from them.
 
 use crate::settings::{AuthSection, RawSettings, Settings};
-use crate::wiring::SharedDeps;
+use crate::shared_deps::SharedDeps;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytesize::ByteSize;
 use tidemark_access::{AccessControl, AccessOptions, AuditLog, JwtOptions, JwtVerifier};

@@ -1,6 +1,7 @@
 //! The command line of `tidemarkd`, and the mapping of its flags to settings.
 
-use crate::settings::{self, Settings};
+use crate::config::load::load;
+use crate::settings::Settings;
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use figment::value::Value;
@@ -108,7 +109,7 @@ pub struct Options {
 impl Options {
     /// Loads and validates the settings from these flags, the environment and the file.
     pub fn settings(&self) -> Result<Settings> {
-        settings::load(self.config.as_deref(), &self.flags())
+        load(self.config.as_deref(), &self.flags())
     }
 
     fn flags(&self) -> BTreeMap<String, Value> {

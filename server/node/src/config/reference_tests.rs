@@ -2,8 +2,9 @@
 //! `UPDATE=1` rewrites them.
 
 use crate::config::args::Cli;
+use crate::config::validate;
 use crate::serve::Node;
-use crate::settings::{self, DECLARATIONS, RawSettings};
+use crate::settings::{DECLARATIONS, RawSettings};
 use clap::CommandFactory;
 use std::path::Path;
 use std::time::Duration;
@@ -109,7 +110,7 @@ fn settings_reference_page_is_current() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_reference_page_is_current() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(settings::single_node(dir.path())).await.unwrap();
+    let node = Node::start(validate::single_node(dir.path())).await.unwrap();
     // Tablets declare their metrics when they start. All other layers do so when the node starts.
     let create = Command::CreateTable {
         request_id: RequestId::random(&RngSource::from_os()),

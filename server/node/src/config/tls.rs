@@ -86,7 +86,8 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::settings::{RawSettings, Settings, check};
+    use crate::config::validate::check;
+    use crate::settings::{RawSettings, Settings};
     use std::collections::BTreeMap;
     use std::os::unix::fs::PermissionsExt;
     use tidemark_tls::Authority;

@@ -2,7 +2,7 @@
 
 use crate::health::process::ProcessMetrics;
 use crate::health::status::NodeStatus;
-use crate::wiring::Layers;
+use crate::layers::Layers;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_consensus::FileLog;

@@ -1,7 +1,7 @@
 //! Tests of a running node's metrics, and that server/deploy/monitoring names only metrics and runbooks that exist.
 
+use crate::config::validate;
 use crate::serve::Node;
-use crate::settings;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +30,7 @@ async fn scrape_until(node: &Node, condition: impl Fn(&str) -> bool) -> String {
 
 /// A node whose table `t` has started, so that all metrics are declared.
 async fn node_with_a_table(dir: &Path) -> Node {
-    let node = Node::start(settings::single_node(dir)).await.unwrap();
+    let node = Node::start(validate::single_node(dir)).await.unwrap();
     scrape_until(&node, |text| text.contains("tidemark_node_ready{} 1")).await;
     let create = Command::CreateTable {
         request_id: RequestId::random(&RngSource::from_os()),

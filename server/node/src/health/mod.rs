@@ -2,6 +2,7 @@
 
 pub mod disk;
 pub(crate) mod metrics;
+pub(crate) mod probe;
 pub(crate) mod process;
 pub mod status;
 pub(crate) mod watchdog;

@@ -2,6 +2,7 @@
 
 use crate::certificates::TlsReport;
 use crate::health::disk::DiskGauge;
+use crate::layers::Layers;
 use crate::settings::Settings;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +59,7 @@ impl NodeStatus {
     /// Creates the status of a node that has not registered yet.
     pub(crate) fn new(
         settings: Settings,
-        layers: &crate::wiring::Layers,
+        layers: &Layers,
         disk: Arc<DiskGauge>,
         (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
     ) -> NodeStatus {
@@ -459,8 +460,8 @@ impl DiskGuard for NodeStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::validate;
     use crate::serve::Node;
-    use crate::settings;
     use tidemark_base::{Hlc, RegionId, RowRange};
     use tidemark_tablet::{StreamId, StreamState};
 
@@ -503,7 +504,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_stopping_node_reports_an_error_in_pings() {
         let dir = tempfile::tempdir().unwrap();
-        let node = Node::start(settings::single_node(dir.path())).await.unwrap();
+        let node = Node::start(validate::single_node(dir.path())).await.unwrap();
         assert_eq!(node.status().pong().error, "");
         node.status().set_stopping();
         assert_eq!(node.status().pong().error, "stopping");
@@ -513,7 +514,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_distrusted_clock_is_reported_as_a_node_error() {
         let dir = tempfile::tempdir().unwrap();
-        let node = Node::start(settings::single_node(dir.path())).await.unwrap();
+        let node = Node::start(validate::single_node(dir.path())).await.unwrap();
         let status = node.status();
         let is_reported = || {
             status.clock_verdict.distrust("it is an hour ahead");

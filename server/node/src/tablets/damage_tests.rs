@@ -1,9 +1,10 @@
 //! INV-60: three nodes in one process, with in-memory engines whose data the tests damage.
 
+use crate::config::validate;
 use crate::env::{Env, Space, Storage, SystemStorage};
 use crate::identity::DataDir;
 use crate::serve::Node;
-use crate::settings::{self, RawSettings, SeedSection, Settings};
+use crate::settings::{RawSettings, SeedSection, Settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -122,7 +123,7 @@ impl Region {
             address: address.clone(),
         };
         raw.seeds = (1..).zip(&self.addresses).map(seed).collect();
-        let settings = settings::check(raw, BTreeMap::new()).unwrap();
+        let settings = validate::check(raw, BTreeMap::new()).unwrap();
         let mut env = Env {
             storage: Arc::new(self.storage[n].clone()),
             ..Env::system(&settings)

@@ -137,10 +137,11 @@ pub(crate) async fn collect_garbage(registry: Arc<TabletRegistry>, shutdown: Can
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::validate;
     use crate::env::{Env, Space, Storage, SystemStorage};
     use crate::identity::DataDir;
     use crate::serve::Node;
-    use crate::settings::{self, Settings};
+    use crate::settings::Settings;
     use anyhow::Result;
     use std::path::Path;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -211,7 +212,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn half_of_the_reserve_is_available_to_peers() {
         let dir = tempfile::tempdir().unwrap();
-        let settings = settings::single_node(dir.path());
+        let settings = validate::single_node(dir.path());
         let (node, storage) = started(settings).await;
         let status = node.status().clone();
         let reserve = status.disk().reserve_bytes();
@@ -226,7 +227,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_disk_is_monitored_during_a_slow_collection() {
         let dir = tempfile::tempdir().unwrap();
-        let mut settings = settings::single_node(dir.path());
+        let mut settings = validate::single_node(dir.path());
         settings.raw.storage.gc_interval = Duration::from_millis(1);
         let (node, storage) = started(settings).await;
         let create = Command::CreateTable {

@@ -1,9 +1,10 @@
 //! Tests of `tidemark_control::TabletRegistry` inside a running node, with faulty storage.
 
+use crate::config::validate;
 use crate::env::{Env, Space, Storage, SystemStorage};
 use crate::identity::DataDir;
 use crate::serve::Node;
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 use bytes::Bytes;
 use parking_lot::Condvar;
 use parking_lot::Mutex;
@@ -113,7 +114,7 @@ impl Storage for PairedStorage {
 /// Starts a node and creates a table with two tablets.
 async fn node_with_two(dir: &Path) -> (Node, PairedStorage) {
     let storage = PairedStorage::default();
-    let settings = settings::single_node(dir);
+    let settings = validate::single_node(dir);
     let env = Env {
         storage: Arc::new(storage.clone()),
         ..Env::system(&settings)
@@ -174,7 +175,7 @@ async fn the_files_of_a_dropped_tablet_are_deleted_although_it_has_no_log() {
         if has_leftover {
             storage.engines.open(id).unwrap();
         }
-        let settings = settings::single_node(dir.path());
+        let settings = validate::single_node(dir.path());
         let env = Env {
             storage: Arc::new(storage.clone()),
             ..Env::system(&settings)
