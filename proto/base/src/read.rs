@@ -5,7 +5,6 @@
 //! row limit counts rows that have at least one cell left.
 
 use crate::Reason;
-use crate::codec::{put_slice, put_varint};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
@@ -38,7 +37,7 @@ pub enum QualifierFilter {
     Columns(Vec<(FamilyId, Bytes)>),
 }
 
-/// How a value is compared.
+/// How a value is compared. The discriminant is its number in proto/tidemark/storage/v1/read.proto.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum CompareOp {
@@ -191,91 +190,6 @@ impl ReadSpec {
             });
         }
         Ok(())
-    }
-}
-
-impl ReadFilter {
-    /// Appends bytes that no other filter has. Their hash identifies a conditional write among its retries.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&[b'F', 1]);
-        out.push(u8::from(self.families.is_some()));
-        if let Some(families) = &self.families {
-            put_varint(out, families.len() as u64);
-            families.iter().for_each(|f| out.extend_from_slice(&f.0.to_le_bytes()));
-        }
-        encode_qualifier(out, &self.qualifier);
-        out.extend_from_slice(&self.timestamps.from.to_le_bytes());
-        out.extend_from_slice(&self.timestamps.to.to_le_bytes());
-        put_option(out, self.latest);
-        match &self.value {
-            ValueFilter::Any => out.push(0),
-            ValueFilter::Compare(op, operand) => {
-                out.extend_from_slice(&[1, *op as u8]);
-                put_slice(out, operand);
-            }
-            ValueFilter::Number(op, Number::Integer(operand)) => {
-                out.extend_from_slice(&[3, *op as u8]);
-                out.extend_from_slice(&operand.to_le_bytes());
-            }
-            ValueFilter::Number(op, Number::Float(operand)) => {
-                out.extend_from_slice(&[4, *op as u8]);
-                out.extend_from_slice(&operand.to_le_bytes());
-            }
-            ValueFilter::Bool(op, operand) => out.extend_from_slice(&[5, *op as u8, u8::from(*operand)]),
-            ValueFilter::Regex(source) => {
-                out.push(2);
-                put_slice(out, source.as_bytes());
-            }
-        }
-        out.push(u8::from(self.row_regex.is_some()));
-        if let Some(source) = &self.row_regex {
-            put_slice(out, source.as_bytes());
-        }
-        put_option(out, self.row_sample_per_million);
-        put_option(out, self.cells_per_row);
-        out.push(u8::from(self.strip_values));
-    }
-}
-
-fn encode_qualifier(out: &mut Vec<u8>, filter: &QualifierFilter) {
-    match filter {
-        QualifierFilter::Any => out.push(0),
-        QualifierFilter::Exact(list) => {
-            out.push(1);
-            put_varint(out, list.len() as u64);
-            list.iter().for_each(|q| put_slice(out, q));
-        }
-        QualifierFilter::Prefix(prefix) => {
-            out.push(2);
-            put_slice(out, prefix);
-        }
-        QualifierFilter::Range { start, end } => {
-            out.push(3);
-            put_slice(out, start);
-            out.push(u8::from(end.is_some()));
-            if let Some(end) = end {
-                put_slice(out, end);
-            }
-        }
-        QualifierFilter::Regex(source) => {
-            out.push(4);
-            put_slice(out, source.as_bytes());
-        }
-        QualifierFilter::Columns(list) => {
-            out.push(5);
-            put_varint(out, list.len() as u64);
-            for (family, qualifier) in list {
-                out.extend_from_slice(&family.0.to_le_bytes());
-                put_slice(out, qualifier);
-            }
-        }
-    }
-}
-
-fn put_option(out: &mut Vec<u8>, value: Option<u32>) {
-    out.push(u8::from(value.is_some()));
-    if let Some(value) = value {
-        out.extend_from_slice(&value.to_le_bytes());
     }
 }
 

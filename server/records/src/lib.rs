@@ -1,9 +1,18 @@
 //! The cold records that a server stores, generated from proto/tidemark/storage.
 //!
 //! Protobuf skips fields that it does not know. A replica that did so would apply a command differently from the
-//! others, or drop part of a record when it writes it back, so [`decode`] refuses such a record.
+//! others, or drop part of a record when it writes it back, so [`decode`] refuses such a record (ADR 71).
+//!
+//! The modules convert the types of `tidemark-base` that several layers store. That crate cannot do it, because the
+//! client depends on it.
+
+pub mod field;
+pub mod filter;
+pub mod resume;
+pub mod schema;
 
 use prost::Message;
+use tidemark_base::codec::Malformed;
 
 #[allow(missing_docs, clippy::all, reason = "generated code")]
 mod generated {
@@ -27,6 +36,15 @@ pub enum RecordError {
     /// The message has more than this version can read.
     #[error("the record has fields that this version does not know; run the version that wrote it")]
     UnknownFields,
+}
+
+impl From<RecordError> for Malformed {
+    fn from(error: RecordError) -> Malformed {
+        Malformed(match error {
+            RecordError::Damaged(_) => "the record is damaged",
+            RecordError::UnknownFields => "the record has unknown fields; run the version that wrote it",
+        })
+    }
 }
 
 /// Encodes a record. Equal records give equal bytes.

@@ -5,11 +5,8 @@ use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
-use crate::command::operation::{
-    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, load, pin,
-    record_backup, record_copy, remote, replay, retire, set_schema, write,
-};
-use crate::command::response;
+use crate::command::operation::{conditional, import, load, remote, retire, write};
+use crate::command::{cold, response};
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::Cursor;
 use crate::peer::feed::FeedEntry;
@@ -29,26 +26,11 @@ pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "write", |b| command(b, write::KIND)),
     ("tablet-command", "conditional", |b| command(b, conditional::KIND)),
+    ("tablet-command", "cold", |b| command(b, cold::KIND)),
     ("tablet-command", "remote", |b| command(b, remote::KIND)),
-    ("tablet-command", "set schema", |b| command(b, set_schema::KIND)),
-    ("tablet-command", "closed timestamp", |b| {
-        command(b, closed_timestamp::KIND)
-    }),
-    ("tablet-command", "acknowledge feed", |b| {
-        command(b, acknowledge_feed::KIND)
-    }),
-    ("tablet-command", "replay", |b| command(b, replay::KIND)),
-    ("tablet-command", "discard", |b| command(b, discard::KIND)),
     ("tablet-command", "import", |b| command(b, import::KIND)),
-    ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
-    ("tablet-command", "record backup", |b| command(b, record_backup::KIND)),
     ("tablet-command", "load", |b| command(b, load::KIND)),
-    ("tablet-command", "pin", |b| command(b, pin::KIND)),
-    ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
-    ("tablet-command", "clear late", |b| command(b, clear_late::KIND)),
     ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
-    ("tablet-command", "compare", |b| command(b, compare::KIND)),
-    ("tablet-command", "retire", |b| command(b, retire::KIND)),
     ("tablet-state", "retirement", |b| retire::Retirement::decode(b).is_ok()),
     ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),
     ("tablet-state", "sync state", |b| SyncState::decode(b).is_ok()),
@@ -70,6 +52,9 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-state", "request ID key", |b| idempotency::parse_key(b).is_ok()),
     ("tablet-response", "failures", |b| {
         apply_response(b, |body| response::decode_write(body).is_ok())
+    }),
+    ("tablet-response", "number", |b| {
+        apply_response(b, |body| response::decode_number(body).is_ok())
     }),
     ("tablet-response", "cells", |b| {
         apply_response(b, |body| response::decode_cells(body).is_ok())

@@ -6,6 +6,10 @@ use crate::apply::batch_request_ids::{KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestIdParams;
 use crate::apply::state::Ack;
+use crate::command::operation::{
+    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, discard, pin, record_backup, record_copy,
+    replay, set_schema,
+};
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{ReceivedRange, StreamId};
@@ -16,6 +20,7 @@ use tidemark_base::{
     BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, Hlc, PackedBatch, Reason, Scope, TableSchema,
     TimestampRange,
 };
+use tidemark_records::cold_command::RecordBackup;
 
 #[path = "../../../tests/decoders/src/corpus.rs"]
 mod corpus;
@@ -151,7 +156,7 @@ fn commands() {
         command("record-copy", record_copy::encode(&copied)),
         command(
             "record-backup",
-            record_backup::encode(record_backup::RecordBackup {
+            record_backup::encode(RecordBackup {
                 backup: 3,
                 begins: true,
             }),
@@ -312,6 +317,7 @@ fn apply_responses() {
     let apply_response = |name, body: Vec<u8>| example("tablet-response", name, response::ok(&body));
     corpus::holds(&[
         apply_response("failures-not-found", response::encode_write(&failures)),
+        example("tablet-response", "number", response::number(258)),
         apply_response("cells", response::encode_cells(&cells)),
     ]);
 }

@@ -50,8 +50,8 @@
 //! - INV-101: a conditional write is applied only to the state that it was evaluated on (`conditional`).
 //!
 //! When you change a format:
-//! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
-//!   run different releases.
+//! - A command: update proto/tidemark/storage/v1/commands.proto, or its grammar, its golden test and
+//!   docs/internals/formats/commands.md. The nodes of a group may run different releases (ADR 71).
 //! - A feed record: update the grammar in `peer/feed.rs` and docs/internals/formats/feed.md. A peer may be two releases
 //!   apart.
 //! - A state record: update the grammar in `apply/state.rs`. Existing data directories must still open.

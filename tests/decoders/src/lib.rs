@@ -16,11 +16,11 @@ mod requests;
 use bytes::Bytes;
 use prost::Message;
 use tidemark_base::aggregate::{self, Decoding};
-use tidemark_base::resume::ResumeToken;
-use tidemark_base::{ColumnTypes, PackedBatch, TableSchema, ValueType, cells};
+use tidemark_base::{ColumnTypes, PackedBatch, ValueType, cells};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, Points, for_each_segment};
 use tidemark_engine::{EntryBatch, key, range_entry};
 use tidemark_mapping::{Envelope, Mapper, MessageFormat, Options};
+use tidemark_records::{resume, schema};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid. The decoders of a target share
@@ -116,10 +116,10 @@ fn packed_cells(bytes: &[u8]) -> bool {
 }
 
 fn schema(bytes: &[u8]) -> bool {
-    let Ok(schema) = TableSchema::decode(bytes) else {
+    let Ok(schema) = schema::decode(bytes) else {
         return false;
     };
-    assert_eq!(TableSchema::decode(&schema.encode()), Ok(schema));
+    assert_eq!(schema::decode(&schema::encode(&schema)), Ok(schema));
     true
 }
 
@@ -151,10 +151,10 @@ fn line_protocol(body: &[u8]) -> bool {
 
 fn resume_token(bytes: &[u8]) -> bool {
     let content = &bytes[..bytes.len().saturating_sub(4)];
-    if let Ok(token) = ResumeToken::decode(&with_checksum(content)) {
-        assert_eq!(ResumeToken::decode(&token.encode()), Ok(token));
+    if let Ok(token) = resume::decode(&with_checksum(content)) {
+        assert_eq!(resume::decode(&resume::encode(&token)), Ok(token));
     }
-    ResumeToken::decode(bytes).is_ok()
+    resume::decode(bytes).is_ok()
 }
 
 /// The key of a cell or tombstone.

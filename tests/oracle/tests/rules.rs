@@ -10,7 +10,6 @@ use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::normalize::normalize;
 use tidemark_base::read::CompareOp;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::schema::Compression;
 use tidemark_base::{
     BatchBuilder, CellRef, CommitTs, FamilyId, FamilySettings, Hlc, MutationRef, PackedBatch, ReadSpec, RegionId,
     RowRange, RowRef, TableSchema, TimestampRange, TombstoneRef,
@@ -182,15 +181,6 @@ fn texts(batch: &PackedBatch) -> Vec<String> {
     rows.collect()
 }
 
-fn any_family_settings() -> impl Strategy<Value = FamilySettings> {
-    let parts = (proptest::option::of(0i64..2_000), proptest::option::of(1u32..5));
-    parts.prop_map(|(ttl_micros, max_versions)| FamilySettings {
-        ttl_micros,
-        max_versions,
-        ..unlimited(1)
-    })
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -338,19 +328,6 @@ proptest! {
         for (op, holds) in signs {
             prop_assert_eq!(op.holds(Some(value.cmp(&operand))), holds);
         }
-    }
-
-    #[test]
-    fn schemas_round_trip(
-        settings in proptest::collection::vec(any_family_settings(), 0..4),
-        peers in proptest::collection::vec(any::<u16>(), 0..4),
-    ) {
-        let mut schema = schema(settings);
-        schema.peers = peers.into_iter().map(RegionId).collect();
-        for (at, family) in schema.families.iter_mut().enumerate() {
-            family.compression = [Compression::None, Compression::Lz4, Compression::Zstd][at % 3];
-        }
-        prop_assert_eq!(TableSchema::decode(&schema.encode()), Ok(schema));
     }
 
     /// R7, R8, O4: under any wall clock behavior, HLC values strictly increase, exceed every observed value and never

@@ -49,7 +49,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ),
     (
         "Ledger::decode",
-        "reads fixed-size numbers with checked lengths; all values are valid",
+        "converts a generated message that this replica wrote; it only schedules work",
     ),
     ("Backups::decode", "any multiple of 16 bytes is valid"),
     ("record_key::parse_start", "any 8 bytes are valid"),
@@ -70,6 +70,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "RecordKey::parse",
         "its key was validated by the registered `key::escaped_len`",
     ),
+    ("lib::decode", "called by the decoders of all stored records"),
     ("discard::decode_response", "decodes a response from the same process"),
     (
         "Content::decode",

@@ -1,13 +1,6 @@
 //! Which region may write a replicated table (R20).
-//!
-//! ```text
-//! writer := flags u8 (1 active-passive, 2 fenced, 4 promoted) | owner u16 | owner name slice | epoch u32
-//!           | late_below u32 | [promoted u32]
-//! ```
 
-use crate::codec::{Malformed, Reader, put_slice};
 use crate::ids::RegionId;
-use crate::limits;
 use strum::{Display, EnumString, IntoStaticStr};
 
 /// How the regions of a table share its writes.
@@ -61,44 +54,6 @@ impl Writer {
     /// True if `region` may take writes of this kind.
     pub fn allows(&self, region: RegionId, kind: WriteKind) -> bool {
         !self.mode.restricts(kind) || (self.owner == region && !self.fenced)
-    }
-
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        let is_passive = self.mode == ReplicationMode::ActivePassive;
-        out.push(u8::from(is_passive) | u8::from(self.fenced) << 1 | u8::from(self.promoted != 0) << 2);
-        out.extend_from_slice(&self.owner.0.to_le_bytes());
-        put_slice(out, self.owner_name.as_bytes());
-        out.extend_from_slice(&self.epoch.to_le_bytes());
-        out.extend_from_slice(&self.late_below.to_le_bytes());
-        if self.promoted != 0 {
-            out.extend_from_slice(&self.promoted.to_le_bytes());
-        }
-    }
-
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Writer, Malformed> {
-        let flags = r.u8()?;
-        if flags > 7 {
-            return Err(Malformed("unknown writer flags"));
-        }
-        Ok(Writer {
-            mode: match flags & 1 {
-                0 => ReplicationMode::ActiveActive,
-                _ => ReplicationMode::ActivePassive,
-            },
-            fenced: flags & 2 != 0,
-            owner: RegionId(r.u16()?),
-            owner_name: std::str::from_utf8(r.slice(limits::NAME_BYTES_MAX, "region name too long")?)
-                .map_err(|_| Malformed("region name is not UTF-8"))?
-                .to_owned(),
-            epoch: r.u32()?,
-            late_below: r.u32()?,
-            promoted: match flags & 4 {
-                0 => 0,
-                _ => Some(r.u32()?)
-                    .filter(|epoch| *epoch != 0)
-                    .ok_or(Malformed("promoted in epoch 0"))?,
-            },
-        })
     }
 }
 

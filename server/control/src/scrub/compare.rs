@@ -6,8 +6,8 @@
 use super::{ScrubCall, ScrubReply, Scrubber};
 use crate::damage::is_in_step;
 use futures::future::join_all;
-use tidemark_base::resume::ResumeToken;
 use tidemark_base::{Error, NodeId, Reason, Result};
+use tidemark_records::resume;
 use tidemark_tablet::Tablet;
 use tracing::{error, warn};
 
@@ -57,7 +57,7 @@ impl Poll {
 impl Scrubber {
     /// Serves [`ScrubCall::Compare`].
     pub(super) async fn compare(&self, tablet: &Tablet, cursor: &[u8]) -> Result<ScrubReply> {
-        let after = (!cursor.is_empty()).then(|| ResumeToken::decode(cursor)).transpose();
+        let after = (!cursor.is_empty()).then(|| resume::decode(cursor)).transpose();
         let after = after.map_err(|e| Error::invalid(Reason::RequestInvalid, format!("invalid scrub cursor: {e}")))?;
         let compare = || async {
             let index = tablet

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
 use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
+use tidemark_records::resume;
 use tidemark_runtime::metrics::{Counter, Gauge, GaugeFamily};
 use tidemark_runtime::{CancellationToken, Metrics, SharedClock};
 use tidemark_tablet::{FileCursor, Tablet};
@@ -184,7 +185,7 @@ impl Scrubber {
             ScrubCall::Digest(index) => {
                 if let Some(slice) = self.replica(id)?.slice_digest(index).await? {
                     (reply.bytes, reply.hash) = (slice.stored_bytes, Some(slice.hash.into()));
-                    reply.next = slice.next.map(|next| next.encode()).unwrap_or_default();
+                    reply.next = slice.next.as_ref().map(resume::encode).unwrap_or_default();
                 }
             }
             ScrubCall::HashFeedRecord(seq) => reply.hash = self.replica(id)?.feed_record_hash(seq).await?,

@@ -13,18 +13,15 @@
 //! overwritten and evicted cell records, and expired partitions are dropped without a GC.
 //!
 //! The [`Ledger`] only schedules work. Whatever it holds, a GC changes no read (INV-10).
-//! ```text
-//! ledger  := settings u64 | tombstones swept: horizon(14), time i64 | cells compacted i64 | directory pruned i64
-//!            | (family u32 | partition start i64 | bytes u64 | time i64 | horizon(14))*            little endian
-//! ```
 
 use crate::api::GcSafePoint;
 use crate::gc::stats::GcStats;
 use crate::range_entry::RangeEntries;
 use crate::series::record_key::partition_micros;
 use std::collections::BTreeMap;
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{CommitTs, FamilyId, FamilySettings, TableSchema, limits};
+use tidemark_records::{GcLedger, field, gc_ledger};
 use xxhash_rust::xxh3::xxh3_64;
 
 const DAY_MICROS: i64 = 24 * 3_600 * 1_000_000;
@@ -254,44 +251,43 @@ impl Ledger {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = self.settings.to_le_bytes().to_vec();
-        out.extend(self.swept_horizon.encode());
-        for micros in [self.swept_at_micros, self.compacted_at_micros, self.pruned_at_micros] {
-            out.extend(micros.to_le_bytes());
-        }
-        for (unit, examined) in &self.units {
-            out.extend(unit.family.0.to_le_bytes());
-            out.extend(unit.start.unwrap_or(i64::MAX).to_le_bytes());
-            out.extend(examined.bytes.to_le_bytes());
-            out.extend(examined.at_micros.to_le_bytes());
-            out.extend(examined.horizon.encode());
-        }
-        out
+        let units = self.units.iter().map(|(unit, examined)| gc_ledger::Unit {
+            family: unit.family.0,
+            start_micros: unit.start,
+            bytes: examined.bytes,
+            examined_at_micros: examined.at_micros,
+            horizon: Some(examined.horizon.into()),
+        });
+        tidemark_records::encode(&GcLedger {
+            settings: self.settings,
+            swept_horizon: Some(self.swept_horizon.into()),
+            swept_at_micros: self.swept_at_micros,
+            compacted_at_micros: self.compacted_at_micros,
+            pruned_at_micros: self.pruned_at_micros,
+            units: units.collect(),
+        })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Ledger, Malformed> {
-        let mut r = Reader::new(bytes);
-        let mut ledger = Ledger {
-            settings: r.u64()?,
-            swept_horizon: CommitTs::decode(&r.array()?),
-            swept_at_micros: r.i64()?,
-            compacted_at_micros: r.i64()?,
-            pruned_at_micros: r.i64()?,
-            units: BTreeMap::new(),
-        };
-        while !r.is_empty() {
-            let unit = Unit {
-                family: FamilyId(r.u32()?),
-                start: Some(r.i64()?).filter(|start| *start != i64::MAX),
-            };
+        let record: GcLedger = tidemark_records::decode(bytes)?;
+        let mut units = BTreeMap::new();
+        for unit in record.units {
             let examined = Examined {
-                bytes: r.u64()?,
-                at_micros: r.i64()?,
-                horizon: CommitTs::decode(&r.array()?),
+                bytes: unit.bytes,
+                at_micros: unit.examined_at_micros,
+                horizon: field::commit_ts(unit.horizon)?,
             };
-            ledger.units.insert(unit, examined);
+            let (family, start) = (FamilyId(unit.family), unit.start_micros);
+            units.insert(Unit { family, start }, examined);
         }
-        Ok(ledger)
+        Ok(Ledger {
+            settings: record.settings,
+            swept_horizon: field::commit_ts(record.swept_horizon)?,
+            swept_at_micros: record.swept_at_micros,
+            compacted_at_micros: record.compacted_at_micros,
+            pruned_at_micros: record.pruned_at_micros,
+            units,
+        })
     }
 }
 

@@ -11,6 +11,7 @@ use tidemark_base::codec::same_name;
 use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::{CellRef, FamilyId};
 use tidemark_proto::v1;
+use tidemark_records::resume;
 
 /// The most bytes of cells in a message that has more than one.
 pub const MESSAGE_BYTES: usize = 256 << 10;
@@ -128,7 +129,7 @@ impl Assembler {
         };
         let mut message = v1::ScanResponse {
             row_continues,
-            resume_token: token.encode(),
+            resume_token: resume::encode(&token),
             ..v1::ScanResponse::default()
         };
         match &mut self.builder {
@@ -205,7 +206,7 @@ mod tests {
     /// The rows started and the cells of the incomplete row, after each message.
     fn positions(messages: &[v1::ScanResponse]) -> Vec<(u64, Option<u32>)> {
         let position = |message: &v1::ScanResponse| {
-            let token = ResumeToken::decode(&message.resume_token).unwrap();
+            let token = resume::decode(&message.resume_token).unwrap();
             assert_eq!(token.inside.is_some(), message.row_continues);
             (token.rows, token.inside.map(|cell| cell.cells))
         };

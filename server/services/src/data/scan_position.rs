@@ -4,6 +4,7 @@ use prost::Message;
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{Error, ReadSpec, Reason, Result, RowRange};
 use tidemark_proto::v1;
+use tidemark_records::resume;
 
 /// How far a scan has come, across tablets.
 #[derive(Clone, Debug)]
@@ -54,7 +55,7 @@ impl ScanPosition {
             Error::invalid(Reason::RequestInvalid, message)
                 .action("repeat the original table, ranges, filter, limit and direction, or scan without a token")
         };
-        let token = ResumeToken::decode(token).map_err(|e| invalid(format!("the resume token is damaged: {}", e.0)))?;
+        let token = resume::decode(token).map_err(|e| invalid(format!("the resume token is damaged: {}", e.0)))?;
         if token.request != self.request {
             return Err(invalid("the resume token belongs to another scan".to_owned()));
         }
@@ -108,7 +109,7 @@ mod tests {
             inside: inside.then(CellPosition::default),
         };
         v1::ScanRequest {
-            resume_token: token.encode(),
+            resume_token: resume::encode(&token),
             ..request()
         }
     }

@@ -254,7 +254,7 @@ impl NodeClients {
         let request = wire::SetSchemaRequest {
             header: self.header(node),
             tablet: tablet.0,
-            schema: schema.encode().into(),
+            schema: tidemark_records::schema::encode(&schema).into(),
         };
         let mut client = self.bulk_client(node)?;
         call_with_timeout(node, PROPOSE_TIMEOUT, client.set_schema(request))

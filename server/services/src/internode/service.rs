@@ -17,7 +17,7 @@ use prost::Message;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, Reason, TableSchema, TabletId};
+use tidemark_base::{Error, ErrorKind, GroupId, Reason, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_control::recovery;
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
@@ -257,7 +257,7 @@ impl Internode for InternodeService {
             ADMIN_TIMEOUT,
             |_| async move {
                 self.check_header(message.header)?;
-                let schema = TableSchema::decode(&message.schema)
+                let schema = tidemark_records::schema::decode(&message.schema)
                     .map_err(|error| Error::invalid(Reason::MessageMalformed, error.to_string()))?;
                 let tablet = self.local_leader(message.tablet)?;
                 tablet.set_schema(schema.into()).await?;

@@ -260,7 +260,7 @@ impl TabletState {
             state.apply_state = ApplyState::decode(&bytes).map_err(corrupt)?;
         }
         if let Some(bytes) = engine.state(KEY_SCHEMA).map_err(fault)? {
-            let schema = Arc::new(TableSchema::decode(&bytes).map_err(corrupt)?);
+            let schema = Arc::new(tidemark_records::schema::decode(&bytes).map_err(corrupt)?);
             engine.set_schema(schema.clone());
             state.schema = Some(schema);
         }

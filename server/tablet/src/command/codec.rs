@@ -1,20 +1,16 @@
-//! Encodings shared by this crate's formats: commit timestamps, row ranges, packed batches and errors.
+//! Encodings shared by this crate's formats: commit timestamps, row ranges, packed batches and texts.
 //!
 //! ```text
 //! commit_ts := 14 bytes (tidemark_base::commit_ts)
 //! slice     := length varint | bytes
 //! range     := start slice | bounded u8 (0, 1) | [end slice]
-//! error     := kind name slice | reason slice | object slice | message slice | action slice
-//!              | delay u8 (0, 1) | [ms u64]
 //! ```
-//! Integers are little endian, except within a commit timestamp. Error kinds are encoded by name: responses are stored
-//! on disk with request IDs, and renumbering the kinds would change them.
+//! Integers are little endian, except within a commit timestamp.
 
 use bytes::Bytes;
-use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
-use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, RowRange, limits};
+use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
 use tidemark_engine::entry_batch::EntryBatch;
 
 /// Maximum length of a text field. Longer texts are truncated.
@@ -66,37 +62,6 @@ pub(crate) fn get_entry_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<Entry
     EntryBatch::decode(share(whole, r.slice(whole.len(), "entry batch too long")?))
 }
 
-pub(crate) fn put_error(out: &mut Vec<u8>, error: &Error) {
-    let texts = [
-        error.kind().name(),
-        error.reason().name(),
-        error.object_name(),
-        error.message(),
-        error.next_action(),
-    ];
-    for text in texts {
-        put_slice(out, truncate(text).as_bytes());
-    }
-    let delay_ms = error.delay().map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
-    out.push(u8::from(delay_ms.is_some()));
-    if let Some(ms) = delay_ms {
-        out.extend_from_slice(&ms.to_le_bytes());
-    }
-}
-
-pub(crate) fn get_error(r: &mut Reader<'_>) -> Result<Error, Malformed> {
-    let kind = ErrorKind::from_name(get_text(r)?).ok_or(Malformed("unknown kind of error"))?;
-    let reason = Reason::from_name(get_text(r)?);
-    let object = get_text(r)?;
-    let message = get_text(r)?;
-    let action = get_text(r)?;
-    let mut error = Error::new(kind, reason, message).object(object).action(action);
-    if r.u8()? != 0 {
-        error = error.retry_after(Duration::from_millis(r.u64()?));
-    }
-    Ok(error)
-}
-
 pub(crate) fn get_text<'a>(r: &mut Reader<'a>) -> Result<&'a str, Malformed> {
     let bytes = r.slice(TEXT_BYTES_MAX, "text too long")?;
     std::str::from_utf8(bytes).map_err(|_| Malformed("text is not UTF-8"))
@@ -124,24 +89,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_round_trip() {
-        let error = Error::unavailable(Reason::TabletBehind, "too far ahead", Duration::from_millis(50))
-            .object("stream r2/tablet-7")
-            .action("wait");
-        let mut out = Vec::new();
-        put_error(&mut out, &error);
-        let mut r = Reader::new(&out);
-        assert_eq!(get_error(&mut r).unwrap(), error);
-        expect_end(&r).unwrap();
-    }
-
-    #[test]
     fn a_long_text_is_cut_at_a_character() {
-        let text = "é".repeat(TEXT_BYTES_MAX);
-        let mut out = Vec::new();
-        put_error(&mut out, &Error::internal(text));
-        let error = get_error(&mut Reader::new(&out)).unwrap();
-        assert_eq!(error.message().len(), TEXT_BYTES_MAX);
+        let text = format!("a{}", "é".repeat(TEXT_BYTES_MAX));
+        assert_eq!(truncate(&text).len(), TEXT_BYTES_MAX - 1);
     }
 
     #[test]

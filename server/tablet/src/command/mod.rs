@@ -1,18 +1,19 @@
-//! Commands: the payloads of a tablet's Raft log. See docs/internals/formats/commands.md; each module in [`operation`]
-//! documents the body of its command.
+//! Commands: the payloads of a tablet's Raft log. See docs/internals/formats/commands.md.
 //!
 //! ```text
 //! command := kind u8 | body
-//!            1 write · 2 conditional · 4 remote · 5 set schema · 6 closed timestamp
-//!            7 acknowledge feed · 8 replay · 9 discard · 11 import · 12 record copy · 13 pin · 14 clear salvage
-//!            15 retire · 16 compare · 17 clear late · 18 record backup · 20 load
+//!            1 write · 2 conditional · 3 cold · 4 remote · 11 import · 20 load
 //! ```
+//! A command that carries rows has a hand-written body, documented in its module in [`operation`], so that apply shares
+//! the memory of the log entry. All other commands are protobuf messages of kind 3: see [`cold`].
+//!
 //! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`].
 //!
 //! Kind numbers never change meaning. A command that does not decode means that the log is corrupt, and stops the
 //! replica. It is never skipped, because the replica would then diverge from the others.
 
 pub(crate) mod codec;
+pub(crate) mod cold;
 pub(crate) mod expansion;
 pub(crate) mod operation;
 pub(crate) mod response;
@@ -26,8 +27,10 @@ use crate::command::operation::{
 };
 use crate::peer::late;
 use bytes::Bytes;
+use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::cold_command::{Operation, RecordBackup, Replay};
 
 /// A decoded command.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,13 +39,13 @@ pub(crate) enum Command {
     Conditional(conditional::Conditional),
     Remote(remote::Remote),
     SetSchema(set_schema::SetSchema),
-    ClosedTimestamp(closed_timestamp::ClosedTimestamp),
+    ClosedTimestamp(CommitTs),
     AcknowledgeFeed(acknowledge_feed::AcknowledgeFeed),
-    Replay(replay::Replay),
+    Replay(Replay),
     Discard(discard::Discard),
     Import(import::Import),
     RecordCopy(record_copy::RecordCopy),
-    RecordBackup(record_backup::RecordBackup),
+    RecordBackup(RecordBackup),
     Load(load::Load),
     Pin(pin::Pin),
     ClearSalvage,
@@ -60,24 +63,30 @@ impl Command {
             write::KIND => Command::Write(write::decode(bytes, &mut r)?),
             conditional::KIND => Command::Conditional(conditional::decode(bytes, &mut r)?),
             remote::KIND => Command::Remote(remote::decode(bytes, &mut r)?),
-            set_schema::KIND => Command::SetSchema(set_schema::decode(&mut r)?),
-            closed_timestamp::KIND => Command::ClosedTimestamp(closed_timestamp::decode(&mut r)?),
-            acknowledge_feed::KIND => Command::AcknowledgeFeed(acknowledge_feed::decode(&mut r)?),
-            replay::KIND => Command::Replay(replay::decode(&mut r)?),
-            discard::KIND => Command::Discard(discard::decode(&mut r)?),
             import::KIND => Command::Import(import::decode(bytes, &mut r)?),
-            record_copy::KIND => Command::RecordCopy(record_copy::decode(&mut r)?),
-            record_backup::KIND => Command::RecordBackup(record_backup::decode(&mut r)?),
             load::KIND => Command::Load(load::decode(bytes, &mut r)?),
-            pin::KIND => Command::Pin(pin::decode(&mut r)?),
-            clear_salvage::KIND => Command::ClearSalvage,
-            clear_late::KIND => Command::ClearLate(r.u64()?),
-            compare::KIND => Command::Compare(compare::decode(&mut r)?),
-            retire::KIND => Command::Retire(retire::decode(&mut r)?),
+            cold::KIND => Command::from_cold(cold::decode(&mut r)?)?,
             _ => return Err(Malformed("unknown kind of command")),
         };
         crate::command::codec::expect_end(&r)?;
         Ok(command)
+    }
+
+    fn from_cold(operation: Operation) -> Result<Command, Malformed> {
+        Ok(match operation {
+            Operation::SetSchema(record) => Command::SetSchema(set_schema::decode(record)?),
+            Operation::ClosedTimestamp(record) => Command::ClosedTimestamp(record.try_into()?),
+            Operation::AcknowledgeFeed(record) => Command::AcknowledgeFeed(acknowledge_feed::decode(record)?),
+            Operation::Replay(record) => Command::Replay(record),
+            Operation::Discard(record) => Command::Discard(discard::decode(record)?),
+            Operation::RecordCopy(record) => Command::RecordCopy(record_copy::decode(record)?),
+            Operation::RecordBackup(record) => Command::RecordBackup(record),
+            Operation::Pin(record) => Command::Pin(pin::decode(record)?),
+            Operation::ClearSalvage(_) => Command::ClearSalvage,
+            Operation::ClearLate(record) => Command::ClearLate(record.expected),
+            Operation::Retire(record) => Command::Retire(retire::decode(record)?),
+            Operation::Compare(record) => Command::Compare(compare::decode(record)?),
+        })
     }
 
     /// Decodes and applies one command; returns the response.
@@ -127,10 +136,10 @@ impl Command {
 pub(crate) fn reads(command: &[u8]) -> bool {
     let command = expansion::strip(command);
     let command = clock_lead::split(command).map_or(command, |(_, command)| command);
-    !matches!(
-        command.first(),
-        Some(&(write::KIND | conditional::KIND | remote::KIND | closed_timestamp::KIND))
-    )
+    match command.first() {
+        Some(&(write::KIND | conditional::KIND | remote::KIND)) => false,
+        _ => !matches!(cold::operation(command), Some(Operation::ClosedTimestamp(_))),
+    }
 }
 
 #[cfg(test)]
@@ -140,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_decoder_never_panics(kind in 0u8..11, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn the_decoder_never_panics(kind in 0u8..21, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut command = vec![kind];
             command.extend_from_slice(&bytes);
             let _ = Command::decode(&command.into());

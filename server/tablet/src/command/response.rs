@@ -6,13 +6,17 @@
 //! write    := batches varint, n x (failures varint, n x (row varint, error))
 //! matched  := u8
 //! cells    := varint n, n x (family u32, qualifier slice, timestamp i64, value slice)
+//! error    := CommandError slice
 //! ```
-//! Other operations have an empty body, or document theirs in their own module.
+//! `CommandError` and the bodies of cold commands are declared in proto/tidemark/storage/v1/commands.proto. Other
+//! operations have an empty body, or document theirs in their own module.
 
-use crate::command::codec::{expect_end, get_error, put_error};
+use crate::command::codec::{expect_end, truncate};
 use bytes::Bytes;
+use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{Error, FamilyId, Result, limits};
+use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result, limits};
+use tidemark_records::{CommandError, NumberResponse};
 
 /// A cell returned by read-modify-write: the column's new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +41,11 @@ pub(crate) fn ok(body: &[u8]) -> Bytes {
     out.into()
 }
 
+/// A successful response with one number.
+pub(crate) fn number(value: u64) -> Bytes {
+    ok(&tidemark_records::encode(&NumberResponse { value }))
+}
+
 pub(crate) fn failed(error: &Error) -> Bytes {
     let mut out = vec![1];
     put_error(&mut out, error);
@@ -56,6 +65,12 @@ pub(crate) fn body(response: &Bytes) -> Result<Bytes> {
 /// The internal error for an apply response that does not decode.
 pub(crate) fn decode_error(error: Malformed) -> Error {
     Error::internal(format!("cannot decode the apply response: {}", error.0))
+}
+
+/// The value in the body of a [`number`].
+pub(crate) fn decode_number(body: &[u8]) -> Result<u64> {
+    let response: NumberResponse = tidemark_records::decode(body).map_err(|error| decode_error(error.into()))?;
+    Ok(response.value)
 }
 
 pub(crate) fn encode_write(batches: &[Failures]) -> Vec<u8> {
@@ -113,11 +128,35 @@ pub(crate) fn decode_cells(body: &Bytes) -> std::result::Result<Vec<OwnedCell>, 
     Ok(cells)
 }
 
+fn put_error(out: &mut Vec<u8>, error: &Error) {
+    let record = CommandError {
+        kind: error.kind().name().to_owned(),
+        reason: error.reason().name().to_owned(),
+        object: truncate(error.object_name()).to_owned(),
+        message: truncate(error.message()).to_owned(),
+        action: truncate(error.next_action()).to_owned(),
+        retry_after_ms: error
+            .delay()
+            .map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+    };
+    put_slice(out, &tidemark_records::encode(&record));
+}
+
+fn get_error(r: &mut Reader<'_>) -> std::result::Result<Error, Malformed> {
+    let record: CommandError = tidemark_records::decode(r.slice(r.remaining(), "error too long")?)?;
+    let kind = ErrorKind::from_name(&record.kind).ok_or(Malformed("unknown kind of error"))?;
+    let error = Error::new(kind, Reason::from_name(&record.reason), record.message);
+    let error = error.object(record.object).action(record.action);
+    Ok(match record.retry_after_ms {
+        Some(ms) => error.retry_after(Duration::from_millis(ms)),
+        None => error,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidemark_base::Reason;
 
     #[test]
     fn responses_round_trip() {
@@ -134,7 +173,10 @@ mod tests {
             value: Bytes::from_static(b"v"),
         }];
         assert_eq!(decode_cells(&body(&ok(&encode_cells(&cells))).unwrap()).unwrap(), cells);
-        let error = Error::invalid(Reason::NotACounter, "three bytes");
+        assert_eq!(decode_number(&body(&number(258)).unwrap()), Ok(258));
+        let error = Error::unavailable(Reason::TabletBehind, "too far ahead", Duration::from_millis(50))
+            .object("stream r2/tablet-7")
+            .action("wait");
         assert_eq!(body(&failed(&error)).unwrap_err(), error);
         assert_eq!(body(&Bytes::new()).unwrap_err().reason(), Reason::Internal);
     }

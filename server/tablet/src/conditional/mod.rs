@@ -88,7 +88,7 @@ impl Attempt {
                 on_mismatch,
             } => {
                 out.push(0);
-                predicate.encode(&mut out);
+                put_slice(&mut out, &tidemark_records::filter::encode(predicate));
                 for branch in [on_match, on_mismatch] {
                     put_slice(&mut out, branch.as_ref().map_or(&[][..], |batch| batch.bytes()));
                 }

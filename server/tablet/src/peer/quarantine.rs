@@ -63,16 +63,7 @@ pub struct QuarantinePage {
     pub more: bool,
 }
 
-/// The totals removed by [`crate::Tablet::discard_quarantine`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Discarded {
-    /// Entries.
-    pub entries: u64,
-    /// Row mutations in them; a record that does not decode counts as one.
-    pub rows: u64,
-    /// Bytes of their state records.
-    pub bytes: u64,
-}
+pub use tidemark_records::Discarded;
 
 /// The contents of a quarantine entry.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,10 +21,11 @@
 
 mod rounds;
 
+use crate::command::cold;
 use crate::command::expansion;
 use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
-use crate::command::operation::{closed_timestamp, remote, replay, set_schema, write};
+use crate::command::operation::{closed_timestamp, remote, set_schema, write};
 use crate::command::response::{self, Failures};
 use crate::propose::batcher::Batcher;
 use crate::propose::close_schedule::{CloseInputs, CloseSchedule};
@@ -43,6 +44,7 @@ use std::time::Duration;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
 use tidemark_base::{CommitTs, Error, Hlc, Result, TableSchema};
 use tidemark_consensus::{BatchSlot, Group, LeaderStatus, LogStore, Pending, ProposeError, Role};
+use tidemark_records::cold_command::Operation;
 use tidemark_runtime::{ByteBudget, CancellationToken, Permit, TimeKind, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -308,7 +310,7 @@ impl Proposer {
                 }
             }
             Proposal::Encoded(command, responder) => {
-                let replays = command.first() == Some(&replay::KIND);
+                let replays = matches!(cold::operation(&command), Some(Operation::Replay(_)));
                 let submission = Submission::untimed(command, if replays { self.replayed_bytes() } else { 0 });
                 self.submit_and_reply(term, submission, responder, Some(permit)).await;
             }

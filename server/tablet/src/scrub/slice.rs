@@ -20,7 +20,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tidemark_base::codec::Reader;
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{CommitTs, Error, Result, RowRange, TableSchema};
 use tidemark_consensus::GroupStatus;
@@ -100,7 +99,7 @@ impl Tablet {
     pub async fn begin_comparison(&self, after: Option<ResumeToken>, bytes_max: u64) -> Result<u64> {
         let command = compare::encode(&Compare { bytes_max, after });
         let proposed = self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder));
-        Reader::new(&proposed.await?).u64().map_err(response::decode_error)
+        response::decode_number(&proposed.await?)
     }
 
     /// Digests this replica's snapshot, once. `None` if it has none, because it lags or has restarted.

@@ -48,7 +48,7 @@ pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
 /// How many salvaged entry batches are remembered, so that a retried import does not list their cells twice.
 pub(crate) const SALVAGE_HASHES_MAX: usize = 64;
 /// A cursor holds a row key and a qualifier, both escaped.
-const CURSOR_BYTES_MAX: usize = 256 << 10;
+pub(crate) const CURSOR_BYTES_MAX: usize = 256 << 10;
 
 /// How far a tablet has copied its entries to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

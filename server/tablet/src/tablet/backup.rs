@@ -14,7 +14,8 @@ use super::Tablet;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::{ApplyState, KEY_APPLY_STATE, for_each};
 use crate::command::operation::load::{self, Load};
-use crate::command::operation::record_backup::{self, BackupRecord, Backups, KEY_BACKUPS, RecordBackup};
+use crate::command::operation::record_backup::{self, BackupRecord, Backups, KEY_BACKUPS};
+use crate::command::response;
 use crate::error;
 use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
@@ -29,6 +30,7 @@ use tidemark_base::{
     CellRef, CommitTs, Error, ErrorKind, FamilyId, Hlc, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
 };
 use tidemark_engine::{BlockRead, BlockSink, CancelCheck, Engine, EngineError, EntryBatch, VisibleBlock};
+use tidemark_records::cold_command::RecordBackup;
 
 /// A page ends with the row in which it reaches this size, or has examined this many cells of blocks.
 const PAGE_BYTES: usize = 2 << 20;
@@ -211,7 +213,7 @@ impl Tablet {
     async fn record_backup(&self, command: RecordBackup) -> Option<BackupRecord> {
         let (backup, command) = (command.backup, record_backup::encode(command));
         let proposed = self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder));
-        let index = Reader::new(&proposed.await.ok()?).u64().ok()?;
+        let index = response::decode_number(&proposed.await.ok()?).ok()?;
         Some(BackupRecord { backup, index })
     }
 }

@@ -218,7 +218,7 @@ impl Tablet {
         if self.schema().is_some_and(|applied| applied.revision >= schema.revision) {
             return Ok(());
         }
-        let bytes = schema.encode().len();
+        let bytes = tidemark_records::schema::encode(&schema).len();
         self.propose_and_wait(bytes, |responder| Proposal::SetSchema(schema, responder))
             .await
             .map(drop)

@@ -15,7 +15,6 @@ use crate::sync::judge::Judge;
 use crate::sync::state::{CopyProgress, PREFIX_SALVAGE};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, Hlc, RegionId, Result, TimestampRange};
 use tidemark_engine::entry_batch::EntryBatch;
@@ -196,7 +195,7 @@ impl Tablet {
     pub async fn clear_salvage(&self) -> Result<u64> {
         let proposal = |responder| Proposal::Encoded(clear_salvage::encode(), responder);
         let body = self.propose_and_wait(1, proposal).await?;
-        Reader::new(&body).u64().map_err(response::decode_error)
+        response::decode_number(&body)
     }
 
     /// Stops the purge horizon until the GC safe point passes `until_hlc`, for at most a day. Also closes a timestamp
@@ -206,7 +205,7 @@ impl Tablet {
         let body = self
             .propose_and_wait(1, |responder| Proposal::Timed(Foreign::default(), encode, responder))
             .await?;
-        Reader::new(&body).u64().map(Hlc).map_err(response::decode_error)
+        response::decode_number(&body).map(Hlc)
     }
 
     /// Stores and ships entries that are committed at `cut`. Every region must pin its purge horizon below that

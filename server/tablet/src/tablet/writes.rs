@@ -141,9 +141,7 @@ impl Tablet {
         let (on_match, on_mismatch) = (validate(op.on_match)?, validate(op.on_mismatch)?);
         let bytes: usize = on_match.iter().chain(&on_mismatch).map(|b| b.bytes().len()).sum();
         // The predicate's operand or qualifier list may be as large as the batches.
-        let mut predicate = Vec::new();
-        op.predicate.encode(&mut predicate);
-        let bytes = bytes + std::mem::take(&mut predicate).len();
+        let bytes = bytes + tidemark_records::filter::encode(&op.predicate).len();
         let operation = Operation::CheckAndMutate {
             predicate: Box::new(op.predicate),
             on_match,

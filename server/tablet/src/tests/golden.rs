@@ -10,6 +10,7 @@ use crate::peer::batch::RemoteBatch;
 use crate::peer::cursor::StreamId;
 use bytes::Bytes;
 use tidemark_base::{CommitTs, Hlc, PackedBatch, RowRange};
+use tidemark_records::cold_command::Replay;
 
 const FIRST: CommitTs = CommitTs {
     epoch: 0,
@@ -135,17 +136,36 @@ fn remote_has_the_documented_bytes() {
 }
 
 #[test]
-fn small_commands_have_the_documented_bytes() {
-    let schema = schema(3, &[], &[]);
-    let golden = [&[5, 0][..], &slice(&schema.encode())].concat();
-    check(set_schema::encode(&schema, None), &golden);
+fn a_cold_command_has_the_documented_bytes() {
+    let golden = [3, 0x22, 3, 8, 0x82, 2];
+    assert_eq!(
+        check(replay::encode(258), &golden),
+        Command::Replay(Replay { now_ms: 258 })
+    );
+}
+
+#[test]
+fn a_cold_command_of_a_later_version_is_refused() {
+    let unknown_field = &[3, 0x22, 5, 8, 0x82, 2, 0x78, 1][..];
+    let unknown_operation = &[3, 0xfa, 0x7f, 0][..];
+    for command in [unknown_field, unknown_operation, &[3]] {
+        assert!(Command::decode(&Bytes::from_static(command)).is_err());
+    }
+}
+
+#[test]
+fn cold_commands_round_trip() {
+    let decode = |command: Bytes| Command::decode(&command).unwrap();
     let time = set_schema::ChangeTime {
         commit_ts: FIRST,
         expiry_micros: 5,
     };
-    let golden = [&[5, 1][..], &FIRST_BYTES, &5i64.to_le_bytes(), &slice(&schema.encode())].concat();
-    check(set_schema::encode(&schema, Some(time)), &golden);
-    check(closed_timestamp::encode(FIRST), &[&[6][..], &FIRST_BYTES].concat());
+    for time in [None, Some(time)] {
+        let schema = schema(3, &[], &[]);
+        let decoded = decode(set_schema::encode(&schema, time));
+        assert_eq!(decoded, Command::SetSchema(set_schema::SetSchema { time, schema }));
+    }
+    assert_eq!(decode(closed_timestamp::encode(FIRST)), Command::ClosedTimestamp(FIRST));
     let acknowledged = acknowledge_feed::AcknowledgeFeed {
         peer: REMOTE,
         link: 3,
@@ -155,21 +175,13 @@ fn small_commands_have_the_documented_bytes() {
             complete_hlc: Hlc(5),
         },
     };
-    let numbers: Vec<u8> = [3u64, 258, 4, 5].iter().flat_map(|n| n.to_le_bytes()).collect();
-    let golden = [&[7, 2, 0][..], &numbers].concat();
-    let Command::AcknowledgeFeed(decoded) = check(acknowledge_feed::encode(&acknowledged), &golden) else {
-        panic!("wrong command kind");
-    };
-    assert_eq!(decoded, acknowledged);
-    check(replay::encode(258), &[8, 2, 1, 0, 0, 0, 0, 0, 0]);
-    check(discard::encode(REMOTE, &[]), &[9, 2, 0, 0]);
-    let stream = StreamId {
-        region: REMOTE,
-        tablet: 9,
-    };
-    let place = [9, 2, 0, 1, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9, 2, 1, 0, 0, 0, 0, 0, 0];
-    let Command::Discard(decoded) = check(discard::encode(REMOTE, &[(stream, 258)]), &place) else {
-        panic!("wrong command kind");
-    };
-    assert_eq!((decoded.region, decoded.entry_ids), (REMOTE, vec![(stream, 258)]));
+    assert_eq!(
+        decode(acknowledge_feed::encode(&acknowledged)),
+        Command::AcknowledgeFeed(acknowledged)
+    );
+    let region = REMOTE;
+    for entry_ids in [vec![], vec![(StreamId { region, tablet: 9 }, 258)]] {
+        let decoded = decode(discard::encode(region, &entry_ids));
+        assert_eq!(decoded, Command::Discard(discard::Discard { region, entry_ids }));
+    }
 }

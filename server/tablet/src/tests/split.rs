@@ -83,12 +83,6 @@ pub fn open(engine: MemoryEngine, is_left: bool) -> Replica {
 }
 
 #[test]
-fn the_retirement_has_the_documented_bytes() {
-    let golden = [&[15, 1, b'm'][..], &8u64.to_le_bytes(), &9u64.to_le_bytes()].concat();
-    assert_eq!(retire::encode(&split("m")), golden);
-}
-
-#[test]
 fn a_key_that_would_leave_a_child_empty_retires_nothing() {
     let mut replica = Replica::of(descriptor(false).range);
     for at in ["a", "m"] {

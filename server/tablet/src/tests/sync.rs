@@ -489,7 +489,8 @@ fn a_resync_keeps_deletes_merges_new_writes_and_salvages_the_rest() {
     east.engine.flush().unwrap();
     east.crash();
     assert_eq!(east.state, state);
-    assert_eq!(east.apply(clear_salvage::encode()).unwrap()[..], 1u64.to_le_bytes());
+    let cleared = east.apply(clear_salvage::encode()).unwrap();
+    assert_eq!(crate::command::response::decode_number(&cleared), Ok(1));
     assert_eq!(pair.salvaged(EAST), [].into());
 }
 

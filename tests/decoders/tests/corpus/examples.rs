@@ -129,7 +129,7 @@ fn resume_token() -> Vec<u8> {
         row: "b".into(),
         inside: Some(cell),
     };
-    token.encode().to_vec()
+    tidemark_records::resume::encode(&token).to_vec()
 }
 
 fn cells() -> Vec<u8> {
@@ -173,7 +173,7 @@ fn schema() -> Vec<u8> {
         ..FamilySettings::new("s", 1)
     };
     schema.families = vec![family, series];
-    schema.encode()
+    tidemark_records::schema::encode(&schema)
 }
 
 /// A point, a block with float, text and sparse columns, and a point concatenated with a block.

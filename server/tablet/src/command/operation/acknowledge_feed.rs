@@ -1,24 +1,21 @@
 //! The acknowledge-feed command: records that a peer has every feed record up to `seq`, and trims the records that all
 //! peers have (R13).
 //!
-//! ```text
-//! acknowledge feed := 0x07 | peer u16 | link u64 | seq u64 | quarantined rows u64 | complete_hlc u64
-//! ```
 //! Some acknowledged rows may be in the peer's quarantine. The command records that too, so a new leader can report the
 //! lag before it hears from the peer (R23). An acknowledgement for any link but the current one is rejected (INV-42).
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::{Ack, ack_key, fault};
-use crate::command::response;
+use crate::command::{cold, response};
 use crate::peer::feed::FeedEntry;
 use crate::peer::status::PeerQuarantine;
 use bytes::Bytes;
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::cold_command::{self, Operation};
+use tidemark_records::field;
 use tidemark_runtime::mutant;
-
-pub(crate) const KIND: u8 = 7;
 
 /// The decoded command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,23 +27,23 @@ pub(crate) struct AcknowledgeFeed {
 }
 
 pub(crate) fn encode(command: &AcknowledgeFeed) -> Bytes {
-    let mut out = vec![KIND];
-    out.extend_from_slice(&command.peer.0.to_le_bytes());
-    let quarantine = command.quarantine;
-    for value in [command.link, command.seq, quarantine.rows, quarantine.complete_hlc.0] {
-        out.extend_from_slice(&value.to_le_bytes());
-    }
-    out.into()
+    cold::encode(Operation::AcknowledgeFeed(cold_command::AcknowledgeFeed {
+        peer: command.peer.0.into(),
+        link: command.link,
+        seq: command.seq,
+        quarantined_rows: command.quarantine.rows,
+        complete_hlc: command.quarantine.complete_hlc.0,
+    }))
 }
 
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<AcknowledgeFeed, Malformed> {
+pub(crate) fn decode(record: cold_command::AcknowledgeFeed) -> Result<AcknowledgeFeed, Malformed> {
     Ok(AcknowledgeFeed {
-        peer: RegionId(r.u16()?),
-        link: r.u64()?,
-        seq: r.u64()?,
+        peer: field::region(record.peer)?,
+        link: record.link,
+        seq: record.seq,
         quarantine: PeerQuarantine {
-            rows: r.u64()?,
-            complete_hlc: Hlc(r.u64()?),
+            rows: record.quarantined_rows,
+            complete_hlc: Hlc(record.complete_hlc),
         },
     })
 }

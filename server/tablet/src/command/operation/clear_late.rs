@@ -1,19 +1,14 @@
 //! The clear-late command: deletes the list of late writes at an operator's request, if it is still as they saw it.
-//!
-//! ```text
-//! clear late := 0x11 | expected u64      the mutations in the list, with the omitted ones
-//! ```
 
 use crate::apply::context::ApplyContext;
-use crate::command::response;
+use crate::command::{cold, response};
 use crate::peer::late;
 use bytes::Bytes;
 use tidemark_base::{Error, ErrorKind, Reason};
-
-pub(crate) const KIND: u8 = 17;
+use tidemark_records::cold_command::{ClearLate, Operation};
 
 pub(crate) fn encode(expected: u64) -> Bytes {
-    [&[KIND][..], &expected.to_le_bytes()].concat().into()
+    cold::encode(Operation::ClearLate(ClearLate { expected }))
 }
 
 /// An empty list succeeds whatever was expected, so that a retry does.

@@ -1,20 +1,14 @@
 //! The clear-salvage command: deletes the salvage list at an operator's request.
-//!
-//! ```text
-//! clear salvage := 0x0e
-//! response      := cells u64
-//! ```
 
 use crate::apply::context::ApplyContext;
-use crate::command::response;
+use crate::command::{cold, response};
 use crate::sync::state::{Salvage, salvage_key};
 use bytes::Bytes;
 use tidemark_base::{Error, ErrorKind, Reason};
-
-pub(crate) const KIND: u8 = 14;
+use tidemark_records::cold_command::{ClearSalvage, Operation};
 
 pub(crate) fn encode() -> Bytes {
-    Bytes::from_static(&[KIND])
+    cold::encode(Operation::ClearSalvage(ClearSalvage {}))
 }
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> Bytes {
@@ -35,5 +29,5 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> Bytes {
             ..Salvage::default()
         };
     });
-    response::ok(&cells.to_le_bytes())
+    response::number(cells)
 }

@@ -1,5 +1,5 @@
-//! The tablet's operations, one per file. Each has `encode` (called by the leader), `decode`, and `apply` (run
-//! deterministically by every replica).
+//! The tablet's operations, one per file. Each has `encode` (called by the leader) and `apply` (run
+//! deterministically by every replica). It also has `decode`, unless `apply` can take the generated message as it is.
 //!
 //! Apply reads no clock and no setting: times, limits and commit timestamps come from the command, and the schema from
 //! the replicated state. Invalid input produces an error response. Apply itself fails only on a storage error or a

@@ -1,8 +1,7 @@
 //! The record-backup command: notes in the log that a backup is about to read the tablet, or has read it (INV-92).
 //!
 //! ```text
-//! record backup := 0x12 | backup u64 | begins u8
-//! 'e'           := n x (backup u64 | index u64 | since_backup)    the latest record of each backup, oldest first
+//! 'e' := n x (backup u64 | index u64 | since_backup)    the latest record of each backup, oldest first
 //! ```
 //! From the first record on, the tablet keeps bounds on what arrives. The leader proposes another after each page, so a
 //! state that has that record has all that the page saw. Clocks, terms and indexes alone prove nothing, because a
@@ -11,13 +10,13 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::fault;
-use crate::command::response;
+use crate::command::{cold, response};
 use bytes::Bytes;
 use tidemark_base::Error;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::cold_command::{Operation, RecordBackup};
 
-pub(crate) const KIND: u8 = 18;
 pub(crate) const KEY_BACKUPS: &[u8] = b"e";
 /// A backup takes one place. The mark of one that has lost its place is not accepted.
 const BACKUPS_MAX: usize = 256;
@@ -29,13 +28,6 @@ pub struct BackupRecord {
     pub backup: u64,
     /// The log index of the command.
     pub index: u64,
-}
-
-/// The decoded command.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct RecordBackup {
-    pub(crate) backup: u64,
-    pub(crate) begins: bool,
 }
 
 /// The state record. Each backup has what arrived between its beginning and the latest record of any.
@@ -83,16 +75,7 @@ impl Backups {
 }
 
 pub(crate) fn encode(command: RecordBackup) -> Bytes {
-    [&[KIND][..], &command.backup.to_le_bytes(), &[u8::from(command.begins)]]
-        .concat()
-        .into()
-}
-
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<RecordBackup, Malformed> {
-    Ok(RecordBackup {
-        backup: r.u64()?,
-        begins: r.u8()? != 0,
-    })
+    cold::encode(Operation::RecordBackup(command))
 }
 
 /// The response is the index.
@@ -105,7 +88,7 @@ pub(crate) fn apply(command: RecordBackup, ctx: &mut ApplyContext<'_>) -> Result
     let has_place = backups.add(command, index, arrived);
     ctx.batch().put_state(KEY_BACKUPS, &backups.encode());
     Ok(if has_place {
-        response::ok(&index.to_le_bytes())
+        response::number(index)
     } else {
         response::failed(&Error::internal("too many other backups have begun"))
     })

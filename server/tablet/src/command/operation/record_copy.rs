@@ -1,18 +1,14 @@
 //! The record-copy command: stores how far this tablet has been copied to a peer, so that any leader can resume.
-//!
-//! ```text
-//! record copy := 0x0c | round u64 | peer u16 | progress (sync/state.rs)
-//! ```
 
 use crate::apply::context::ApplyContext;
-use crate::command::response;
-use crate::sync::state::CopyProgress;
+use crate::command::{cold, response};
+use crate::sync::state::{CURSOR_BYTES_MAX, CopyProgress};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::RegionId;
-use tidemark_base::codec::{Malformed, Reader};
-
-pub(crate) const KIND: u8 = 12;
+use tidemark_base::codec::Malformed;
+use tidemark_records::cold_command::{self, Operation};
+use tidemark_records::field;
 
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,18 +19,28 @@ pub(crate) struct RecordCopy {
 }
 
 pub(crate) fn encode(command: &RecordCopy) -> Bytes {
-    let mut out = vec![KIND];
-    out.extend_from_slice(&command.round.to_le_bytes());
-    out.extend_from_slice(&command.peer.0.to_le_bytes());
-    command.progress.put(&mut out);
-    out.into()
+    let progress = &command.progress;
+    cold::encode(Operation::RecordCopy(cold_command::RecordCopy {
+        round: command.round,
+        peer: command.peer.0.into(),
+        cursor: progress.cursor.clone(),
+        bytes: progress.bytes,
+        fraction_ppm: progress.fraction_ppm,
+        done: progress.done,
+    }))
 }
 
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<RecordCopy, Malformed> {
+pub(crate) fn decode(record: cold_command::RecordCopy) -> Result<RecordCopy, Malformed> {
+    field::ensure(record.cursor.len() <= CURSOR_BYTES_MAX, "copy cursor too long")?;
     Ok(RecordCopy {
-        round: r.u64()?,
-        peer: RegionId(r.u16()?),
-        progress: CopyProgress::read(r)?,
+        round: record.round,
+        peer: field::region(record.peer)?,
+        progress: CopyProgress {
+            cursor: record.cursor,
+            bytes: record.bytes,
+            fraction_ppm: record.fraction_ppm,
+            done: record.done,
+        },
     })
 }
 

@@ -1,26 +1,22 @@
 //! The replay command: applies a bounded number of quarantined rows whose families are now known (live or dropped). It
 //! also evicts expired request IDs, which a tablet without conditional writes would otherwise keep.
 //!
-//! ```text
-//! replay := 0x08 | now_ms u64
-//! ```
 //! A schema change runs the first replay step itself. The leader proposes further steps while the state has a resume
 //! key. Request IDs expire by the minimum of `now_ms` and the log time (the greatest applied hlc), so a leader whose
 //! clock runs ahead cannot evict a request ID that a retry still needs (O11).
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::{KEY_REPLAY, cursor_key, fault};
-use crate::command::response;
+use crate::command::{cold, response};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::at_offset;
 use crate::peer::lineage;
 use crate::peer::quarantine::{self, Entry, EntryContent, unknown_family};
 use bytes::Bytes;
-use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::cold_command::{Operation, Replay};
 
-pub(crate) const KIND: u8 = 8;
 /// The bytes of quarantine after which a step ends. Rows that are applied count with a quarter of their expanded size.
 const STEP_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of quarantine entries that one step examines.
@@ -28,20 +24,8 @@ const STEP_ENTRIES_MAX: usize = 1_024;
 /// Entries read at a time. Each may be as large as a feed record.
 const PAGE: usize = 8;
 
-/// The decoded command.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Replay {
-    pub(crate) now_ms: u64,
-}
-
 pub(crate) fn encode(now_ms: u64) -> Bytes {
-    let mut out = vec![KIND];
-    out.extend_from_slice(&now_ms.to_le_bytes());
-    out.into()
-}
-
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Replay, Malformed> {
-    Ok(Replay { now_ms: r.u64()? })
+    cold::encode(Operation::Replay(Replay { now_ms }))
 }
 
 pub(crate) fn apply(command: Replay, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {

@@ -1,20 +1,15 @@
 //! The retire command: ends a tablet that splits. Its state never changes again, so every replica clones the same
 //! children from it, whenever it does so (ADR 35).
-//!
-//! ```text
-//! retire := 0x0f | split
-//! split  := at slice | left u64 | right u64
-//! 'z'    := 0x01 | split | applied position and membership as of the retirement, as encoded by the consensus layer
-//! ```
 
 use crate::apply::context::ApplyContext;
-use crate::command::response;
+use crate::command::{cold, response};
 use bytes::Bytes;
-use tidemark_base::codec::{Malformed, Reader, put_slice};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{Error, Reason, TabletId, limits};
 use tidemark_consensus::AppliedState;
+use tidemark_records::cold_command::{Operation, Retire};
+use tidemark_records::field::ensure;
 
-pub(crate) const KIND: u8 = 15;
 pub(crate) const KEY_RETIREMENT: &[u8] = b"z";
 
 /// Where a tablet splits, and into which children.
@@ -29,10 +24,12 @@ pub struct Split {
 }
 
 impl Split {
-    fn put(&self, out: &mut Vec<u8>) {
-        put_slice(out, &self.at);
-        out.extend_from_slice(&self.left.0.to_le_bytes());
-        out.extend_from_slice(&self.right.0.to_le_bytes());
+    fn record(&self) -> Retire {
+        Retire {
+            at: self.at.clone(),
+            left: self.left.0,
+            right: self.right.0,
+        }
     }
 }
 
@@ -46,35 +43,31 @@ pub(crate) struct Retirement {
 
 impl Retirement {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        self.split.put(&mut out);
-        put_slice(&mut out, &self.applied.encode());
-        out
+        tidemark_records::encode(&tidemark_records::Retirement {
+            split: Some(self.split.record()),
+            applied: self.applied.encode().into(),
+        })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Retirement, Malformed> {
-        let mut r = Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a retirement of format 1"));
-        }
-        let split = decode(&mut r)?;
-        let applied = AppliedState::decode(r.slice(bytes.len(), "applied state too long")?)?;
-        crate::command::codec::expect_end(&r)?;
-        Ok(Retirement { split, applied })
+        let record: tidemark_records::Retirement = tidemark_records::decode(bytes)?;
+        Ok(Retirement {
+            split: decode(record.split.ok_or(Malformed("the split is missing"))?)?,
+            applied: AppliedState::decode(&record.applied)?,
+        })
     }
 }
 
 pub(crate) fn encode(split: &Split) -> Bytes {
-    let mut out = vec![KIND];
-    split.put(&mut out);
-    out.into()
+    cold::encode(Operation::Retire(split.record()))
 }
 
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Split, Malformed> {
+pub(crate) fn decode(record: Retire) -> Result<Split, Malformed> {
+    ensure(record.at.len() <= limits::ROW_BYTES_MAX, "split key too long")?;
     Ok(Split {
-        at: Bytes::copy_from_slice(r.slice(limits::ROW_BYTES_MAX, "split key too long")?),
-        left: TabletId(r.u64()?),
-        right: TabletId(r.u64()?),
+        at: record.at,
+        left: TabletId(record.left),
+        right: TabletId(record.right),
     })
 }
 

@@ -1,8 +1,5 @@
 //! The set-schema command: installs a new schema revision (families, limits and peers) on every replica.
 //!
-//! ```text
-//! set schema := 0x05 | timed u8 (0, 1) | [commit_ts(14) | expiry i64] | schema slice
-//! ```
 //! An older or equal revision is ignored, so the command is idempotent. A new peer or sync round freezes garbage
 //! collection (`sync/state.rs`).
 //!
@@ -27,24 +24,19 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::{KEY_SCHEMA, TabletState, ack_key, cursor_key};
-use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::operation::{acknowledge_feed, replay};
-use crate::command::response;
+use crate::command::{cold, response};
 use crate::peer::cursor::StreamId;
 use crate::peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 use crate::peer::{quarantine, reports};
 use crate::{error, sync};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::codec::{Malformed, Reader, put_slice};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{CommitTs, FamilyId, Hlc, RegionId, TableSchema, VersionLimit};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::cold_command::{self, Operation};
 use tidemark_runtime::mutant;
-
-pub(crate) const KIND: u8 = 5;
-/// Maximum size of an encoded schema: 64 families with names and limits (20 KiB), their type overrides (64 KiB),
-/// 64 peers and the dropped families (48 KiB).
-const SCHEMA_BYTES_MAX: usize = 256 << 10;
 
 /// When a schema change takes effect.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -63,26 +55,21 @@ pub(crate) struct SetSchema {
 }
 
 pub(crate) fn encode(schema: &TableSchema, time: Option<ChangeTime>) -> Bytes {
-    let mut out = vec![KIND, u8::from(time.is_some())];
-    if let Some(time) = time {
-        put_commit_ts(&mut out, time.commit_ts);
-        out.extend_from_slice(&time.expiry_micros.to_le_bytes());
-    }
-    put_slice(&mut out, &schema.encode());
-    out.into()
+    cold::encode(Operation::SetSchema(cold_command::SetSchema {
+        schema: tidemark_records::schema::encode(schema).into(),
+        commit_ts: time.map(|time| time.commit_ts.into()),
+        expiry_micros: time.map_or(0, |time| time.expiry_micros),
+    }))
 }
 
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<SetSchema, Malformed> {
+pub(crate) fn decode(record: cold_command::SetSchema) -> Result<SetSchema, Malformed> {
+    let commit_ts = record.commit_ts.map(CommitTs::try_from).transpose()?;
     Ok(SetSchema {
-        time: match r.u8()? {
-            0 => None,
-            1 => Some(ChangeTime {
-                commit_ts: get_commit_ts(r)?,
-                expiry_micros: r.i64()?,
-            }),
-            _ => return Err(Malformed("the timed flag must be 0 or 1")),
-        },
-        schema: TableSchema::decode(r.slice(SCHEMA_BYTES_MAX, "schema too long")?)?,
+        time: commit_ts.map(|commit_ts| ChangeTime {
+            commit_ts,
+            expiry_micros: record.expiry_micros,
+        }),
+        schema: tidemark_records::schema::decode(&record.schema)?,
     })
 }
 
@@ -126,7 +113,8 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
         entries.older_hlc = entries.hlc;
     }
     sync::state::change_schema(ctx, &old, &schema);
-    ctx.batch().put_state(KEY_SCHEMA, &schema.encode());
+    ctx.batch()
+        .put_state(KEY_SCHEMA, &tidemark_records::schema::encode(&schema));
     ctx.state.schema = Some(schema.clone());
     ctx.engine.set_schema(schema.clone());
     for peer in removed_peers(&old, &schema) {

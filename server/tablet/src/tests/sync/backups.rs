@@ -1,7 +1,7 @@
 //! INV-83: a chain of backups gives the tablet's cells, whatever has brought its entries in between.
 
 use super::{EAST, Pair, REGIONS, WEST};
-use crate::command::operation::record_backup::{self, BackupRecord, RecordBackup};
+use crate::command::operation::record_backup::{self, BackupRecord};
 use crate::tablet::backup::{BackupMark, BackupPageRequest, read_page};
 use crate::tests::late::promoted;
 use crate::tests::support::shared_schema;
@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tidemark_base::RowRange;
 use tidemark_base::cells::for_each_cell;
+use tidemark_records::cold_command::RecordBackup;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// What a restore of east's backups gives: the value of each row and timestamp.
