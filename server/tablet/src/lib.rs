@@ -26,6 +26,7 @@
 //! | `expiry` | dropping expired partitions of series families |
 //! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
+//! | `state_keys` | the keys of all state records |
 //! | `write_sampler` | the keys of recent writes, for splits by load |
 //! | `shared` | the state shared by the handle, the proposer and apply |
 //! | `descriptor`, `settings`, `error` | identity, settings and error conversion |
@@ -74,6 +75,7 @@ mod read;
 mod scrub;
 mod settings;
 mod shared;
+mod state_keys;
 pub mod storage;
 mod sync;
 pub mod tablet;

@@ -2,12 +2,13 @@
 //! replication state that apply has published.
 
 use crate::apply::log_clock::log_micros;
-use crate::apply::state::{ApplyState, KEY_APPLY_STATE, TabletState};
+use crate::apply::state::{ApplyState, TabletState};
 use crate::descriptor::TabletDescriptor;
 use crate::peer::progress::Progress;
 use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
+use crate::state_keys::KEY_APPLY_STATE;
 use crate::storage::factory::EngineFactory;
 use crate::sync::deletes::Deletes;
 use crate::sync::state::SyncState;

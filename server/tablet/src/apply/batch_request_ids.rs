@@ -15,11 +15,11 @@
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestId;
 use crate::command::codec::expect_end;
+use crate::state_keys::PREFIX_BATCH_REQUEST_ID;
 use std::collections::{BTreeMap, VecDeque};
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{RowRange, RowRef, limits};
 
-pub(crate) const PREFIX: &[u8] = b"b";
 /// How long an interval is kept after its commit timestamp, in log time: four default retry deadlines.
 pub(crate) const RETENTION_MS: u64 = 120_000;
 /// Maximum memory of one tablet's intervals.
@@ -114,7 +114,7 @@ impl WrittenInterval {
 }
 
 pub(crate) fn key(order: u64) -> Vec<u8> {
-    [PREFIX, &order.to_be_bytes()].concat()
+    [PREFIX_BATCH_REQUEST_ID, &order.to_be_bytes()].concat()
 }
 
 /// The in-memory copy of a tablet's intervals.

@@ -9,12 +9,12 @@
 //! on disk.
 
 use crate::command::codec::expect_end;
+use crate::state_keys::PREFIX_REQUEST_ID;
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::limits::REQUEST_ID_BYTES;
 
-pub(crate) const PREFIX: &[u8] = b"t";
 /// Longest response: the cells of one row mutation.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of expired request IDs that one command evicts. It bounds the work per entry, and exceeds the one
@@ -88,14 +88,14 @@ impl StoredResponse {
 }
 
 pub(crate) fn key(request_id: &RequestId) -> Vec<u8> {
-    let mut key = PREFIX.to_vec();
+    let mut key = PREFIX_REQUEST_ID.to_vec();
     key.extend_from_slice(request_id);
     key
 }
 
 pub(crate) fn parse_key(key: &[u8]) -> Result<RequestId, Malformed> {
     let mut r = Reader::new(key);
-    if r.take(PREFIX.len())? != PREFIX {
+    if r.take(PREFIX_REQUEST_ID.len())? != PREFIX_REQUEST_ID {
         return Err(Malformed("not a request ID key"));
     }
     let request_id = r.array()?;

@@ -9,14 +9,13 @@
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::TabletState;
-use crate::command::operation::retire::{KEY_RETIREMENT, Retirement};
+use crate::command::operation::retire::Retirement;
 use crate::descriptor::TabletDescriptor;
+use crate::state_keys::{KEY_RETIREMENT, KEY_ROWS_ELSEWHERE};
 use std::sync::Arc;
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::narrowed_cursor;
 use tidemark_engine::{Engine, EngineError};
-
-pub(crate) const KEY_ROWS_ELSEWHERE: &[u8] = b"l";
 
 /// Does nothing unless the engine holds a retirement that names this tablet as a child. Blocks.
 pub(crate) fn run(engine: &dyn Engine, descriptor: &TabletDescriptor) -> Result<(), EngineError> {

@@ -2,42 +2,26 @@
 //! IDs.
 //!
 //! It is stored in the engine's state records, atomically with the row entries. [`TabletState`] is the in-memory copy,
-//! owned by apply.
-//!
-//! ```text
-//! 'a'                  applied position and membership, as encoded by the consensus layer
-//! 'b' …                batch request IDs (batch_request_ids.rs)
-//! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
-//! 'd'                  the quarantine key at which the replay resumes
-//! 'e'                  the backups that have read the tablet (command/operation/record_backup.rs)
-//! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64 | epoch u32
-//! 'l'                  rows that are counted by other tablets, after a split (inherit.rs)
-//! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
-//!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64 | purge_horizon(14)
-//!                                     | entries: epoch u32 | hlc u64 | older_hlc u64 | since_backup (since_backup.rs)
-//! 'q' …                quarantine entries (peer/quarantine.rs)
-//! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
-//! 's'                  schema (tidemark_base::schema)
-//! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
-//! 't' …                request IDs (idempotency.rs)
-//! 'u' …, 'w'           late writes (peer/late.rs)
-//! 'z'                  the retirement of a split's parent (command/operation/retire.rs)
-//! ```
+//! owned by apply. `state_keys.rs` lists the records.
 
 use crate::apply::batch_request_ids::{self, BatchRequestIds, WrittenInterval};
 use crate::apply::epochs::EntryBounds;
 use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
-use crate::apply::inherit::KEY_ROWS_ELSEWHERE;
 use crate::apply::since_backup::SinceBackup;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
-use crate::command::operation::retire::{KEY_RETIREMENT, Retirement};
+use crate::command::operation::retire::Retirement;
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
-use crate::peer::late::{KEY_LATE, LateList};
+use crate::peer::late::LateList;
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
+use crate::state_keys::{
+    KEY_APPLIED, KEY_APPLY_STATE, KEY_LATE, KEY_PURGED, KEY_REPLAY, KEY_RETIREMENT, KEY_ROWS_ELSEWHERE, KEY_SCHEMA,
+    KEY_SYNC, PREFIX_ACK, PREFIX_BATCH_REQUEST_ID, PREFIX_CURSOR, PREFIX_QUARANTINE, PREFIX_RECENT, PREFIX_REPORT,
+    PREFIX_REQUEST_ID,
+};
 use crate::sync::deletes::Deletes;
-use crate::sync::state::{KEY_PURGED, KEY_SYNC, PREFIX_RECENT, SyncState, load_recent};
+use crate::sync::state::{SyncState, load_recent};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,12 +31,6 @@ use tidemark_consensus::{AppliedState, StateMachineFault};
 use tidemark_engine::Engine;
 use tidemark_runtime::mutant;
 
-pub(crate) const KEY_APPLIED: &[u8] = b"a";
-pub(crate) const KEY_REPLAY: &[u8] = b"d";
-pub(crate) const KEY_APPLY_STATE: &[u8] = b"m";
-pub(crate) const KEY_SCHEMA: &[u8] = b"s";
-const PREFIX_ACK: &[u8] = b"k";
-const PREFIX_CURSOR: &[u8] = b"c";
 /// Page size for loading small records.
 const PAGE: usize = 1_024;
 /// Page size for loading records that may contain rows.
@@ -308,24 +286,24 @@ impl TabletState {
             self.cursors.insert(stream, Cursor::decode(value)?);
             Ok(())
         })?;
-        for_each(engine, reports::PREFIX, PAGE, |key, value| {
-            let stream = StreamId::read(&mut Reader::new(&key[reports::PREFIX.len()..]))?;
+        for_each(engine, PREFIX_REPORT, PAGE, |key, value| {
+            let stream = StreamId::read(&mut Reader::new(&key[PREFIX_REPORT.len()..]))?;
             Arc::make_mut(&mut self.reports).insert(stream, reports::decode(value)?);
             Ok(())
         })?;
-        for_each(engine, quarantine::PREFIX, PAGE_OF_ROWS, |key, value| {
+        for_each(engine, PREFIX_QUARANTINE, PAGE_OF_ROWS, |key, value| {
             let (stream, seq) = quarantine::parse_key(key)?;
             self.pins
                 .put(stream, seq, &quarantine::Entry::decode(value)?, value.len());
             Ok(())
         })?;
-        for_each(engine, batch_request_ids::PREFIX, PAGE, |key, value| {
-            let order = Reader::new(&key[batch_request_ids::PREFIX.len()..]).array()?;
+        for_each(engine, PREFIX_BATCH_REQUEST_ID, PAGE, |key, value| {
+            let order = Reader::new(&key[PREFIX_BATCH_REQUEST_ID.len()..]).array()?;
             self.batch_request_ids
                 .insert(u64::from_be_bytes(order), WrittenInterval::decode(value)?);
             Ok(())
         })?;
-        for_each(engine, idempotency::PREFIX, PAGE_OF_ROWS, |key, value| {
+        for_each(engine, PREFIX_REQUEST_ID, PAGE_OF_ROWS, |key, value| {
             let stored_response = StoredResponse::decode(value)?;
             self.request_ids.insert(
                 idempotency::parse_key(key)?,

@@ -8,7 +8,8 @@ use crate::apply::state::{cursor_key, fault, for_each};
 use crate::peer::cursor::StreamId;
 use crate::peer::quarantine::{self, Entry, EntryContent};
 use crate::peer::{late, lineage, reports};
-use crate::sync::state::{PREFIX_SALVAGE, SALVAGE_HASHES_MAX};
+use crate::state_keys::{PREFIX_QUARANTINE, PREFIX_SALVAGE};
+use crate::sync::state::SALVAGE_HASHES_MAX;
 use std::sync::Arc;
 use tidemark_base::RowRange;
 use tidemark_consensus::StateMachineFault;
@@ -58,7 +59,7 @@ fn narrow_cursors(ctx: &mut ApplyContext<'_>, is_left: bool) {
 }
 
 fn narrow_quarantine(ctx: &mut ApplyContext<'_>, is_left: bool) -> Result<(), StateMachineFault> {
-    for_each(ctx.engine, quarantine::PREFIX, PAGE, |key, value| {
+    for_each(ctx.engine, PREFIX_QUARANTINE, PAGE, |key, value| {
         let (stream, seq) = quarantine::parse_key(key)?;
         match narrow_entry(ctx, stream, Entry::decode(value)?, is_left) {
             Some(entry) => {

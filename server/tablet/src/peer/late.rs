@@ -10,6 +10,7 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::state::{TabletState, fault, for_each};
 use crate::command::codec::expect_end;
+use crate::state_keys::{KEY_LATE, PREFIX_LATE};
 use crate::sync::state::Received;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
@@ -19,8 +20,6 @@ use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) const KEY_LATE: &[u8] = b"w";
-pub(crate) const PREFIX_LATE: &[u8] = b"u";
 /// The limit of a tablet's list: about 500,000 numeric cells. It is not a setting, because apply reads none (INV-21).
 pub(crate) const LIST_BYTES_MAX: u64 = 32 << 20;
 /// An entry batch ends with the entry that reaches this size.

@@ -19,6 +19,7 @@ use crate::command::codec::{expect_end, get_batch, get_commit_ts, get_text, put_
 use crate::peer::batch::REMOTE_BYTES_MAX;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
+use crate::state_keys::PREFIX_QUARANTINE;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
@@ -27,7 +28,6 @@ use tidemark_engine::{Engine, EngineError};
 
 /// The minimum size charged for an entry against the quarantine limit.
 pub const ENTRY_BYTES_MIN: u64 = 1 << 10;
-pub(crate) const PREFIX: &[u8] = b"q";
 /// Maximum number of row keys listed per entry.
 pub const SAMPLE_ROWS_MAX: usize = 3;
 /// Maximum bytes read to build one page. Each listed entry is read in full.
@@ -182,7 +182,7 @@ impl Entry {
 }
 
 pub(crate) fn key(stream: StreamId, seq: u64) -> Vec<u8> {
-    let mut key = PREFIX.to_vec();
+    let mut key = PREFIX_QUARANTINE.to_vec();
     key.extend_from_slice(&stream.encode());
     key.extend_from_slice(&seq.to_be_bytes());
     key
@@ -190,7 +190,7 @@ pub(crate) fn key(stream: StreamId, seq: u64) -> Vec<u8> {
 
 pub(crate) fn parse_key(key: &[u8]) -> Result<(StreamId, u64), Malformed> {
     let mut r = Reader::new(key);
-    if r.take(PREFIX.len())? != PREFIX {
+    if r.take(PREFIX_QUARANTINE.len())? != PREFIX_QUARANTINE {
         return Err(Malformed("not a quarantine key"));
     }
     let stream = StreamId::read(&mut r)?;
@@ -202,8 +202,8 @@ pub(crate) fn parse_key(key: &[u8]) -> Result<(StreamId, u64), Malformed> {
 /// Lists up to `limit` quarantine entries, optionally restricted to one peer region.
 pub(crate) fn page(engine: &dyn Engine, region: Option<RegionId>, limit: usize) -> Result<QuarantinePage, EngineError> {
     let prefix = match region {
-        Some(region) => [PREFIX, &region.0.to_be_bytes()].concat(),
-        None => PREFIX.to_vec(),
+        Some(region) => [PREFIX_QUARANTINE, &region.0.to_be_bytes()].concat(),
+        None => PREFIX_QUARANTINE.to_vec(),
     };
     let (mut listing, mut from, mut bytes) = (QuarantinePage::default(), Vec::new(), 0);
     loop {

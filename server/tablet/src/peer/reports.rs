@@ -11,14 +11,13 @@
 use crate::command::codec::expect_end;
 use crate::peer::cursor::StreamId;
 use crate::peer::retention::{FamilyRetention, RetentionReport};
+use crate::state_keys::PREFIX_REPORT;
 use std::collections::BTreeMap;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, FamilyId, RegionId, RowRange, TableSchema};
 
-pub(crate) const PREFIX: &[u8] = b"r";
-
 pub(crate) fn key(stream: StreamId) -> Vec<u8> {
-    [PREFIX, &stream.encode()].concat()
+    [PREFIX_REPORT, &stream.encode()].concat()
 }
 
 pub(crate) fn encode(report: &RetentionReport) -> Vec<u8> {

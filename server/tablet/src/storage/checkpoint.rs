@@ -1,6 +1,6 @@
 //! Writes and verifies a tablet's checkpoints. Both run beside apply, so the applied state is read from the copy.
 
-use crate::apply::state::KEY_APPLIED;
+use crate::state_keys::KEY_APPLIED;
 use crate::storage::factory::EngineFactory;
 use std::path::Path;
 use std::sync::Arc;

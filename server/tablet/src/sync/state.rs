@@ -33,6 +33,7 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::state::TabletState;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
+use crate::state_keys::{PREFIX_RECENT, PREFIX_SALVAGE};
 use crate::sync::deletes::{Deletes, Extent, Part};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -41,10 +42,6 @@ use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, TableSchema};
 use tidemark_engine::WriteBatch;
 
-pub(crate) const KEY_SYNC: &[u8] = b"y";
-pub(crate) const KEY_PURGED: &[u8] = b"p";
-pub(crate) const PREFIX_RECENT: &[u8] = b"x";
-pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
 /// How many salvaged entry batches are remembered, so that a retried import does not list their cells twice.
 pub(crate) const SALVAGE_HASHES_MAX: usize = 64;
 /// A cursor holds a row key and a qualifier, both escaped.

@@ -1,8 +1,9 @@
 //! The sweeper task: runs the sweep that a freeze requires, so that apply rarely has to wait for it (INV-48).
 
-use crate::apply::state::{ApplyState, KEY_APPLY_STATE};
+use crate::apply::state::ApplyState;
 use crate::shared::Shared;
-use crate::sync::state::{KEY_SYNC, SyncState};
+use crate::state_keys::{KEY_APPLY_STATE, KEY_SYNC};
+use crate::sync::state::SyncState;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::codec::Malformed;

@@ -12,15 +12,16 @@
 
 use super::Tablet;
 use crate::apply::since_backup::SinceBackup;
-use crate::apply::state::{ApplyState, KEY_APPLY_STATE, for_each};
+use crate::apply::state::{ApplyState, for_each};
 use crate::command::operation::load::{self, Load};
-use crate::command::operation::record_backup::{self, BackupRecord, Backups, KEY_BACKUPS};
+use crate::command::operation::record_backup::{self, BackupRecord, Backups};
 use crate::command::response;
 use crate::error;
 use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
+use crate::state_keys::{KEY_APPLY_STATE, KEY_BACKUPS, KEY_PURGED, PREFIX_RECENT};
 use crate::sync::deletes::{Deletes, Kind};
-use crate::sync::state::{KEY_PURGED, PREFIX_RECENT, load_recent};
+use crate::sync::state::load_recent;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::blocks::{BlocksBuilder, PackedBlock, for_each_block};

@@ -2,8 +2,9 @@
 
 use super::Tablet;
 use crate::command::operation::clear_late;
-use crate::peer::late::{ENTRY_BATCH_BYTES, PREFIX_LATE, measure};
+use crate::peer::late::{ENTRY_BATCH_BYTES, measure};
 use crate::propose::proposal::Proposal;
+use crate::state_keys::PREFIX_LATE;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;

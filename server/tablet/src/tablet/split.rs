@@ -1,10 +1,11 @@
 //! The tablet's API for splits: finding a key, retiring the tablet, and cloning its children (ADR 35).
 
 use super::Tablet;
-use crate::command::operation::retire::{self, KEY_RETIREMENT, Split};
+use crate::command::operation::retire::{self, Split};
 use crate::error;
 use crate::propose::proposal::Proposal;
 use crate::read::spawn_scan;
+use crate::state_keys::KEY_RETIREMENT;
 use bytes::Bytes;
 use tidemark_base::{Reason, Result, RowRange, TabletId};
 use tidemark_engine::{Engine, EngineError};
@@ -38,7 +39,7 @@ impl Tablet {
     pub fn retired_split(&self) -> Option<Split> {
         let engine = self.engine().ok().filter(|_| self.is_retired())?;
         Some(
-            retire::Retirement::decode(&engine.state(retire::KEY_RETIREMENT).ok()??)
+            retire::Retirement::decode(&engine.state(KEY_RETIREMENT).ok()??)
                 .ok()?
                 .split,
         )

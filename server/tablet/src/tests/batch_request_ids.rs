@@ -3,10 +3,11 @@
 use super::remote_support::*;
 use super::support::*;
 use crate::WriteRequestId;
-use crate::apply::batch_request_ids::{PREFIX, RETENTION_MS};
+use crate::apply::batch_request_ids::RETENTION_MS;
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::response::{self, Failures};
 use crate::peer::feed::FeedEntry;
+use crate::state_keys::PREFIX_BATCH_REQUEST_ID;
 use tidemark_base::{PackedBatch, Reason};
 use tidemark_engine::Engine;
 
@@ -48,7 +49,11 @@ fn last_record(replica: &Replica) -> FeedEntry {
 }
 
 fn stored(replica: &Replica) -> usize {
-    replica.engine.state_scan(PREFIX, b"", usize::MAX).unwrap().len()
+    replica
+        .engine
+        .state_scan(PREFIX_BATCH_REQUEST_ID, b"", usize::MAX)
+        .unwrap()
+        .len()
 }
 
 #[test]

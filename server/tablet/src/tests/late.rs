@@ -4,7 +4,7 @@ use super::remote_support::*;
 use super::split::{open, split};
 use super::support::*;
 use crate::command::operation::{clear_late, retire};
-use crate::peer::late::PREFIX_LATE;
+use crate::state_keys::PREFIX_LATE;
 use crate::{EntryBatch, LateTotals};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{

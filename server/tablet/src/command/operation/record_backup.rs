@@ -11,13 +11,13 @@ use crate::apply::context::ApplyContext;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::fault;
 use crate::command::{cold, response};
+use crate::state_keys::KEY_BACKUPS;
 use bytes::Bytes;
 use tidemark_base::Error;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_consensus::StateMachineFault;
 use tidemark_records::cold_command::{Operation, RecordBackup};
 
-pub(crate) const KEY_BACKUPS: &[u8] = b"e";
 /// A backup takes one place. The mark of one that has lost its place is not accepted.
 const BACKUPS_MAX: usize = 256;
 

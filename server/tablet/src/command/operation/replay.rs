@@ -6,12 +6,13 @@
 //! clock runs ahead cannot evict a request ID that a retry still needs (O11).
 
 use crate::apply::context::ApplyContext;
-use crate::apply::state::{KEY_REPLAY, cursor_key, fault};
+use crate::apply::state::{cursor_key, fault};
 use crate::command::{cold, response};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::at_offset;
 use crate::peer::lineage;
 use crate::peer::quarantine::{self, Entry, EntryContent, unknown_family};
+use crate::state_keys::{KEY_REPLAY, PREFIX_QUARANTINE};
 use bytes::Bytes;
 use tidemark_base::{CommitTs, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
@@ -54,7 +55,7 @@ fn replay_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachi
     let mut from = from.to_vec();
     let (mut bytes, mut entries) = (0, 0);
     'step: loop {
-        let page = ctx.engine.state_scan(quarantine::PREFIX, &from, PAGE).map_err(fault)?;
+        let page = ctx.engine.state_scan(PREFIX_QUARANTINE, &from, PAGE).map_err(fault)?;
         for (key, value) in &page {
             if bytes >= STEP_BYTES_MAX || entries >= STEP_ENTRIES_MAX {
                 break 'step;

@@ -3,14 +3,13 @@
 
 use crate::apply::context::ApplyContext;
 use crate::command::{cold, response};
+use crate::state_keys::KEY_RETIREMENT;
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{Error, Reason, TabletId, limits};
 use tidemark_consensus::AppliedState;
 use tidemark_records::cold_command::{Operation, Retire};
 use tidemark_records::field::ensure;
-
-pub(crate) const KEY_RETIREMENT: &[u8] = b"z";
 
 /// Where a tablet splits, and into which children.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,12 +23,13 @@
 
 use crate::apply::context::ApplyContext;
 use crate::apply::log_clock::evaluation_micros;
-use crate::apply::state::{KEY_SCHEMA, TabletState, ack_key, cursor_key};
+use crate::apply::state::{TabletState, ack_key, cursor_key};
 use crate::command::operation::{acknowledge_feed, replay};
 use crate::command::{cold, response};
 use crate::peer::cursor::StreamId;
 use crate::peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 use crate::peer::{quarantine, reports};
+use crate::state_keys::KEY_SCHEMA;
 use crate::{error, sync};
 use bytes::Bytes;
 use std::sync::Arc;
