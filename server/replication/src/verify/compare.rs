@@ -6,11 +6,10 @@
 
 use super::DifferenceKind;
 use super::messages::read_order;
-use prost::Message;
 use std::cmp::Ordering;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, FamilyId, TimestampRange};
-use tidemark_proto::replication::{Cell, Position, Scanned};
+use tidemark_proto::replication::{Cell, Cursor, Scanned};
 
 /// The pieces of one scan, and the factor between their sizes.
 pub(super) const PIECES: u64 = 16;
@@ -28,20 +27,6 @@ pub(super) const LIST_BYTES_MAX: u64 = 1 << 20;
 pub(super) enum Side {
     Here,
     Peer,
-}
-
-/// How far a unit has been compared, and how it is scanned next.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Cursor {
-    #[prost(message, optional, tag = "1")]
-    pub(super) after: Option<Position>,
-    /// The size of each piece, or of the list.
-    #[prost(uint64, tag = "2")]
-    pub(super) bytes: u64,
-    #[prost(bool, tag = "3")]
-    pub(super) lists: bool,
-    #[prost(bool, tag = "4")]
-    pub(super) is_done: bool,
 }
 
 /// A coordinate at which the regions differ.
@@ -64,83 +49,82 @@ pub(super) struct Compared<'a> {
     pub(super) unreadable: Option<(Side, &'a str)>,
 }
 
-impl Cursor {
-    pub(super) fn start() -> Cursor {
-        Cursor {
-            bytes: PIECE_BYTES_MAX,
-            ..Cursor::default()
-        }
+/// The cursor of a new unit.
+pub(super) fn first_cursor() -> Cursor {
+    Cursor {
+        bytes: PIECE_BYTES_MAX,
+        ..Cursor::default()
     }
+}
 
-    /// Compares the regions' responses to the scan that this cursor describes.
-    pub(super) fn compare<'a>(&self, here: &'a Scanned, peer: &'a Scanned) -> Compared<'a> {
-        if self.lists {
-            self.compare_lists(here, peer)
-        } else {
-            self.compare_pieces(here, peer)
-        }
+/// Compares the regions' responses to the scan that `cursor` describes.
+pub(super) fn compare_scans<'a>(cursor: &Cursor, here: &'a Scanned, peer: &'a Scanned) -> Compared<'a> {
+    if cursor.lists {
+        compare_lists(cursor, here, peer)
+    } else {
+        compare_pieces(cursor, here, peer)
     }
+}
 
-    fn compare_pieces<'a>(&self, here: &Scanned, peer: &Scanned) -> Compared<'a> {
-        let equal = here.pieces.iter().zip(&peer.pieces).take_while(|(a, b)| a == b).count();
-        let has_more = |side: &Scanned| side.pieces.len() > equal;
-        // A side that has merely run out of time says nothing about the other's further pieces.
-        let contradicts = |side: &Scanned, other| side.unreadable.is_some() || (has_more(other) && side.is_last);
-        let differs = (has_more(here) && has_more(peer)) || contradicts(here, peer) || contradicts(peer, here);
-        let equal = &here.pieces[..equal];
-        let bytes = if differs {
-            self.bytes / PIECES
-        } else {
-            self.bytes.saturating_mul(PIECES)
+fn compare_pieces<'a>(cursor: &Cursor, here: &Scanned, peer: &Scanned) -> Compared<'a> {
+    let equal = here.pieces.iter().zip(&peer.pieces).take_while(|(a, b)| a == b).count();
+    let has_more = |side: &Scanned| side.pieces.len() > equal;
+    // A side that has merely run out of time says nothing about the other's further pieces.
+    let contradicts = |side: &Scanned, other| side.unreadable.is_some() || (has_more(other) && side.is_last);
+    let differs = (has_more(here) && has_more(peer)) || contradicts(here, peer) || contradicts(peer, here);
+    let equal = &here.pieces[..equal];
+    let bytes = if differs {
+        cursor.bytes / PIECES
+    } else {
+        cursor.bytes.saturating_mul(PIECES)
+    };
+    Compared {
+        next: Cursor {
+            after: equal.last().map(|piece| &piece.last).or(cursor.after.as_ref()).cloned(),
+            bytes: bytes.clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX),
+            lists: bytes < PIECE_BYTES_MIN,
+            is_done: !differs && here.is_last && peer.is_last,
+        },
+        cells: equal.iter().map(|piece| piece.cells).sum(),
+        ..Compared::default()
+    }
+}
+
+fn compare_lists<'a>(cursor: &Cursor, here: &'a Scanned, peer: &'a Scanned) -> Compared<'a> {
+    let (mut ours, mut theirs) = (&here.cells[..], &peer.cells[..]);
+    let (mut out, mut last) = (Compared::default(), None);
+    loop {
+        // A cell is absent on one side only if that side has listed a later one, or has none left.
+        let order = match (ours.first(), theirs.first()) {
+            (Some(a), Some(b)) => read_order(&a.position).cmp(&read_order(&b.position)),
+            (Some(_), None) if peer.is_last => Ordering::Less,
+            (None, Some(_)) if here.is_last => Ordering::Greater,
+            _ => break,
         };
-        Compared {
-            next: Cursor {
-                after: equal.last().map(|piece| &piece.last).or(self.after.as_ref()).cloned(),
-                bytes: bytes.clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX),
-                lists: bytes < PIECE_BYTES_MIN,
-                is_done: !differs && here.is_last && peer.is_last,
-            },
-            cells: equal.iter().map(|piece| piece.cells).sum(),
-            ..Compared::default()
-        }
+        let a = order.is_le().then(|| ours.split_off_first()).flatten();
+        let b = order.is_ge().then(|| theirs.split_off_first()).flatten();
+        out.cells += 1;
+        out.mismatches.extend(Mismatch::of(a, b));
+        last = a.or(b).map(|cell| &cell.position);
     }
-
-    fn compare_lists<'a>(&self, here: &'a Scanned, peer: &'a Scanned) -> Compared<'a> {
-        let (mut ours, mut theirs) = (&here.cells[..], &peer.cells[..]);
-        let (mut out, mut last) = (Compared::default(), None);
-        loop {
-            // A cell is absent on one side only if that side has listed a later one, or has none left.
-            let order = match (ours.first(), theirs.first()) {
-                (Some(a), Some(b)) => read_order(&a.position).cmp(&read_order(&b.position)),
-                (Some(_), None) if peer.is_last => Ordering::Less,
-                (None, Some(_)) if here.is_last => Ordering::Greater,
-                _ => break,
-            };
-            let a = order.is_le().then(|| ours.split_off_first()).flatten();
-            let b = order.is_ge().then(|| theirs.split_off_first()).flatten();
-            out.cells += 1;
-            out.mismatches.extend(Mismatch::of(a, b));
-            last = a.or(b).map(|cell| &cell.position);
-        }
-        let sides = [(Side::Here, here, ours), (Side::Peer, peer, theirs)];
-        out.unreadable = sides
-            .into_iter()
-            .filter(|(_, _, left)| left.is_empty())
-            .find_map(|(side, scanned, _)| Some((side, scanned.unreadable.as_deref()?)));
-        // Differences tend to be adjacent, so lists grow while they find some.
-        let lists = !out.mismatches.is_empty();
-        out.next = Cursor {
-            after: last.or(self.after.as_ref()).cloned(),
-            bytes: if lists {
-                self.bytes.saturating_mul(2).clamp(PIECE_BYTES_MIN, LIST_BYTES_MAX)
-            } else {
-                PIECE_BYTES_MIN
-            },
-            lists,
-            is_done: out.unreadable.is_some() || (here.is_last && peer.is_last),
-        };
-        out
-    }
+    let sides = [(Side::Here, here, ours), (Side::Peer, peer, theirs)];
+    out.unreadable = sides
+        .into_iter()
+        .filter(|(_, _, left)| left.is_empty())
+        .find_map(|(side, scanned, _)| Some((side, scanned.unreadable.as_deref()?)));
+    // Differences tend to be adjacent, so lists grow while they find some.
+    let lists = !out.mismatches.is_empty();
+    out.next = Cursor {
+        after: last.or(cursor.after.as_ref()).cloned(),
+        bytes: if lists {
+            cursor.bytes.saturating_mul(2).clamp(PIECE_BYTES_MIN, LIST_BYTES_MAX)
+        } else {
+            PIECE_BYTES_MIN
+        },
+        lists,
+        is_done: out.unreadable.is_some() || (here.is_last && peer.is_last),
+    };
+    out
 }
 
 impl<'a> Mismatch<'a> {
@@ -194,8 +178,9 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use proptest::prelude::*;
+    use prost::Message;
     use std::collections::BTreeMap;
-    use tidemark_proto::replication::Piece;
+    use tidemark_proto::replication::{Piece, Position};
 
     /// Values by row. A cell is as large as the smallest piece, so that few cells need every level.
     type Table = BTreeMap<u16, u8>;
@@ -247,10 +232,10 @@ mod tests {
                     };
                 }
             }
-            let (mut cursor, mut found, mut cells) = (Cursor::start(), Vec::new(), 0);
+            let (mut cursor, mut found, mut cells) = (first_cursor(), Vec::new(), 0);
             while !cursor.is_done {
                 let (a, b) = (scan(&here, &cursor, pieces_max.0), scan(&peer, &cursor, pieces_max.1));
-                let compared = cursor.compare(&a, &b);
+                let compared = compare_scans(&cursor, &a, &b);
                 let rows = compared.mismatches.iter().map(|mismatch| &mismatch.cell.position.row);
                 found.extend(rows.map(|row| u16::from_be_bytes([row[0], row[1]])));
                 cells += compared.cells;
@@ -269,9 +254,9 @@ mod tests {
             unreadable: Some("corrupt".into()),
             ..Scanned::default()
         };
-        let mut compared = Cursor::start().compare(&failed, &failed);
+        let mut compared = compare_scans(&first_cursor(), &failed, &failed);
         while !compared.next.is_done {
-            compared = compared.next.compare(&failed, &failed);
+            compared = compare_scans(&compared.next, &failed, &failed);
         }
         assert_eq!(compared.unreadable, Some((Side::Here, "corrupt")));
     }

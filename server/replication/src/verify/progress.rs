@@ -1,12 +1,12 @@
 //! The state of a run, which is also its resume token: the rows that remain, and what has been found.
 
-use super::compare::{Compared, Cursor, Mismatch};
+use super::compare::{Compared, Mismatch, first_cursor};
 use super::messages::{range_of, rows_of};
-use super::{Difference, DifferenceKind, VerifyTotals};
+use super::{Difference, DifferenceKind};
 use bytes::Bytes;
 use prost::Message;
 use tidemark_base::{ReadSpec, Result, RowRange, TimestampRange};
-use tidemark_proto::replication::Rows;
+use tidemark_proto::replication::{Rows, Tally, Unit, VerifyToken};
 
 /// The units that share a cut.
 pub(super) const UNITS_MAX: usize = 16;
@@ -17,42 +17,13 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 /// What a listed difference takes besides its row and qualifier.
 const DIFFERENCE_OVERHEAD_BYTES: usize = 128;
 
-#[derive(Clone, PartialEq, Message)]
+/// The fields are those of [`VerifyToken`].
+#[derive(Clone, Default)]
 pub(super) struct Progress {
-    /// The units that are being compared.
-    #[prost(message, repeated, tag = "1")]
     pub(super) units: Vec<Unit>,
-    /// The rows that are not divided into units yet, ascending.
-    #[prost(message, repeated, tag = "2")]
     pub(super) queued: Vec<Rows>,
-    /// The rows for the second pass.
-    #[prost(message, repeated, tag = "3")]
     repaired: Vec<Rows>,
-    #[prost(message, required, tag = "4")]
     pub(super) tally: Tally,
-}
-
-/// Rows that lie within one tablet in both regions.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Unit {
-    #[prost(message, required, tag = "1")]
-    pub(super) rows: Rows,
-    #[prost(message, required, tag = "2")]
-    pub(super) cursor: Cursor,
-    /// The first and the last row that differed.
-    #[prost(message, optional, tag = "3")]
-    differing: Option<Rows>,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Tally {
-    #[prost(message, required, tag = "1")]
-    pub(super) totals: VerifyTotals,
-    /// The differences that the current pass has listed.
-    #[prost(uint32, tag = "2")]
-    listed: u32,
-    #[prost(bool, tag = "3")]
-    pub(super) rechecking: bool,
 }
 
 impl Progress {
@@ -62,6 +33,26 @@ impl Progress {
             queued: rows.into_iter().map(rows_of).collect(),
             ..Progress::default()
         }
+    }
+
+    pub(super) fn from_token(token: Bytes) -> Option<Progress> {
+        let token = VerifyToken::decode(token).ok()?;
+        Some(Progress {
+            units: token.units,
+            queued: token.queued,
+            repaired: token.repaired,
+            tally: token.tally,
+        })
+    }
+
+    pub(super) fn into_token(self) -> Bytes {
+        let token = VerifyToken {
+            units: self.units,
+            queued: self.queued,
+            repaired: self.repaired,
+            tally: self.tally,
+        };
+        token.encode_to_vec().into()
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -86,7 +77,7 @@ impl Progress {
             };
             self.units.push(Unit {
                 rows,
-                cursor: Cursor::start(),
+                cursor: first_cursor(),
                 differing: None,
             });
             let Some(split) = split else {

@@ -1,8 +1,8 @@
 //! Coordinates one call of a verification: chooses cuts, has both regions scan, and writes repairs.
 
-use super::compare::{Compared, Side};
+use super::compare::{Compared, Side, compare_scans};
 use super::messages::repair_ts;
-use super::progress::{Findings, Progress, UNITS_MAX, Unit, add};
+use super::progress::{Findings, Progress, UNITS_MAX, add};
 use super::region::{Verifier, blocked, check_link, no_tablet};
 use super::{DIFFERENCES_MAX, VerifyPage, VerifyRequest};
 use crate::call::{FromReply, PeerCall, PeerReply, TabletCall, call_tablet};
@@ -11,14 +11,13 @@ use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange};
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::replication::task::Step;
 use tidemark_proto::replication::{
-    Cut, Family, Pinned, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Task, Waiting,
+    Cut, Family, Pinned, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Task, Unit, Waiting,
 };
 
 use tidemark_tablet::EntryBatch;
@@ -87,7 +86,7 @@ fn starting_point(request: &VerifyRequest) -> Result<Progress> {
         let inside = |rows: RowRange| !rows.is_empty() && rows.intersect(&request.rows) == rows;
         !progress.is_done() && progress.units.len() <= UNITS_MAX && progress.remaining().all(inside)
     };
-    let progress = Progress::decode(request.resume.clone()).ok();
+    let progress = Progress::from_token(request.resume.clone());
     progress.filter(is_valid).ok_or_else(|| {
         Error::invalid(Reason::RequestInvalid, "the resume token is not from this verification")
             .action("pass the token of the previous response, and change nothing else")
@@ -320,7 +319,7 @@ impl<'a> Run<'a> {
             };
             let (here, peer) = (task(HERE, Side::Here), task(PEER, Side::Peer));
             let (here, peer): (Scanned, Scanned) = try_join(self.call(HERE, here), self.call(PEER, peer)).await?;
-            let compared = unit.cursor.compare(&here, &peer);
+            let compared = compare_scans(&unit.cursor, &here, &peer);
             if let Some(source) = source.filter(|_| !compared.mismatches.is_empty()) {
                 self.repair(unit, &compared, source, reached.cut).await?;
             }
@@ -404,6 +403,6 @@ fn page(view: &CatalogView, request: &VerifyRequest, mut progress: Progress, fin
         tablets_done: done.count() as u32,
         tablets: tablets.len() as u32,
         rechecking: progress.tally.rechecking,
-        next: (!progress.is_done()).then(|| progress.encode_to_vec().into()),
+        next: (!progress.is_done()).then(|| progress.into_token()),
     })
 }
