@@ -60,6 +60,7 @@ mod topology;
 mod view;
 
 pub use catalog::{Catalog, CatalogOptions};
+pub use codec::SharedRecord;
 pub use command::{Command, CommandOutput, LinkChange, MergeMode, NewTable, RoundStep};
 pub use copy::{Gap, Membership};
 pub use families::record::FamilyRecord;

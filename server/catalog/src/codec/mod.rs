@@ -29,8 +29,10 @@ use crate::access::SharedPolicy;
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, Response};
 use crate::families::TableFamilies;
 use crate::limits::COMMAND_BYTES_MAX;
-use crate::record::Identity;
+use crate::ownership::Ownership;
+use crate::record::{Identity, PeerRecord, TableRecord};
 use crate::request_id::RequestId;
+use crate::round::RoundPlan;
 use crate::serde_adapter;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -233,6 +235,27 @@ struct AccessJson<T> {
 pub(crate) fn decode_access(bytes: &[u8]) -> Result<SharedPolicy, Malformed> {
     Ok(from_versioned::<AccessJson<SharedPolicy>>(bytes)?.access)
 }
+
+/// A record that regions exchange in the JSON form in which the catalog stores it.
+pub trait SharedRecord: Serialize + DeserializeOwned {
+    /// Encodes the record for another region.
+    fn to_json(&self) -> Bytes {
+        to_bytes(self)
+    }
+
+    /// The inverse of [`SharedRecord::to_json`].
+    fn from_json(json: &[u8]) -> Result<Self, Error> {
+        serde_json::from_slice(json).map_err(|error| {
+            Error::invalid(Reason::Unsupported, format!("malformed catalog record: {error}"))
+                .action("check that the regions run compatible releases")
+        })
+    }
+}
+
+impl SharedRecord for Ownership {}
+impl SharedRecord for PeerRecord {}
+impl SharedRecord for RoundPlan {}
+impl SharedRecord for TableRecord {}
 
 /// Checks `v` before the other fields, so that a newer format is reported as such and not as malformed.
 fn from_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {

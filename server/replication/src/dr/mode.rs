@@ -3,12 +3,12 @@
 use super::peer::{check_epoch, owner_request};
 use super::{Owners, conflict, owned};
 use crate::call::PeerCall;
-use crate::link::round::{MemberState, from_json};
+use crate::link::round::MemberState;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result};
-use tidemark_catalog::{Ownership, OwnershipChange, TableRecord};
+use tidemark_catalog::{Ownership, OwnershipChange, SharedRecord, TableRecord};
 use tidemark_proto::replication::OwnerRequest;
 
 /// How long the peers may take to apply an epoch.
@@ -43,7 +43,7 @@ impl Owners {
             ..owner_request(table, ours.epoch)
         };
         let ownership = self.forward::<Bytes>(&ours.owner_name, PeerCall::SetMode, &request, SYNC_TIMEOUT * 3);
-        from_json(&ownership.await?)
+        Ownership::from_json(&ownership.await?)
     }
 
     pub(super) async fn set_mode_here(&self, table: &str, mode: ReplicationMode) -> Result<Ownership> {

@@ -6,14 +6,14 @@
 use super::{Owners, PUSH_TIMEOUT, conflict, owned};
 use crate::call::{FromReply, PeerCall, PeerReply, call_peer};
 use crate::link::admin::known_peer;
-use crate::link::round::{MemberState, to_json};
+use crate::link::round::MemberState;
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
-use tidemark_catalog::CatalogView;
+use tidemark_catalog::{CatalogView, SharedRecord};
 use tidemark_proto::replication::{self as wire, OwnerRequest};
 
 /// One of the variants of [`PeerCall`] that concern ownership.
@@ -102,7 +102,7 @@ impl Owners {
         // The state is taken first, so that the tablets have at least what the response says.
         let state = MemberState::of(&self.admin.catalog.view(), table);
         self.push(id).await?;
-        state.into_wire()
+        Ok(state.into_wire())
     }
 
     /// Handles [`PeerCall::AwaitCatchUp`].
@@ -123,7 +123,7 @@ impl Owners {
         let outcome = self.switch_here(&request.table, &request.to, timeout).await?;
         Ok(wire::SwitchoverOutcome {
             from: outcome.from,
-            ownership: to_json(&outcome.ownership)?,
+            ownership: outcome.ownership.to_json(),
             paused_micros: outcome.paused.as_micros() as u64,
         })
     }
@@ -136,7 +136,7 @@ impl Owners {
         } else {
             ReplicationMode::ActiveActive
         };
-        to_json(&self.set_mode_here(&request.table, mode).await?)
+        Ok(self.set_mode_here(&request.table, mode).await?.to_json())
     }
 
     /// Calls a peer once.

@@ -14,13 +14,13 @@
 use super::peer::{catch_up_request, check_epoch};
 use super::{Owners, conflict, owned};
 use crate::call::PeerCall;
-use crate::link::round::{MemberState, from_json, resync_action};
+use crate::link::round::{MemberState, resync_action};
 use futures::future::{join, try_join, try_join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, ErrorKind, Reason, RegionId, Result, TableId, WriteKind};
-use tidemark_catalog::{LinkRecord, LinkState, Ownership, OwnershipChange, Switchover, TableRecord};
+use tidemark_catalog::{LinkRecord, LinkState, Ownership, OwnershipChange, SharedRecord, Switchover, TableRecord};
 use tidemark_proto::replication as wire;
 
 const CATCH_UP_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ impl Owners {
         let outcome: wire::SwitchoverOutcome = outcome.await?;
         Ok(SwitchoverOutcome {
             from: outcome.from,
-            ownership: from_json(&outcome.ownership)?,
+            ownership: Ownership::from_json(&outcome.ownership)?,
             paused: Duration::from_micros(outcome.paused_micros),
         })
     }

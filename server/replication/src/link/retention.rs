@@ -194,7 +194,7 @@ impl LinkAdmin {
         // The state is taken first, so that the tablets have at least what the response says.
         let state = MemberState::of(&self.catalog.view(), name);
         self.push_schema(table.id, CHECK_TIMEOUT / 2).await?;
-        state.into_wire()
+        Ok(state.into_wire())
     }
 }
 

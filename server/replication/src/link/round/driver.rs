@@ -3,8 +3,8 @@
 //! Every node does so, because any of them may be the only one that reaches a peer. All but the catalog's leader are
 //! slow about it. While no round is unfinished, nothing is polled.
 
+use super::MemberState;
 use super::progress::Standing;
-use super::{MemberState, to_json};
 use crate::call::{PeerCall, call_peer};
 use crate::link::admin::{LinkAdmin, known_peer};
 use crate::link::location::Location;
@@ -19,8 +19,8 @@ use std::time::Duration;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
-    CatalogView, Command, FrozenTable, LinkChange, LinkRecord, PeerRecord, RoundStep, SyncPhase, SyncRecord,
-    TableFamilies, TableRecord,
+    CatalogView, Command, FrozenTable, LinkChange, LinkRecord, PeerRecord, RoundStep, SharedRecord, SyncPhase,
+    SyncRecord, TableFamilies, TableRecord,
 };
 use tidemark_proto::replication::{JoinRequest, StatusRequest};
 use tidemark_runtime::{CancellationToken, Tasks};
@@ -252,7 +252,7 @@ impl LinkAdmin {
         let state = self.ask(view, peer, PeerCall::RoundStatus(request)).await?;
         let mut standing = Standing::of(&state, here, round.id, link);
         if standing == Standing::Absent && leads(view, table, round) {
-            let request = join_request(view, table, round)?;
+            let request = join_request(view, table, round);
             standing = match self.ask(view, peer, PeerCall::JoinRound(request)).await {
                 Err(error) if error.reason() == Reason::Superseded => Standing::Superseded,
                 state => Standing::of(&state?, here, round.id, link),
@@ -289,7 +289,7 @@ fn leads(view: &CatalogView, table: &TableRecord, round: &SyncRecord) -> bool {
     round.phase == SyncPhase::Freezing && (round.coordinator == view.region || has_left)
 }
 
-fn join_request(view: &CatalogView, table: &TableRecord, round: &SyncRecord) -> Result<JoinRequest> {
+fn join_request(view: &CatalogView, table: &TableRecord, round: &SyncRecord) -> JoinRequest {
     let mut plan = round.plan.clone();
     let remains = |name: &String| *name == view.region_name || table.live_links().any(|(peer, _)| peer == name);
     plan.members.retain(|member| remains(&member.name));
@@ -299,11 +299,11 @@ fn join_request(view: &CatalogView, table: &TableRecord, round: &SyncRecord) -> 
         .tablets_of(table.id)
         .step_by(step)
         .map(|tablet| tablet.range.start.clone());
-    Ok(JoinRequest {
+    JoinRequest {
         table: table.name.clone(),
         round: round.id,
-        plan: to_json(&plan)?,
+        plan: plan.to_json(),
         families: TableFamilies::of(table).encode(),
         split_at: starts.filter(|start| !start.is_empty()).collect(),
-    })
+    }
 }

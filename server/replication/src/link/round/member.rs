@@ -1,7 +1,7 @@
 //! Serves the calls of a sync round: another member's, and those to a tablet.
 
+use super::MemberState;
 use super::families::reconcile;
-use super::{MemberState, from_json};
 use crate::call::{TabletCall, call_tablet};
 use crate::link::admin::LinkAdmin;
 use crate::protocol::{FamilyQuery, RegionIdentity};
@@ -10,7 +10,8 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
-    CatalogView, Command, LinkChange, MergeMode, NewTable, RoundPlan, Stamp, SyncPhase, TableFamilies, TableRecord,
+    CatalogView, Command, LinkChange, MergeMode, NewTable, RoundPlan, SharedRecord, Stamp, SyncPhase, TableFamilies,
+    TableRecord,
 };
 use tidemark_proto::replication::{self as wire, JoinRequest, StatusRequest, TabletSync};
 use tidemark_tablet::Tablet;
@@ -57,7 +58,7 @@ impl LinkAdmin {
             tracing::debug!(table = table.name, %error, "the sync round cannot advance yet");
         }
         if request.linearizable {
-            return self.survey_here(&view, &request.table).await.into_wire();
+            return Ok(self.survey_here(&view, &request.table).await.into_wire());
         }
         self.respond(&request.table).await
     }
@@ -82,7 +83,7 @@ impl LinkAdmin {
         self.catalog.read_barrier().await?;
         let view = self.catalog.view();
         check_peer(&view, from)?;
-        let plan: RoundPlan = from_json(&request.plan)?;
+        let plan = RoundPlan::from_json(&request.plan)?;
         self.check_members(&view, from, &request.table, &plan).await?;
         let families = TableFamilies::decode(&request.families)?;
         if let Some(table) = view.table(&request.table)
@@ -200,7 +201,7 @@ impl LinkAdmin {
         {
             state.had_rows = self.had_rows(&view, table.id, round.id).await.ok().flatten();
         }
-        state.into_wire()
+        Ok(state.into_wire())
     }
 
     /// Whether any tablet had rows when it froze for `round`; `None` until all have frozen.

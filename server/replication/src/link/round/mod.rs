@@ -25,11 +25,8 @@ pub(crate) mod progress;
 pub(crate) mod start;
 
 use crate::call::malformed;
-use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tidemark_base::{Error, Reason, Result};
-use tidemark_catalog::{CatalogView, LinkRecord, PeerRecord, TableRecord};
+use tidemark_base::Result;
+use tidemark_catalog::{CatalogView, LinkRecord, PeerRecord, SharedRecord, TableRecord};
 use tidemark_proto::replication as wire;
 
 /// What a region says about itself and one of its tables.
@@ -66,17 +63,17 @@ impl MemberState {
         }
     }
 
-    pub(crate) fn into_wire(self) -> Result<wire::MemberState> {
-        Ok(wire::MemberState {
+    pub(crate) fn into_wire(self) -> wire::MemberState {
+        wire::MemberState {
             name: self.name,
             region: self.region.into(),
             cluster_id: self.cluster_id,
             addresses: self.addresses,
-            peers: self.peers.iter().map(to_json).collect::<Result<_>>()?,
-            table: self.table.as_ref().map(to_json).transpose()?,
+            peers: self.peers.iter().map(PeerRecord::to_json).collect(),
+            table: self.table.as_ref().map(TableRecord::to_json),
             had_rows: self.had_rows,
             has_rows: self.has_rows,
-        })
+        }
     }
 
     pub(crate) fn from_wire(state: wire::MemberState) -> Result<MemberState> {
@@ -85,8 +82,12 @@ impl MemberState {
             region: u16::try_from(state.region).map_err(|_| malformed("the region ID is out of range"))?,
             cluster_id: state.cluster_id,
             addresses: state.addresses,
-            peers: state.peers.iter().map(|json| from_json(json)).collect::<Result<_>>()?,
-            table: state.table.as_deref().map(from_json).transpose()?,
+            peers: state
+                .peers
+                .iter()
+                .map(|json| PeerRecord::from_json(json))
+                .collect::<Result<_>>()?,
+            table: state.table.as_deref().map(TableRecord::from_json).transpose()?,
             had_rows: state.had_rows,
             has_rows: state.has_rows,
         })
@@ -134,19 +135,6 @@ impl MemberState {
         let (name, id) = (&self.name, self.region);
         format!("tidemark peer add {name} --region-id {id} --addresses {addresses}")
     }
-}
-
-/// Encodes a record of the catalog for a call, in its stored form.
-pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes> {
-    let json = serde_json::to_vec(value).map_err(|error| Error::internal(format!("cannot encode a round: {error}")));
-    json.map(Bytes::from)
-}
-
-pub(crate) fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
-    serde_json::from_slice(json).map_err(|error| {
-        Error::invalid(Reason::Unsupported, format!("malformed sync round: {error}"))
-            .action("check that the regions run compatible releases")
-    })
 }
 
 /// The advice for a link that only a resync restores. `good` is the region that has all the data.
