@@ -3,7 +3,7 @@
 
 use crate::generated;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CommitTs, Hlc, RegionId};
+use tidemark_base::{CommitTs, Hlc, RegionId, RowRange, limits};
 
 /// Fails with `violation` unless the rule holds.
 pub fn ensure(holds: bool, violation: &'static str) -> Result<(), Malformed> {
@@ -40,5 +40,23 @@ impl TryFrom<generated::CommitTs> for CommitTs {
             hlc: Hlc(record.hlc),
             region: region(record.region)?,
         })
+    }
+}
+
+impl From<&RowRange> for generated::RowRange {
+    fn from(range: &RowRange) -> generated::RowRange {
+        let RowRange { start, end } = range.clone();
+        generated::RowRange { start, end }
+    }
+}
+
+impl TryFrom<generated::RowRange> for RowRange {
+    type Error = Malformed;
+
+    fn try_from(generated::RowRange { start, end }: generated::RowRange) -> Result<RowRange, Malformed> {
+        // The range of one row ends at that row followed by a zero byte.
+        let longest = start.len().max(end.as_ref().map_or(0, |end| end.len()));
+        ensure(longest <= limits::ROW_BYTES_MAX + 1, "row key too long")?;
+        Ok(RowRange { start, end })
     }
 }

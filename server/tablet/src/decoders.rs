@@ -3,7 +3,7 @@
 
 use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
-use crate::apply::state::{ApplyState, TabletState, ack_key};
+use crate::apply::state::{Ack, ApplyState};
 use crate::command::Command;
 use crate::command::operation::{conditional, import, load, remote, retire, write};
 use crate::command::{cold, response};
@@ -13,11 +13,10 @@ use crate::peer::feed::FeedEntry;
 use crate::peer::late::LateList;
 use crate::peer::quarantine::{self, Entry};
 use crate::peer::reports;
+use crate::sync::deletes::Deletes;
 use crate::sync::filter::CopyFilter;
 use crate::sync::state::SyncState;
 use bytes::Bytes;
-use tidemark_base::{RegionId, RowRange};
-use tidemark_engine::{Engine, MemoryEngine};
 
 /// A fuzz target name, a description of the input, and a function that returns whether the bytes decode.
 pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
@@ -38,10 +37,11 @@ pub const DECODERS: &[Decoder] = &[
     ("remote-batch", "batch", remote_batch),
     ("remote-batch", "outcome", |b| RemoteOutcome::decode(b).is_ok()),
     ("tablet-state", "apply state", |b| ApplyState::decode(b).is_ok()),
-    ("tablet-state", "acknowledgement", acknowledgement),
+    ("tablet-state", "acknowledgement", |b| Ack::decode(b).is_ok()),
+    ("tablet-state", "deletes", |b| Deletes::decode(b).is_ok()),
     ("tablet-state", "cursor", |b| Cursor::decode(b).is_ok()),
     ("tablet-state", "retention report", |b| reports::decode(b).is_ok()),
-    ("tablet-state", "quarantine entry", |b| Entry::decode(&owned(b)).is_ok()),
+    ("tablet-state", "quarantine entry", |b| Entry::decode(b).is_ok()),
     ("tablet-state", "quarantine key", |b| quarantine::parse_key(b).is_ok()),
     ("tablet-state", "request ID", |b| {
         StoredResponse::decode(&owned(b)).is_ok()
@@ -86,15 +86,6 @@ fn remote_batch(bytes: &[u8]) -> bool {
     };
     assert_eq!(RemoteBatch::decode(&batch.encode()).ok(), Some(batch));
     true
-}
-
-/// Decodes an acknowledgement through `TabletState::load`, its only reader.
-fn acknowledgement(bytes: &[u8]) -> bool {
-    let engine = MemoryEngine::new();
-    let mut batch = engine.write_batch();
-    batch.put_state(&ack_key(RegionId(2)), bytes);
-    let written = batch.commit();
-    written.is_ok() && TabletState::load(&engine, RowRange::all()).is_ok()
 }
 
 /// Decodes an apply response, as stored with a request ID.

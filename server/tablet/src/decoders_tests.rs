@@ -5,7 +5,6 @@ use crate::EntryBatch;
 use crate::apply::batch_request_ids::{KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestIdParams;
-use crate::apply::state::Ack;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, discard, pin, record_backup, record_copy,
     replay, set_schema,
@@ -17,8 +16,8 @@ use crate::peer::quarantine::EntryContent;
 use crate::peer::retention::tests::example as retention;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
-    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, Hlc, PackedBatch, Reason, Scope, TableSchema,
-    TimestampRange,
+    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, Hlc, PackedBatch, Reason, RegionId, RowRange, Scope,
+    TableSchema, TimestampRange, TombstoneRef,
 };
 use tidemark_records::cold_command::RecordBackup;
 
@@ -281,6 +280,14 @@ fn state_records() {
         keys: KeyInterval::of(batch().rows()).unwrap(),
         fingerprint: Fingerprint::of(batch().rows()),
     };
+    let mut deletes = Deletes::default();
+    for tombstone in retention().tombstones() {
+        deletes.add_tombstone(&tombstone);
+        deletes.add_tombstone(&TombstoneRef {
+            scope: Scope::Row,
+            ..tombstone
+        });
+    }
     let state = |name, bytes: Vec<u8>| example("tablet-state", name, bytes);
     corpus::holds(&[
         example("tablet-state", "retention-report", reports::encode(&retention().report)),
@@ -288,6 +295,7 @@ fn state_records() {
         state("acknowledgement", ack.encode()),
         state("retirement", retired.encode()),
         state("sync-state", SyncState::default().encode()),
+        state("deletes", deletes.encode()),
         state("late-list", LateList::default().encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),

@@ -55,7 +55,7 @@
 //!   docs/internals/formats/commands.md. The nodes of a group may run different releases (ADR 71).
 //! - A feed record: update the grammar in `peer/feed.rs` and docs/internals/formats/feed.md. A peer may be two releases
 //!   apart.
-//! - A state record: update the grammar in `apply/state.rs`. Existing data directories must still open.
+//! - A state record: update proto/tidemark/storage/v1/state.proto. Existing data directories must still open.
 
 mod apply;
 mod clock_lead;
@@ -102,13 +102,13 @@ pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use peer::write_request_id::{ConditionalRequestId, WriteRequestId};
 pub use read::{ReadEnd, spawn_scan};
-pub use scrub::{FileCursor, FilesVerified};
+pub use scrub::FilesVerified;
 pub use settings::TabletSettings;
 #[cfg(any(test, feature = "testing"))]
 pub use storage::factory::MemoryFactory;
 pub use storage::factory::{EngineFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
-pub use sync::state::{CopyProgress, SyncStatus};
+pub use sync::state::SyncStatus;
 pub use tablet::backup::{BackupMark, BackupPage, BackupPageRequest, BackupPosition};
 pub use tablet::{
     CheckAndMutate, LatePage, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome,
@@ -122,3 +122,4 @@ pub use tidemark_engine::{
     Access, CancelCheck, CellCursor, Engine, EngineError, EntryPage, FeedRecord, Fingerprint, FingerprintCursor,
     RangeDigest,
 };
+pub use tidemark_records::CopyProgress;

@@ -13,7 +13,6 @@ const VERBS: &[&str] = &["decode", "parse", "unpack", "decompress", "checked"];
 /// Decoders that are not registered, each with the reason.
 pub const UNLISTED: &[(&str, &str)] = &[
     ("command::parse_json", "checks a length and calls serde_json"),
-    ("Ack::decode", "called by the tablet's registered state decoder"),
     ("store::checked", "called by the catalog's registered `store::load`"),
     ("snapshot::decode_begin", "called by the registered snapshot decoders"),
     ("snapshot::decode_chunk", "called by the registered snapshot decoders"),
@@ -51,7 +50,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "Ledger::decode",
         "converts a generated message that this replica wrote; it only schedules work",
     ),
-    ("Backups::decode", "any multiple of 16 bytes is valid"),
+    ("Backups::decode", "calls the protobuf decoder and checks a count"),
     ("record_key::parse_start", "any 8 bytes are valid"),
     (
         "record_key::parse_partition",

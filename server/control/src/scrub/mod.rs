@@ -18,12 +18,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::codec::Reader;
 use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
 use tidemark_records::resume;
 use tidemark_runtime::metrics::{Counter, Gauge, GaugeFamily};
 use tidemark_runtime::{CancellationToken, Metrics, SharedClock};
-use tidemark_tablet::{FileCursor, Tablet};
+use tidemark_tablet::Tablet;
 use tracing::info;
 
 /// A step ends with the file that reaches this size.
@@ -204,17 +203,11 @@ impl Scrubber {
     }
 
     async fn verify_files(&self, id: TabletId, cursor: &[u8]) -> Result<ScrubReply> {
-        let mut reader = Reader::new(cursor);
-        let cursor = FileCursor {
-            file: reader.u64().unwrap_or(0),
-            bytes_left: reader.u64().unwrap_or(0),
-        };
         let verified = self.replica(id)?.verify_files(cursor, FILE_STEP_BYTES).await?;
         self.metrics.verified_bytes.add(verified.bytes);
-        let encode = |next: FileCursor| [next.file.to_le_bytes(), next.bytes_left.to_le_bytes()].concat();
         Ok(ScrubReply {
             bytes: verified.bytes,
-            next: verified.next.map(encode).unwrap_or_default().into(),
+            next: verified.next,
             ..ScrubReply::default()
         })
     }

@@ -22,7 +22,7 @@ use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
 use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_PURGED, KEY_SYNC};
 use crate::sync::deletes::Part;
-use crate::sync::state::{SyncState, store_recent};
+use crate::sync::state::SyncState;
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -154,13 +154,13 @@ impl<'a> ApplyContext<'a> {
     fn summarize_limit(&mut self, limit: &VersionLimit) {
         self.state.note_limit(limit);
         let part = self.state.recent_deletes.add_limit(limit);
-        store_recent(&mut *self.batch, &self.state.recent_deletes, part);
+        self.state.recent_deletes.store_part(&mut *self.batch, part);
     }
 
     fn summarize_tombstone(&mut self, tombstone: &TombstoneRef<'_>) {
         self.state.note_delete(tombstone.commit_ts);
         let part = self.state.recent_deletes.add_tombstone(tombstone);
-        store_recent(&mut *self.batch, &self.state.recent_deletes, part);
+        self.state.recent_deletes.store_part(&mut *self.batch, part);
     }
 
     /// Moves the deletes at or below `hlc` to the summary of purged ones.
@@ -171,13 +171,11 @@ impl<'a> ApplyContext<'a> {
         }
         let changed = purged.buckets.keys().map(|bucket| Part::Bucket(*bucket));
         for part in changed.chain([Part::Ranges]) {
-            store_recent(&mut *self.batch, &recent, part);
+            recent.store_part(&mut *self.batch, part);
         }
         self.state.recent_deletes = recent;
         Arc::make_mut(&mut self.state.purged_deletes).add_all(purged);
-        let mut value = Vec::new();
-        self.state.purged_deletes.put(&mut value);
-        self.batch.put_state(KEY_PURGED, &value);
+        self.batch.put_state(KEY_PURGED, &self.state.purged_deletes.encode());
     }
 
     /// Changes and stores the sync state.
@@ -224,7 +222,7 @@ impl<'a> ApplyContext<'a> {
             .collect();
         entry_batch.visit_tombstones(|tombstone| _ = changed.insert(recent.add_tombstone(&tombstone)));
         for part in changed {
-            store_recent(&mut *self.batch, recent, part);
+            recent.store_part(&mut *self.batch, part);
         }
         self.state.apply_state.rows_applied += 1;
         Ok(())

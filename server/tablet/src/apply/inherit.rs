@@ -2,10 +2,6 @@
 //!
 //! The result depends only on the parent's final state (INV-21), and becomes durable in one flush. A crash before that
 //! leaves the clone, and the next open starts over.
-//!
-//! ```text
-//! 'l' := rows u64      the part of the apply state's `rows_applied` that other tablets report
-//! ```
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::TabletState;
@@ -16,6 +12,7 @@ use std::sync::Arc;
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::narrowed_cursor;
 use tidemark_engine::{Engine, EngineError};
+use tidemark_records as records;
 
 /// Does nothing unless the engine holds a retirement that names this tablet as a child. Blocks.
 pub(crate) fn run(engine: &dyn Engine, descriptor: &TabletDescriptor) -> Result<(), EngineError> {
@@ -58,7 +55,8 @@ fn rewrite(ctx: &mut ApplyContext<'_>, retirement: Retirement, is_left: bool) ->
     let reported = remote_rows(ctx.state) + if is_left { local_rows } else { 0 };
     let elsewhere = ctx.state.apply_state.rows_applied.saturating_sub(reported);
     ctx.state.rows_elsewhere = elsewhere;
-    ctx.batch().put_state(KEY_ROWS_ELSEWHERE, &elsewhere.to_le_bytes());
+    let record = records::RowsElsewhere { rows: elsewhere };
+    ctx.batch().put_state(KEY_ROWS_ELSEWHERE, &records::encode(&record));
 
     if let Some(mut round) = ctx.state.sync.round.clone() {
         for copy in Arc::make_mut(&mut round).copies.values_mut() {

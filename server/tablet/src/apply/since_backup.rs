@@ -1,15 +1,13 @@
 //! [`SinceBackup`]: bounds on the row entries that a tablet has applied since a backup began (INV-83).
 //!
-//! ```text
-//! since_backup := row_hlc u64 | delete_hlc u64 | is_late u8 | changes_limit u8
-//! ```
 //! A backup finds its changes by them. They hold whatever brought the entries: a client, a lagging peer, a copy or a
 //! repair.
 
 use crate::apply::state::TabletState;
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{CommitTs, Hlc, VersionLimit};
 use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_records as records;
 
 /// What has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,23 +36,27 @@ impl SinceBackup {
         self.is_late |= other.is_late;
         self.changes_limit |= other.changes_limit;
     }
+}
 
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.extend(
-            [self.row_hlc, self.delete_hlc]
-                .map(|hlc| hlc.0.to_le_bytes())
-                .as_flattened(),
-        );
-        out.extend([self.is_late, self.changes_limit].map(u8::from));
+impl From<SinceBackup> for records::SinceBackup {
+    fn from(since: SinceBackup) -> records::SinceBackup {
+        records::SinceBackup {
+            row_hlc: since.row_hlc.0,
+            delete_hlc: since.delete_hlc.0,
+            is_late: since.is_late,
+            changes_limit: since.changes_limit,
+        }
     }
+}
 
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<SinceBackup, Malformed> {
-        Ok(SinceBackup {
-            row_hlc: Hlc(r.u64()?),
-            delete_hlc: Hlc(r.u64()?),
-            is_late: r.u8()? != 0,
-            changes_limit: r.u8()? != 0,
-        })
+impl From<records::SinceBackup> for SinceBackup {
+    fn from(record: records::SinceBackup) -> SinceBackup {
+        SinceBackup {
+            row_hlc: Hlc(record.row_hlc),
+            delete_hlc: Hlc(record.delete_hlc),
+            is_late: record.is_late,
+            changes_limit: record.changes_limit,
+        }
     }
 }
 

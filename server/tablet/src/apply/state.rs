@@ -4,11 +4,10 @@
 //! It is stored in the engine's state records, atomically with the row entries. [`TabletState`] is the in-memory copy,
 //! owned by apply. `state_keys.rs` lists the records.
 
-use crate::apply::batch_request_ids::{self, BatchRequestIds, WrittenInterval};
+use crate::apply::batch_request_ids::{BatchRequestIds, WrittenInterval};
 use crate::apply::epochs::EntryBounds;
 use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
 use crate::apply::since_backup::SinceBackup;
-use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::command::operation::retire::Retirement;
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::late::LateList;
@@ -21,7 +20,7 @@ use crate::state_keys::{
     PREFIX_REQUEST_ID,
 };
 use crate::sync::deletes::Deletes;
-use crate::sync::state::{SyncState, load_recent};
+use crate::sync::state::SyncState;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +28,7 @@ use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, Hlc, RegionId, RowRange, TableSchema};
 use tidemark_consensus::{AppliedState, StateMachineFault};
 use tidemark_engine::Engine;
+use tidemark_records as records;
 use tidemark_runtime::mutant;
 
 /// Page size for loading small records.
@@ -83,49 +83,40 @@ impl ApplyState {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        out.extend_from_slice(&self.hlc_max.0.to_le_bytes());
-        put_commit_ts(&mut out, self.last_commit_ts);
-        for value in [
-            self.closed_hlc.0,
-            self.feed_first,
-            self.feed_next,
-            self.last_rows_seq,
-            self.rows_applied,
-        ] {
-            out.extend_from_slice(&value.to_le_bytes());
-        }
-        put_commit_ts(&mut out, self.purge_horizon);
-        out.extend_from_slice(&self.entries.epoch.to_le_bytes());
-        out.extend_from_slice(&self.entries.hlc.0.to_le_bytes());
-        out.extend_from_slice(&self.entries.older_hlc.0.to_le_bytes());
-        self.since_backup.put(&mut out);
-        out
+        records::encode(&records::ApplyState {
+            hlc_max: self.hlc_max.0,
+            last_commit_ts: self.last_commit_ts.into(),
+            closed_hlc: self.closed_hlc.0,
+            feed_first: self.feed_first,
+            feed_next: self.feed_next,
+            last_rows_seq: self.last_rows_seq,
+            rows_applied: self.rows_applied,
+            purge_horizon: self.purge_horizon.into(),
+            entries_epoch: self.entries.epoch,
+            entries_hlc: self.entries.hlc.0,
+            older_epochs_hlc: self.entries.older_hlc.0,
+            since_backup: self.since_backup.into(),
+        })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<ApplyState, Malformed> {
-        let mut r = Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not an apply state of format 1"));
-        }
-        let apply_state = ApplyState {
-            hlc_max: Hlc(r.u64()?),
-            last_commit_ts: get_commit_ts(&mut r)?,
-            closed_hlc: Hlc(r.u64()?),
-            feed_first: r.u64()?,
-            feed_next: r.u64()?,
-            last_rows_seq: r.u64()?,
-            rows_applied: r.u64()?,
-            purge_horizon: get_commit_ts(&mut r)?,
+        let record: records::ApplyState = records::decode(bytes)?;
+        Ok(ApplyState {
+            hlc_max: Hlc(record.hlc_max),
+            last_commit_ts: record.last_commit_ts.try_into()?,
+            closed_hlc: Hlc(record.closed_hlc),
+            feed_first: record.feed_first,
+            feed_next: record.feed_next,
+            last_rows_seq: record.last_rows_seq,
+            rows_applied: record.rows_applied,
+            purge_horizon: record.purge_horizon.try_into()?,
             entries: EntryBounds {
-                epoch: r.u32()?,
-                hlc: Hlc(r.u64()?),
-                older_hlc: Hlc(r.u64()?),
+                epoch: record.entries_epoch,
+                hlc: Hlc(record.entries_hlc),
+                older_hlc: Hlc(record.older_epochs_hlc),
             },
-            since_backup: SinceBackup::read(&mut r)?,
-        };
-        expect_end(&r)?;
-        Ok(apply_state)
+            since_backup: record.since_backup.into(),
+        })
     }
 }
 
@@ -144,35 +135,26 @@ pub(crate) struct Ack {
 
 impl Ack {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        for value in [
-            self.seq,
-            self.hlc.0,
-            self.quarantine.rows,
-            self.quarantine.complete_hlc.0,
-        ] {
-            out.extend_from_slice(&value.to_le_bytes());
-        }
-        out.extend_from_slice(&self.epoch.to_le_bytes());
-        out
+        records::encode(&records::Ack {
+            seq: self.seq,
+            hlc: self.hlc.0,
+            epoch: self.epoch,
+            quarantined_rows: self.quarantine.rows,
+            complete_hlc: self.quarantine.complete_hlc.0,
+        })
     }
 
-    fn decode(bytes: &[u8]) -> Result<Ack, Malformed> {
-        let mut r = Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not an acknowledgement of format 1"));
-        }
-        let ack = Ack {
-            seq: r.u64()?,
-            hlc: Hlc(r.u64()?),
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Ack, Malformed> {
+        let record: records::Ack = records::decode(bytes)?;
+        Ok(Ack {
+            seq: record.seq,
+            hlc: Hlc(record.hlc),
+            epoch: record.epoch,
             quarantine: PeerQuarantine {
-                rows: r.u64()?,
-                complete_hlc: Hlc(r.u64()?),
+                rows: record.quarantined_rows,
+                complete_hlc: Hlc(record.complete_hlc),
             },
-            epoch: r.u32()?,
-        };
-        expect_end(&r)?;
-        Ok(ack)
+        })
     }
 }
 
@@ -249,7 +231,8 @@ impl TabletState {
             state.retirement = Some(Retirement::decode(&bytes).map_err(corrupt)?);
         }
         if let Some(bytes) = engine.state(KEY_ROWS_ELSEWHERE).map_err(fault)? {
-            state.rows_elsewhere = Reader::new(&bytes).u64().map_err(corrupt)?;
+            let record: records::RowsElsewhere = records::decode(&bytes).map_err(|error| corrupt(error.into()))?;
+            state.rows_elsewhere = record.rows;
         }
         engine.set_purge_horizon(state.apply_state.purge_horizon);
         state.load_lists(engine)?;
@@ -262,10 +245,10 @@ impl TabletState {
             self.sync = Arc::new(SyncState::decode(&bytes).map_err(corrupt)?);
         }
         if let Some(bytes) = engine.state(KEY_PURGED).map_err(fault)? {
-            self.purged_deletes = Arc::new(Deletes::read(&mut Reader::new(&bytes)).map_err(corrupt)?);
+            self.purged_deletes = Arc::new(Deletes::decode(&bytes).map_err(corrupt)?);
         }
         for_each(engine, PREFIX_RECENT, PAGE, |key, value| {
-            load_recent(&mut self.recent_deletes, key, value)
+            self.recent_deletes.load_part(key, value)
         })
     }
 
@@ -425,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn apply_state_has_the_documented_bytes() {
+    fn the_apply_state_round_trips() {
         let apply_state = ApplyState {
             hlc_max: Hlc(1),
             last_commit_ts: CommitTs {
@@ -454,20 +437,14 @@ mod tests {
                 changes_limit: false,
             },
         };
-        let mut golden = vec![1, 1, 0, 0, 0, 0, 0, 0, 0];
-        golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3]);
-        for value in [4u64, 5, 6, 7, 8] {
-            golden.extend_from_slice(&value.to_le_bytes());
-        }
-        golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0]);
-        golden.extend_from_slice(&[10, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0]);
-        golden.extend_from_slice(&[13, 0, 0, 0, 0, 0, 0, 0, 14, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
-        assert_eq!(apply_state.encode(), golden);
-        assert_eq!(ApplyState::decode(&golden).unwrap(), apply_state);
+        let bytes = apply_state.encode();
+        assert_eq!(ApplyState::decode(&bytes).unwrap(), apply_state);
+        // A record that is cut between two fields is valid protobuf, but must not read as zeros.
+        assert!((0..bytes.len()).all(|len| ApplyState::decode(&bytes[..len]).is_err()));
     }
 
     #[test]
-    fn acknowledgements_have_the_documented_bytes() {
+    fn an_acknowledgement_round_trips() {
         let ack = Ack {
             seq: 1,
             hlc: Hlc(2),
@@ -477,13 +454,7 @@ mod tests {
                 complete_hlc: Hlc(4),
             },
         };
-        let mut golden = vec![1];
-        for value in [1u64, 2, 3, 4] {
-            golden.extend_from_slice(&value.to_le_bytes());
-        }
-        golden.extend_from_slice(&[5, 0, 0, 0]);
-        assert_eq!(ack.encode(), golden);
-        assert_eq!(Ack::decode(&golden).unwrap(), ack);
+        assert_eq!(Ack::decode(&ack.encode()).unwrap(), ack);
     }
 
     #[test]

@@ -9,8 +9,6 @@
 //! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints
 //!                 | request ID kind u8 | [request ID (peer/write_request_id.rs)] | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
-//! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
-//!                 | duplicate u8 | late_below u32 | promoted u32
 //! ```
 //! `first_seq..=last_seq` is the range of feed records that the message covers, even if none has rows for this tablet,
 //! so that the cursors of all tablets under a stream advance. The first message starts at 1 (or after the last
@@ -32,6 +30,7 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, Hlc, PackedBatch, RowRange, limits};
 use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_records as records;
 
 /// Maximum size of an encoded remote batch: one maximum-size record, or a message of several small ones.
 pub const REMOTE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX + (4 << 20);
@@ -283,41 +282,32 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
 }
 
 impl RemoteOutcome {
-    /// Encodes the outcome in the format given in the module documentation.
+    /// Encodes the outcome as a `tidemark.storage.v1.RemoteOutcome`.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![1];
-        let values = [
-            self.contiguous_seq,
-            self.complete_hlc.0,
-            self.rows_applied,
-            self.rows_quarantined_now,
-        ];
-        for value in values {
-            out.extend_from_slice(&value.to_le_bytes());
-        }
-        out.push(u8::from(self.duplicate));
-        out.extend_from_slice(&self.late_below.to_le_bytes());
-        out.extend_from_slice(&self.promoted.to_le_bytes());
-        out.into()
+        let record = records::RemoteOutcome {
+            contiguous_seq: self.contiguous_seq,
+            complete_hlc: self.complete_hlc.0,
+            rows_applied: self.rows_applied,
+            rows_quarantined_now: self.rows_quarantined_now,
+            duplicate: self.duplicate,
+            late_below: self.late_below,
+            promoted: self.promoted,
+        };
+        records::encode(&record).into()
     }
 
     /// The inverse of [`RemoteOutcome::encode`].
     pub fn decode(bytes: &[u8]) -> Result<RemoteOutcome, Malformed> {
-        let mut r = Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a remote outcome of format 1"));
-        }
-        let outcome = RemoteOutcome {
-            contiguous_seq: r.u64()?,
-            complete_hlc: Hlc(r.u64()?),
-            rows_applied: r.u64()?,
-            rows_quarantined_now: r.u64()?,
-            duplicate: r.u8()? != 0,
-            late_below: r.u32()?,
-            promoted: r.u32()?,
-        };
-        expect_end(&r)?;
-        Ok(outcome)
+        let record: records::RemoteOutcome = records::decode(bytes)?;
+        Ok(RemoteOutcome {
+            contiguous_seq: record.contiguous_seq,
+            complete_hlc: Hlc(record.complete_hlc),
+            rows_applied: record.rows_applied,
+            rows_quarantined_now: record.rows_quarantined_now,
+            duplicate: record.duplicate,
+            late_below: record.late_below,
+            promoted: record.promoted,
+        })
     }
 }
 

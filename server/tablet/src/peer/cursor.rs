@@ -4,16 +4,15 @@
 //! ```text
 //! seq:   1 2 3 4 5 6 7 8 9 …                contiguous_seq = 4: everything up to 4 is applied
 //!        # # # # . # # . .                  ahead = [(6, 7)]: applied too, but 5 is missing
-//! cursor := 0x01 | range | contiguous_seq u64 | applied_hlc u64 | rows_applied u64 | unreadable_seq u64
-//!           | applied_epoch u32 | ahead: n u8, n x (first u64, last u64, closed_hlc u64, closed_epoch u32)
 //! stream id := region u16 big endian | tablet u64 big endian            (in keys, so that bytes order as ids do)
 //! ```
 //! A message covers a range of sequence numbers and carries the origin's closed timestamp as of the end of that range.
 //! The watermark advances to that hlc and epoch when the range joins the contiguous prefix.
 
-use crate::command::codec::{expect_end, get_range, put_range};
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Hlc, RegionId, RowRange};
+use tidemark_records as records;
+use tidemark_records::field::ensure;
 use tidemark_runtime::mutant;
 
 /// Maximum number of out-of-order ranges tracked per stream. The shipper has fewer messages in flight than this.
@@ -192,48 +191,41 @@ impl Cursor {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        put_range(&mut out, &self.range);
-        for value in [
-            self.contiguous_seq,
-            self.applied_hlc.0,
-            self.rows_applied,
-            self.unreadable_seq,
-        ] {
-            out.extend_from_slice(&value.to_le_bytes());
-        }
-        out.extend_from_slice(&self.applied_epoch.to_le_bytes());
-        out.push(u8::try_from(self.ahead.len()).expect("bounded by AHEAD_MAX"));
-        for received in &self.ahead {
-            for value in [received.first, received.last, received.closed_hlc.0] {
-                out.extend_from_slice(&value.to_le_bytes());
-            }
-            out.extend_from_slice(&received.closed_epoch.to_le_bytes());
-        }
-        out
+        let ahead = self.ahead.iter().map(|range| records::stream_cursor::Received {
+            first: range.first,
+            last: range.last,
+            closed_hlc: range.closed_hlc.0,
+            closed_epoch: range.closed_epoch,
+        });
+        records::encode(&records::StreamCursor {
+            range: (&self.range).into(),
+            contiguous_seq: self.contiguous_seq,
+            applied_hlc: self.applied_hlc.0,
+            applied_epoch: self.applied_epoch,
+            rows_applied: self.rows_applied,
+            unreadable_seq: self.unreadable_seq,
+            ahead: ahead.collect(),
+        })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Cursor, Malformed> {
-        let mut r = Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a stream cursor of format 1"));
-        }
-        let mut cursor = Cursor::new(get_range(&mut r)?);
-        cursor.contiguous_seq = r.u64()?;
-        cursor.applied_hlc = Hlc(r.u64()?);
-        cursor.rows_applied = r.u64()?;
-        cursor.unreadable_seq = r.u64()?;
-        cursor.applied_epoch = r.u32()?;
-        for _ in 0..r.u8()? {
-            cursor.ahead.push(ReceivedRange {
-                first: r.u64()?,
-                last: r.u64()?,
-                closed_hlc: Hlc(r.u64()?),
-                closed_epoch: r.u32()?,
-            });
-        }
-        expect_end(&r)?;
-        Ok(cursor)
+        let record: records::StreamCursor = records::decode(bytes)?;
+        ensure(record.ahead.len() <= AHEAD_MAX, "too many out-of-order ranges")?;
+        let ahead = record.ahead.iter().map(|range| ReceivedRange {
+            first: range.first,
+            last: range.last,
+            closed_hlc: Hlc(range.closed_hlc),
+            closed_epoch: range.closed_epoch,
+        });
+        Ok(Cursor {
+            range: record.range.try_into()?,
+            contiguous_seq: record.contiguous_seq,
+            applied_hlc: Hlc(record.applied_hlc),
+            applied_epoch: record.applied_epoch,
+            rows_applied: record.rows_applied,
+            unreadable_seq: record.unreadable_seq,
+            ahead: ahead.collect(),
+        })
     }
 }
 
@@ -272,21 +264,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_has_the_documented_bytes() {
+    fn a_cursor_round_trips() {
         let mut cursor = Cursor::new(RowRange::row(b"a"));
         receive(&mut cursor, 1, 2);
         receive(&mut cursor, 4, 4);
-        let mut golden = vec![1, 1, b'a', 1, 2, b'a', 0];
-        for value in [2u64, 20, 0, 0] {
-            golden.extend_from_slice(&value.to_le_bytes());
-        }
-        golden.extend_from_slice(&[2, 0, 0, 0, 1]);
-        for value in [4u64, 4, 40] {
-            golden.extend_from_slice(&value.to_le_bytes());
-        }
-        golden.extend_from_slice(&[4, 0, 0, 0]);
-        assert_eq!(cursor.encode(), golden);
-        assert_eq!(Cursor::decode(&golden).unwrap(), cursor);
+        assert_eq!(Cursor::decode(&cursor.encode()).unwrap(), cursor);
     }
 
     proptest! {

@@ -1,23 +1,19 @@
 //! The list of late writes: what an old primary wrote and had not shipped when this region took over (R21, ADR 52).
 //!
-//! ```text
-//! 'w'                  late list := 0x01 | first u64 | next u64 | charged u64 | listed u64 | omitted u64
-//!                                   | omitted_from_ms u64 | omitted_through_ms u64 | n varint, n x hash u64
-//! 'u' | number u64 be  an entry batch of late cells and tombstones, for the numbers in first..next
-//! ```
 //! INV-81: every late mutation that the feed delivers is listed or counted exactly once, in the batch that applies it.
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::{TabletState, fault, for_each};
-use crate::command::codec::expect_end;
 use crate::state_keys::{KEY_LATE, PREFIX_LATE};
 use crate::sync::state::Received;
 use bytes::Bytes;
-use tidemark_base::codec::{Malformed, Reader, put_varint};
+use tidemark_base::codec::Malformed;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, CommitTs, Scope, TombstoneRef};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_records as records;
+use tidemark_records::field::ensure;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The limit of a tablet's list: about 500,000 numeric cells. It is not a setting, because apply reads none (INV-21).
@@ -60,7 +56,7 @@ impl LateTotals {
     }
 }
 
-/// The state record `'w'`.
+/// The entry batches `first..next`, each in a state record of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LateList {
     first: u64,
@@ -73,43 +69,36 @@ pub(crate) struct LateList {
 
 impl LateList {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let totals = &self.totals;
-        let positions = [self.first, self.next, self.charged];
-        let counts = [
-            totals.listed,
-            totals.omitted,
-            totals.omitted_from_ms,
-            totals.omitted_through_ms,
-        ];
-        let mut out = vec![1];
-        out.extend(positions.iter().chain(&counts).flat_map(|word| word.to_le_bytes()));
-        put_varint(&mut out, self.hashes.len() as u64);
-        out.extend(self.hashes.iter().flat_map(|word| word.to_le_bytes()));
-        out
+        records::encode(&records::LateList {
+            first: self.first,
+            next: self.next,
+            charged: self.charged,
+            listed: self.totals.listed,
+            omitted: self.totals.omitted,
+            omitted_from_ms: self.totals.omitted_from_ms,
+            omitted_through_ms: self.totals.omitted_through_ms,
+            hashes: self.hashes.clone(),
+        })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<LateList, Malformed> {
-        let r = &mut Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a late list of format 1"));
-        }
-        let mut list = LateList {
-            first: r.u64()?,
-            next: r.u64()?,
-            charged: r.u64()?,
+        let record: records::LateList = records::decode(bytes)?;
+        ensure(
+            record.hashes.len() <= HASHES_MAX,
+            "too many hashes of late entry batches",
+        )?;
+        Ok(LateList {
+            first: record.first,
+            next: record.next,
+            charged: record.charged,
             totals: LateTotals {
-                listed: r.u64()?,
-                omitted: r.u64()?,
-                omitted_from_ms: r.u64()?,
-                omitted_through_ms: r.u64()?,
+                listed: record.listed,
+                omitted: record.omitted,
+                omitted_from_ms: record.omitted_from_ms,
+                omitted_through_ms: record.omitted_through_ms,
             },
-            hashes: Vec::new(),
-        };
-        for _ in 0..r.length(HASHES_MAX, "too many hashes of late entry batches")? {
-            list.hashes.push(r.u64()?);
-        }
-        expect_end(r)?;
-        Ok(list)
+            hashes: record.hashes,
+        })
     }
 }
 

@@ -1,13 +1,6 @@
 //! The quarantine: remote row mutations that cannot be applied yet (R17). They keep their commit timestamps, hold the
 //! stream's complete watermark below the oldest of them, and are replayed automatically once the cause is resolved.
 //!
-//! ```text
-//! state key   := 'q' | stream id(10) | seq u64 big endian
-//! state value := 0x01 | pin_hlc u64 | cause slice
-//!                | 0x01 | first commit_ts(14) | offsets varint n, n varints | batch slice   rows of an unknown family
-//!                | 0x02 | bytes slice                                             a record that does not decode
-//!                | 0x03                                                           the same, stored by another tablet
-//! ```
 //! A row is quarantined iff it refers to an *unknown* family: one that is neither live nor dropped here. Mutations of a
 //! dropped family are discarded, and the rest of their row is applied immediately (O12).
 //!
@@ -15,16 +8,19 @@
 //! stream's watermark on arrival, plus one. Memory holds only these pins, about 100 bytes per entry. Each entry is
 //! charged at least [`ENTRY_BYTES_MIN`] against the size limit, so that tiny entries cannot exhaust memory.
 
-use crate::command::codec::{expect_end, get_batch, get_commit_ts, get_text, put_commit_ts, share, truncate};
+use crate::command::codec::{expect_end, truncate};
 use crate::peer::batch::REMOTE_BYTES_MAX;
 use crate::peer::cursor::StreamId;
-use crate::peer::feed::{at_offset, get_offset_list};
+use crate::peer::feed::at_offset;
 use crate::state_keys::PREFIX_QUARANTINE;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
+use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, FamilyId, Hlc, MutationRef, PackedBatch, RegionId, RowRef, Scope, TableSchema, limits};
 use tidemark_engine::{Engine, EngineError};
+use tidemark_records as records;
+use tidemark_records::field::ensure;
+use tidemark_records::quarantine_entry::{Content, Elsewhere, Rows};
 
 /// The minimum size charged for an entry against the quarantine limit.
 pub const ENTRY_BYTES_MIN: u64 = 1 << 10;
@@ -108,54 +104,46 @@ impl Entry {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        out.extend_from_slice(&self.pin_hlc.0.to_le_bytes());
-        put_slice(&mut out, truncate(&self.cause).as_bytes());
-        match &self.content {
-            EntryContent::Rows { first, offsets, batch } => {
-                out.push(1);
-                put_commit_ts(&mut out, *first);
-                put_varint(&mut out, offsets.len() as u64);
-                offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
-                put_slice(&mut out, batch.bytes());
-            }
-            EntryContent::Unreadable { bytes } => {
-                out.push(2);
-                put_slice(&mut out, bytes);
-            }
-            EntryContent::Elsewhere => out.push(3),
-        }
-        out
+        let content = match self.content.clone() {
+            EntryContent::Rows { first, offsets, batch } => Content::Rows(Rows {
+                first: first.into(),
+                offsets,
+                batch: batch.bytes().clone(),
+            }),
+            EntryContent::Unreadable { bytes } => Content::Unreadable(bytes),
+            EntryContent::Elsewhere => Content::Elsewhere(Elsewhere {}),
+        };
+        records::encode(&records::QuarantineEntry {
+            pin_hlc: self.pin_hlc.0,
+            cause: truncate(&self.cause).to_owned(),
+            content: Some(content),
+        })
     }
 
-    pub(crate) fn decode(value: &Bytes) -> Result<Entry, Malformed> {
-        let mut r = Reader::new(value);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a quarantine entry of format 1"));
-        }
-        let pin_hlc = Hlc(r.u64()?);
-        let cause = get_text(&mut r)?.to_owned();
-        let content = match r.u8()? {
-            1 => {
-                let first = get_commit_ts(&mut r)?;
-                let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
-                let offsets = get_offset_list(&mut r, count)?;
-                let batch = get_batch(value, &mut r)?;
-                if offsets.len() != batch.rows_len() {
-                    return Err(Malformed("not one offset per row"));
-                }
+    pub(crate) fn decode(value: &[u8]) -> Result<Entry, Malformed> {
+        let record: records::QuarantineEntry = records::decode(value)?;
+        ensure(truncate(&record.cause).len() == record.cause.len(), "text too long")?;
+        let content = match record.content.ok_or(Malformed("the quarantine entry has no content"))? {
+            Content::Rows(Rows { first, offsets, batch }) => {
+                ensure(batch.len() <= limits::BATCH_BYTES_MAX, "packed batch too long")?;
+                let batch = PackedBatch::parse(batch).map_err(|_| Malformed("packed batch does not parse"))?;
+                ensure(offsets.len() == batch.rows_len(), "not one offset per row")?;
+                ensure(
+                    offsets.iter().all(|offset| (*offset as usize) < limits::BATCH_ROWS_MAX),
+                    "offset too large",
+                )?;
+                let first = first.try_into()?;
                 EntryContent::Rows { first, offsets, batch }
             }
-            2 => EntryContent::Unreadable {
-                bytes: share(value, r.slice(REMOTE_BYTES_MAX, "record too long")?),
-            },
-            3 => EntryContent::Elsewhere,
-            _ => return Err(Malformed("unknown kind of quarantine entry")),
+            Content::Unreadable(bytes) => {
+                ensure(bytes.len() <= REMOTE_BYTES_MAX, "record too long")?;
+                EntryContent::Unreadable { bytes }
+            }
+            Content::Elsewhere(_) => EntryContent::Elsewhere,
         };
-        expect_end(&r)?;
         Ok(Entry {
-            pin_hlc,
-            cause,
+            pin_hlc: Hlc(record.pin_hlc),
+            cause: record.cause,
             content,
         })
     }
@@ -379,26 +367,24 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_the_documented_bytes() {
-        let golden = [1, 5, 0, 0, 0, 0, 0, 0, 0, 3, b's', b'u', b'm', 2, 2, b'x', b'y'];
-        assert_eq!(unreadable(5).encode(), golden);
-        assert_eq!(Entry::decode(&Bytes::copy_from_slice(&golden)).unwrap(), unreadable(5));
+    fn an_entry_and_its_key_round_trip() {
+        let entry = unreadable(5);
+        assert_eq!(Entry::decode(&entry.encode()).unwrap(), entry);
         let key = key(stream(), 258);
         assert_eq!(key, [b'q', 0, 2, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(parse_key(&key).unwrap(), (stream(), 258));
     }
 
     #[test]
-    fn a_pin_alone_has_the_documented_bytes_and_holds_like_any_other() {
+    fn a_pin_alone_round_trips_and_holds_like_any_other() {
         let pin = Entry {
             content: EntryContent::Elsewhere,
             ..unreadable(5)
         };
-        let golden = [1, 5, 0, 0, 0, 0, 0, 0, 0, 3, b's', b'u', b'm', 3];
-        assert_eq!(pin.encode(), golden);
-        assert_eq!(Entry::decode(&Bytes::copy_from_slice(&golden)).unwrap(), pin);
+        let value = pin.encode();
+        assert_eq!(Entry::decode(&value).unwrap(), pin);
         let mut pins = Pins::default();
-        pins.put(stream(), 4, &pin, golden.len());
+        pins.put(stream(), 4, &pin, value.len());
         assert_eq!((pins.oldest_hlc(stream()), pins.rows(stream())), (Some(Hlc(5)), 0));
     }
 
@@ -420,7 +406,7 @@ mod tests {
         #[test]
         fn the_decoders_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let _ = parse_key(&bytes);
-            let _ = Entry::decode(&bytes.into());
+            let _ = Entry::decode(&bytes);
         }
     }
 }

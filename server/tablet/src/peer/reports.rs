@@ -1,39 +1,51 @@
 //! The retention settings that peers have reported, which decide whether backfill is safe (INV-47).
 //!
-//! ```text
-//! state key   := 'r' | stream id(10)
-//! state value := 0x01 | report (peer/retention.rs)
-//! ```
 //! Each incoming stream has its latest report. For rows and families that a peer has not reported on, it is assumed to
 //! have the settings that the family had here when the link or the family appeared. That assumption is stored as a
 //! report of the stream [`assumed`], with the least commit timestamp.
 
-use crate::command::codec::expect_end;
 use crate::peer::cursor::StreamId;
 use crate::peer::retention::{FamilyRetention, RetentionReport};
 use crate::state_keys::PREFIX_REPORT;
 use std::collections::BTreeMap;
-use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{CommitTs, FamilyId, RegionId, RowRange, TableSchema};
+use tidemark_base::codec::Malformed;
+use tidemark_base::{CommitTs, FamilyId, RegionId, RowRange, TableSchema, limits};
+use tidemark_records as records;
+use tidemark_records::field::ensure;
 
 pub(crate) fn key(stream: StreamId) -> Vec<u8> {
     [PREFIX_REPORT, &stream.encode()].concat()
 }
 
 pub(crate) fn encode(report: &RetentionReport) -> Vec<u8> {
-    let mut out = vec![1];
-    report.put(&mut out);
-    out
+    let families = report
+        .families
+        .iter()
+        .map(|retention| records::retention_report::Family {
+            id: retention.family.0,
+            ttl_micros: retention.ttl_micros,
+            max_versions: retention.max_versions,
+        });
+    records::encode(&records::RetentionReport {
+        commit_ts: report.commit_ts.into(),
+        rows: (&report.rows).into(),
+        families: families.collect(),
+    })
 }
 
 pub(crate) fn decode(value: &[u8]) -> Result<RetentionReport, Malformed> {
-    let mut r = Reader::new(value);
-    if r.u8()? != 1 {
-        return Err(Malformed("not a retention report of format 1"));
-    }
-    let report = RetentionReport::read(&mut r)?;
-    expect_end(&r)?;
-    Ok(report)
+    let record: records::RetentionReport = records::decode(value)?;
+    ensure(record.families.len() <= limits::FAMILIES_MAX, "too many families")?;
+    let families = record.families.iter().map(|family| FamilyRetention {
+        family: FamilyId(family.id),
+        ttl_micros: family.ttl_micros,
+        max_versions: family.max_versions,
+    });
+    Ok(RetentionReport {
+        commit_ts: record.commit_ts.try_into()?,
+        rows: record.rows.try_into()?,
+        families: families.collect(),
+    })
 }
 
 /// The stream that holds what is assumed of a peer. No tablet has this ID.

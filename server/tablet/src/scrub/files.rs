@@ -3,32 +3,25 @@
 use crate::error::engine_error;
 use crate::read::spawn_scan;
 use crate::tablet::Tablet;
+use bytes::Bytes;
 use tidemark_base::Result;
 use tidemark_engine::{CancelCheck, Engine, EngineError, Verified};
-
-/// The position of a pass over a replica's files. The default is the start.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FileCursor {
-    /// The next file's number.
-    pub file: u64,
-    /// What remains of the replica's size at the start of the pass. Old files come first, so the pass has covered
-    /// them when this reaches zero. Otherwise it would never end on a tablet that writes faster than it reads.
-    pub bytes_left: u64,
-}
+use tidemark_records::{self as records, FileCursor};
 
 /// The result of one step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilesVerified {
     /// Bytes read.
     pub bytes: u64,
-    /// `None` at the end of the pass.
-    pub next: Option<FileCursor>,
+    /// The next cursor; empty at the end of the pass.
+    pub next: Bytes,
 }
 
 impl Tablet {
     /// Verifies whole files from `cursor` on, until they exceed `bytes_max`. Fails with `REPLICA_DAMAGED` at a damaged
-    /// one.
-    pub async fn verify_files(&self, cursor: FileCursor, bytes_max: u64) -> Result<FilesVerified> {
+    /// one. An empty or damaged cursor starts a pass.
+    pub async fn verify_files(&self, cursor: &[u8], bytes_max: u64) -> Result<FilesVerified> {
+        let cursor: FileCursor = records::decode(cursor).unwrap_or_default();
         let engine = self.engine().map_err(engine_error)?;
         let step = move |should_continue: CancelCheck<'_>| verify(&*engine, cursor, bytes_max, should_continue);
         spawn_scan((), move |should_continue| step(should_continue).map_err(engine_error)).await
@@ -65,8 +58,9 @@ fn verify(
     }
     let bytes_left = bytes_left.saturating_sub(bytes);
     let next = next_file.filter(|_| bytes_left > 0);
+    let next = next.map(|file| records::encode(&FileCursor { file, bytes_left }));
     Ok(FilesVerified {
         bytes,
-        next: next.map(|file| FileCursor { file, bytes_left }),
+        next: next.unwrap_or_default().into(),
     })
 }

@@ -11,5 +11,5 @@ mod files;
 mod slice;
 
 pub(crate) use feed::FeedDisputes;
-pub use files::{FileCursor, FilesVerified};
+pub use files::FilesVerified;
 pub(crate) use slice::Slices;

@@ -1,33 +1,36 @@
 //! A bounded summary of deletes. It may report a delete that never happened, but never misses one.
 //!
-//! ```text
-//! deletes := n varint, n x (bucket u16 | extent) | ranges
-//! ranges  := n varint, n x (kind u8 | family u32, 0 = all | range | extent)
-//! extent  := first_hlc u64 | last_hlc u64 | from i64 | to i64 | columns u64 | last_epoch u32
-//! ```
 //! Tombstones within a row share one of [`BUCKETS`] buckets by the hash of the row key. Entries over row ranges are
 //! listed, and merged when there are too many.
 
-use crate::command::codec::{get_range, put_range};
+use crate::state_keys::PREFIX_RECENT;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use tidemark_base::codec::{Malformed, Reader, put_varint};
-use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit};
+use tidemark_base::codec::Malformed;
+use tidemark_base::{
+    CellRef, CommitTs, FamilyId, Hlc, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit, limits,
+};
+use tidemark_engine::WriteBatch;
+use tidemark_records as records;
+use tidemark_records::field::ensure;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// A full summary takes about 740 KiB.
+/// A full summary takes about 880 KiB.
 const BUCKETS: usize = 1 << 14;
 const RANGES_PER_KIND_MAX: usize = 32;
+const RANGES_MAX: usize = 3 * RANGES_PER_KIND_MAX;
+/// An upper bound for an encoded summary.
+pub(crate) const DELETES_BYTES_MAX: usize = BUCKETS * 64 + RANGES_MAX * (2 * limits::ROW_BYTES_MAX + 128);
 
 /// Why cells may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// A version limit changed, so the old one no longer hides the cells that it evicted.
-    Limit = 0,
+    Limit,
     /// A TTL was raised, so the old one no longer hides the cells that had expired.
-    Expiry = 1,
+    Expiry,
     /// A client deleted them.
-    Delete = 2,
+    Delete,
 }
 
 /// Bounds on the commit times and cells of some deletes.
@@ -78,27 +81,33 @@ impl Extent {
             (self.last_hlc > hlc).then_some(Extent { first_hlc, ..self }),
         )
     }
+}
 
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        let TimestampRange { from, to } = self.timestamps;
-        let (from, to) = (from.cast_unsigned(), to.cast_unsigned());
-        for word in [self.first_hlc.0, self.last_hlc.0, from, to, self.columns] {
-            out.extend_from_slice(&word.to_le_bytes());
+impl From<Extent> for records::DeleteExtent {
+    fn from(extent: Extent) -> records::DeleteExtent {
+        records::DeleteExtent {
+            first_hlc: extent.first_hlc.0,
+            last_hlc: extent.last_hlc.0,
+            last_epoch: extent.last_epoch,
+            from: extent.timestamps.from,
+            to: extent.timestamps.to,
+            columns: extent.columns,
         }
-        out.extend_from_slice(&self.last_epoch.to_le_bytes());
     }
+}
 
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Extent, Malformed> {
-        Ok(Extent {
-            first_hlc: Hlc(r.u64()?),
-            last_hlc: Hlc(r.u64()?),
+impl From<records::DeleteExtent> for Extent {
+    fn from(record: records::DeleteExtent) -> Extent {
+        Extent {
+            first_hlc: Hlc(record.first_hlc),
+            last_hlc: Hlc(record.last_hlc),
+            last_epoch: record.last_epoch,
             timestamps: TimestampRange {
-                from: r.i64()?,
-                to: r.i64()?,
+                from: record.from,
+                to: record.to,
             },
-            columns: r.u64()?,
-            last_epoch: r.u32()?,
-        })
+            columns: record.columns,
+        }
     }
 }
 
@@ -128,6 +137,34 @@ impl RangeItem {
             end: self.rows.end.clone().zip(other.rows.end).map(|(a, b)| a.max(b)),
         };
         self.extent.add(&other.extent);
+    }
+
+    fn to_record(&self) -> records::deletes::Range {
+        let kind = match self.kind {
+            Kind::Limit => records::deletes::Kind::Limit,
+            Kind::Expiry => records::deletes::Kind::Expiry,
+            Kind::Delete => records::deletes::Kind::Delete,
+        };
+        records::deletes::Range {
+            kind: kind.into(),
+            family: self.family.map(|family| family.0),
+            rows: (&self.rows).into(),
+            extent: self.extent.into(),
+        }
+    }
+
+    fn from_record(record: records::deletes::Range) -> Result<RangeItem, Malformed> {
+        Ok(RangeItem {
+            kind: match records::deletes::Kind::try_from(record.kind) {
+                Ok(records::deletes::Kind::Limit) => Kind::Limit,
+                Ok(records::deletes::Kind::Expiry) => Kind::Expiry,
+                Ok(records::deletes::Kind::Delete) => Kind::Delete,
+                Err(_) => return Err(Malformed("unknown kind of delete")),
+            },
+            family: record.family.map(FamilyId),
+            rows: record.rows.try_into()?,
+            extent: record.extent.into(),
+        })
     }
 }
 
@@ -294,44 +331,101 @@ impl Deletes {
         self.ranges.iter().filter(covers).map(|item| item.kind).max()
     }
 
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.buckets.len() as u64);
-        for (bucket, extent) in &self.buckets {
-            out.extend_from_slice(&bucket.to_le_bytes());
-            extent.put(out);
-        }
-        self.put_ranges(out);
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        records::encode(&self.to_record())
     }
 
-    pub(crate) fn put_ranges(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.ranges.len() as u64);
-        for item in &self.ranges {
-            out.push(item.kind as u8);
-            out.extend_from_slice(&item.family.map_or(0, |family| family.0).to_le_bytes());
-            put_range(out, &item.rows);
-            item.extent.put(out);
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Deletes, Malformed> {
+        Deletes::from_record(records::decode(bytes)?)
+    }
+
+    pub(crate) fn to_record(&self) -> records::Deletes {
+        let buckets = self
+            .buckets
+            .iter()
+            .map(|(bucket, extent)| (u32::from(*bucket), (*extent).into()));
+        records::Deletes {
+            buckets: buckets.collect(),
+            ranges: self.ranges.iter().map(RangeItem::to_record).collect(),
         }
     }
 
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Deletes, Malformed> {
-        let mut deletes = Deletes::default();
-        for _ in 0..r.length(BUCKETS, "too many buckets of deletes")? {
-            deletes.buckets.insert(r.u16()?, Extent::read(r)?);
-        }
-        deletes.read_ranges(r)?;
-        Ok(deletes)
+    pub(crate) fn from_record(record: records::Deletes) -> Result<Deletes, Malformed> {
+        ensure(
+            record.buckets.keys().all(|bucket| (*bucket as usize) < BUCKETS),
+            "no such bucket of deletes",
+        )?;
+        ensure(record.ranges.len() <= RANGES_MAX, "too many ranges of deletes")?;
+        let buckets = record
+            .buckets
+            .into_iter()
+            .map(|(bucket, extent)| (bucket as u16, extent.into()));
+        Ok(Deletes {
+            buckets: buckets.collect(),
+            ranges: record
+                .ranges
+                .into_iter()
+                .map(RangeItem::from_record)
+                .collect::<Result<_, _>>()?,
+        })
     }
 
-    pub(crate) fn read_ranges(&mut self, r: &mut Reader<'_>) -> Result<(), Malformed> {
-        for _ in 0..r.length(3 * RANGES_PER_KIND_MAX, "too many ranges of deletes")? {
-            let kind = [Kind::Limit, Kind::Expiry, Kind::Delete].get(usize::from(r.u8()?));
-            self.ranges.push(RangeItem {
-                kind: *kind.ok_or(Malformed("unknown kind of delete"))?,
-                family: Some(FamilyId(r.u32()?)).filter(|family| family.0 != 0),
-                rows: get_range(r)?,
-                extent: Extent::read(r)?,
-            });
+    /// Writes one part of the summary of recent deletes.
+    pub(crate) fn store_part(&self, batch: &mut dyn WriteBatch, part: Part) {
+        let Part::Bucket(bucket) = part else {
+            let ranges = Deletes {
+                buckets: BTreeMap::new(),
+                ranges: self.ranges.clone(),
+            };
+            return batch.put_state(PREFIX_RECENT, &ranges.encode());
+        };
+        let key = [PREFIX_RECENT, &bucket.to_be_bytes()].concat();
+        match self.buckets.get(&bucket) {
+            Some(extent) => batch.put_state(&key, &records::encode(&records::DeleteExtent::from(*extent))),
+            None => batch.delete_state(&key),
+        }
+    }
+
+    /// The inverse of [`Deletes::store_part`].
+    pub(crate) fn load_part(&mut self, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
+        match key.get(PREFIX_RECENT.len()..).unwrap_or_default() {
+            [] => self.ranges = Deletes::decode(value)?.ranges,
+            &[high, low] => {
+                let extent: records::DeleteExtent = records::decode(value)?;
+                self.buckets.insert(u16::from_be_bytes([high, low]), extent.into());
+            }
+            _ => return Err(Malformed("the key of a bucket of deletes has the wrong length")),
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_summary_round_trips_within_its_bound() {
+        let extent = Extent::new(CommitTs::MAX, TimestampRange::ALL, u64::MAX);
+        let row = Bytes::from(vec![7; limits::ROW_BYTES_MAX + 1]);
+        let range = |kind| RangeItem {
+            kind,
+            family: Some(FamilyId(1)),
+            rows: RowRange {
+                start: row.clone(),
+                end: Some(row.clone()),
+            },
+            extent,
+        };
+        let kinds = [Kind::Limit, Kind::Expiry, Kind::Delete].repeat(RANGES_PER_KIND_MAX);
+        let mut deletes = Deletes {
+            buckets: (0..BUCKETS as u16).map(|bucket| (bucket, extent)).collect(),
+            ranges: kinds.into_iter().map(range).collect(),
+        };
+        let bytes = deletes.encode();
+        assert!(bytes.len() <= DELETES_BYTES_MAX);
+        assert_eq!(Deletes::decode(&bytes).unwrap(), deletes);
+        deletes.ranges.push(range(Kind::Delete));
+        assert!(Deletes::decode(&deletes.encode()).is_err());
     }
 }

@@ -1,14 +1,11 @@
 //! What the two ends of a copy tell each other before it starts, so that only differences cross the link.
-//!
-//! ```text
-//! copy filter := 0x01 | after_hlc u64 | deletes (sync/deletes.rs)
-//! ```
 
-use crate::command::codec::expect_end;
-use crate::sync::deletes::Deletes;
+use crate::sync::deletes::{DELETES_BYTES_MAX, Deletes};
 use bytes::Bytes;
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{Hlc, RegionId, VersionLimit};
+use tidemark_records as records;
+use tidemark_records::field::ensure;
 
 /// The sending tablet's description of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,25 +57,22 @@ impl CopyFilter {
         self.deletes.add_all(other.deletes);
     }
 
-    /// Encodes the filter in the format given in the module documentation; at most about 1 MiB.
+    /// Encodes the filter as a `tidemark.storage.v1.CopyFilter` of less than 2 MiB.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![1];
-        out.extend_from_slice(&self.after_hlc.0.to_le_bytes());
-        self.deletes.put(&mut out);
-        out.into()
+        let record = records::CopyFilter {
+            after_hlc: self.after_hlc.0,
+            deletes: self.deletes.to_record(),
+        };
+        records::encode(&record).into()
     }
 
     /// The inverse of [`CopyFilter::encode`].
     pub fn decode(bytes: &[u8]) -> Result<CopyFilter, Malformed> {
-        let mut r = Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a copy filter of format 1"));
-        }
-        let filter = CopyFilter {
-            after_hlc: Hlc(r.u64()?),
-            deletes: Deletes::read(&mut r)?,
-        };
-        expect_end(&r)?;
-        Ok(filter)
+        ensure(bytes.len() <= DELETES_BYTES_MAX, "the copy filter is too long")?;
+        let record: records::CopyFilter = records::decode(bytes)?;
+        Ok(CopyFilter {
+            after_hlc: Hlc(record.after_hlc),
+            deletes: Deletes::from_record(record.deletes)?,
+        })
     }
 }

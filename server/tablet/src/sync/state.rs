@@ -14,69 +14,21 @@
 //! In the second round, west copies three cells that it has written to that row. East had the one with hlc 50, so it
 //! stays deleted. East may have had the one with hlc 80, so it stays deleted and is salvaged. East never had the one
 //! with hlc 95, so it is kept, unless east started the resync or the write is late (sync/judge.rs).
-//!
-//! ```text
-//! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | pinned_until_hlc u64 | last_entries_seq u64
-//!                    | relinked u8 | intact u8 | was_in_step u8 | salvage | n varint, n x peer
-//!                    | round u8 (0, 1) | [round]
-//!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
-//!      peer       := region u16 | common u64 | received u64 | copied_hlc u64 | feed_start u64
-//!      common     := 0 nothing | hlc | u64::MAX in step
-//!      received   := 0 no link | 1 nothing | hlc
-//!      round      := id u64 | frozen_hlc u64 | had_rows u8 | n varint, n x (region u16 | progress)
-//!      progress   := cursor slice | bytes u64 | fraction_ppm u32 | done u8
-//! 'p'  the deletes that were at or below the purge horizon at a freeze (sync/deletes.rs)
-//! 'x'  the ranges of the other deletes;  'x' | bucket u16 be: the extent of one of their buckets
-//! 'v' | number u64 be    an entry batch of salvaged cells
-//! ```
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::TabletState;
-use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
-use crate::state_keys::{PREFIX_RECENT, PREFIX_SALVAGE};
-use crate::sync::deletes::{Deletes, Extent, Part};
-use bytes::Bytes;
+use crate::state_keys::PREFIX_SALVAGE;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, TableSchema};
-use tidemark_engine::WriteBatch;
+use tidemark_records::field::{ensure, region};
+use tidemark_records::{self as records, CopyProgress, Salvage, sync_state};
 
 /// How many salvaged entry batches are remembered, so that a retried import does not list their cells twice.
 pub(crate) const SALVAGE_HASHES_MAX: usize = 64;
 /// A cursor holds a row key and a qualifier, both escaped.
 pub(crate) const CURSOR_BYTES_MAX: usize = 256 << 10;
-
-/// How far a tablet has copied its entries to one peer.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CopyProgress {
-    /// Where the read resumes; empty at the start.
-    pub cursor: Bytes,
-    /// Bytes sent.
-    pub bytes: u64,
-    /// The share of the tablet that has been scanned, in millionths.
-    pub fraction_ppm: u32,
-    /// The peer has every entry, and its own peers have the tombstones that it wrote for them.
-    pub done: bool,
-}
-
-impl CopyProgress {
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        put_slice(out, &self.cursor);
-        out.extend_from_slice(&self.bytes.to_le_bytes());
-        out.extend_from_slice(&self.fraction_ppm.to_le_bytes());
-        out.push(u8::from(self.done));
-    }
-
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<CopyProgress, Malformed> {
-        Ok(CopyProgress {
-            cursor: Bytes::copy_from_slice(r.slice(CURSOR_BYTES_MAX, "copy cursor too long")?),
-            bytes: r.u64()?,
-            fraction_ppm: r.u32()?,
-            done: r.u8()? != 0,
-        })
-    }
-}
 
 /// A tablet's progress in the current sync round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,6 +41,35 @@ pub struct SyncStatus {
     pub had_rows: bool,
     /// The copy to each peer; absent until it has recorded progress.
     pub copies: BTreeMap<RegionId, CopyProgress>,
+}
+
+impl SyncStatus {
+    fn to_record(&self) -> sync_state::Round {
+        sync_state::Round {
+            id: self.round,
+            frozen_hlc: self.frozen_hlc.0,
+            had_rows: self.had_rows,
+            copies: self
+                .copies
+                .iter()
+                .map(|(id, copy)| (id.0.into(), copy.clone()))
+                .collect(),
+        }
+    }
+
+    fn from_record(record: sync_state::Round) -> Result<SyncStatus, Malformed> {
+        let mut copies = BTreeMap::new();
+        for (id, copy) in record.copies {
+            ensure(copy.cursor.len() <= CURSOR_BYTES_MAX, "copy cursor too long")?;
+            copies.insert(region(id)?, copy);
+        }
+        Ok(SyncStatus {
+            round: record.id,
+            frozen_hlc: Hlc(record.frozen_hlc),
+            had_rows: record.had_rows,
+            copies,
+        })
+    }
 }
 
 /// A sweep that every replica must run before it applies an entry at or below its horizon (INV-48).
@@ -176,21 +157,11 @@ pub(crate) struct PeerHistory {
     pub(crate) feed_start: u64,
 }
 
-/// The salvage list: entry batches `first..next`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Salvage {
-    pub(crate) first: u64,
-    pub(crate) next: u64,
-    pub(crate) cells: u64,
-    /// The hashes of the latest entry batches.
-    pub(crate) hashes: Vec<u64>,
-}
-
 pub(crate) fn salvage_key(number: u64) -> Vec<u8> {
     [PREFIX_SALVAGE, &number.to_be_bytes()].concat()
 }
 
-/// The state record `'y'`.
+/// What a tablet remembers of its links and sync rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SyncState {
     pub(crate) sweep: Option<Sweep>,
@@ -250,102 +221,62 @@ impl SyncState {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        let words = |out: &mut Vec<u8>, words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
-        words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
-        put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
-        words(&mut out, &[self.pinned_until_hlc.0, self.last_entries_seq]);
-        out.extend([self.relinked, self.intact, self.was_in_step].map(u8::from));
-        words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
-        put_varint(&mut out, self.salvage.hashes.len() as u64);
-        words(&mut out, &self.salvage.hashes);
-        put_varint(&mut out, self.peers.len() as u64);
-        for (region, peer) in &self.peers {
-            out.extend_from_slice(&region.0.to_le_bytes());
-            words(&mut out, &[peer.common.hlc().0, peer.received.hlc().0]);
-            words(&mut out, &[peer.copied_hlc.0, peer.feed_start]);
-        }
-        out.push(u8::from(self.round.is_some()));
-        if let Some(status) = &self.round {
-            words(&mut out, &[status.round, status.frozen_hlc.0]);
-            out.push(u8::from(status.had_rows));
-            put_varint(&mut out, status.copies.len() as u64);
-            for (region, progress) in &status.copies {
-                out.extend_from_slice(&region.0.to_le_bytes());
-                progress.put(&mut out);
-            }
-        }
-        out
+        let peer = |history: &PeerHistory| sync_state::Peer {
+            common: history.common.hlc().0,
+            received: history.received.hlc().0,
+            copied_hlc: history.copied_hlc.0,
+            feed_start: history.feed_start,
+        };
+        records::encode(&records::SyncState {
+            sweep: self.sweep.map(|Sweep { id, horizon }| sync_state::Sweep {
+                id,
+                horizon: horizon.into(),
+            }),
+            pinned_until_hlc: self.pinned_until_hlc.0,
+            last_entries_seq: self.last_entries_seq,
+            relinked: self.relinked,
+            intact: self.intact,
+            was_in_step: self.was_in_step,
+            salvage: self.salvage.clone(),
+            peers: self
+                .peers
+                .iter()
+                .map(|(id, history)| (id.0.into(), peer(history)))
+                .collect(),
+            round: self.round.as_deref().map(SyncStatus::to_record),
+        })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<SyncState, Malformed> {
-        let r = &mut Reader::new(bytes);
-        if r.u8()? != 1 {
-            return Err(Malformed("not a sync state of format 1"));
+        let record: records::SyncState = records::decode(bytes)?;
+        ensure(
+            record.salvage.hashes.len() <= SALVAGE_HASHES_MAX,
+            "too many salvage hashes",
+        )?;
+        let mut peers = BTreeMap::new();
+        for (id, peer) in record.peers {
+            let history = PeerHistory {
+                common: Agreement::through(Hlc(peer.common)),
+                received: Received::through(Hlc(peer.received)),
+                copied_hlc: Hlc(peer.copied_hlc),
+                feed_start: peer.feed_start,
+            };
+            peers.insert(region(id)?, history);
         }
-        let (id, horizon) = (r.u64()?, get_commit_ts(r)?);
-        let mut state = SyncState {
-            sweep: (id != 0).then_some(Sweep { id, horizon }),
-            pinned_until_hlc: Hlc(r.u64()?),
-            last_entries_seq: r.u64()?,
-            relinked: r.u8()? != 0,
-            intact: r.u8()? != 0,
-            was_in_step: r.u8()? != 0,
-            ..SyncState::default()
-        };
-        (state.salvage.first, state.salvage.next, state.salvage.cells) = (r.u64()?, r.u64()?, r.u64()?);
-        for _ in 0..r.length(SALVAGE_HASHES_MAX, "too many salvage hashes")? {
-            state.salvage.hashes.push(r.u64()?);
-        }
-        for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
-            let history = state.peers.entry(RegionId(r.u16()?)).or_default();
-            (history.common, history.received) = (Agreement::through(Hlc(r.u64()?)), Received::through(Hlc(r.u64()?)));
-            (history.copied_hlc, history.feed_start) = (Hlc(r.u64()?), r.u64()?);
-        }
-        if r.u8()? != 0 {
-            let (round, frozen_hlc) = (r.u64()?, r.u64()?);
-            let (had_rows, mut copies) = (r.u8()? != 0, BTreeMap::new());
-            for _ in 0..r.length(usize::from(u16::MAX), "too many copies")? {
-                copies.insert(RegionId(r.u16()?), CopyProgress::read(r)?);
-            }
-            state.round = Some(Arc::new(SyncStatus {
-                round,
-                frozen_hlc: Hlc(frozen_hlc),
-                had_rows,
-                copies,
-            }));
-        }
-        expect_end(r)?;
-        Ok(state)
+        let sweep =
+            |sync_state::Sweep { id, horizon }| CommitTs::try_from(horizon).map(|horizon| Sweep { id, horizon });
+        Ok(SyncState {
+            sweep: record.sweep.map(sweep).transpose()?,
+            pinned_until_hlc: Hlc(record.pinned_until_hlc),
+            last_entries_seq: record.last_entries_seq,
+            relinked: record.relinked,
+            intact: record.intact,
+            was_in_step: record.was_in_step,
+            salvage: record.salvage,
+            peers,
+            round: record.round.map(SyncStatus::from_record).transpose()?.map(Arc::new),
+        })
     }
-}
-
-/// Writes one part of the summary of recent deletes.
-pub(crate) fn store_recent(batch: &mut dyn WriteBatch, recent: &Deletes, part: Part) {
-    let mut value = Vec::new();
-    let Part::Bucket(bucket) = part else {
-        recent.put_ranges(&mut value);
-        return batch.put_state(PREFIX_RECENT, &value);
-    };
-    let key = [PREFIX_RECENT, &bucket.to_be_bytes()].concat();
-    match recent.buckets.get(&bucket) {
-        Some(extent) => {
-            extent.put(&mut value);
-            batch.put_state(&key, &value);
-        }
-        None => batch.delete_state(&key),
-    }
-}
-
-/// The inverse of [`store_recent`].
-pub(crate) fn load_recent(recent: &mut Deletes, key: &[u8], value: &[u8]) -> Result<(), Malformed> {
-    let r = &mut Reader::new(value);
-    match key.get(PREFIX_RECENT.len()..).unwrap_or_default() {
-        [] => recent.read_ranges(r)?,
-        &[high, low] => _ = recent.buckets.insert(u16::from_be_bytes([high, low]), Extent::read(r)?),
-        _ => return Err(Malformed("the key of a bucket of deletes has the wrong length")),
-    }
-    expect_end(r)
 }
 
 /// Follows a schema change. Call it while the cursors of removed links still exist, and before the change's own feed
@@ -440,5 +371,55 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
             id: schema.revision,
             horizon: sync.sweep.map_or(horizon, |owed| owed.horizon.max(horizon)),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sync_state_round_trips() {
+        let history = PeerHistory {
+            common: Agreement::InStep,
+            received: Received::Through(Hlc(5)),
+            copied_hlc: Hlc(6),
+            feed_start: 7,
+        };
+        let copy = CopyProgress {
+            cursor: "row".into(),
+            bytes: 8,
+            fraction_ppm: 9,
+            done: true,
+        };
+        // Protobuf omits a map's value if it is the default.
+        let (west, north) = (RegionId(2), RegionId(3));
+        let state = SyncState {
+            sweep: Some(Sweep {
+                id: 1,
+                horizon: CommitTs::MAX,
+            }),
+            pinned_until_hlc: Hlc(2),
+            last_entries_seq: 3,
+            relinked: true,
+            intact: false,
+            was_in_step: true,
+            salvage: Salvage {
+                next: 1,
+                cells: 2,
+                hashes: vec![4],
+                ..Salvage::default()
+            },
+            peers: [(west, history), (north, PeerHistory::default())].into(),
+            round: Some(Arc::new(SyncStatus {
+                round: 10,
+                frozen_hlc: Hlc(11),
+                had_rows: true,
+                copies: [(west, copy), (north, CopyProgress::default())].into(),
+            })),
+        };
+        for state in [state, SyncState::default()] {
+            assert_eq!(SyncState::decode(&state.encode()).unwrap(), state);
+        }
     }
 }

@@ -21,12 +21,11 @@ use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
 use crate::state_keys::{KEY_APPLY_STATE, KEY_BACKUPS, KEY_PURGED, PREFIX_RECENT};
 use crate::sync::deletes::{Deletes, Kind};
-use crate::sync::state::load_recent;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::blocks::{BlocksBuilder, PackedBlock, for_each_block};
 use tidemark_base::cells::{CellsBuilder, PackedCell, for_each_cell};
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::Malformed;
 use tidemark_base::{
     CellRef, CommitTs, Error, ErrorKind, FamilyId, Hlc, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
 };
@@ -322,12 +321,10 @@ impl Changes {
         let (since_backup, mut deletes) = (since_backup.filter(|since| !since.changes_limit), Deletes::default());
         if let Some(since_backup) = since_backup {
             // In this order, because a freeze moves deletes from the first record to the second.
-            let recent = for_each(engine, PREFIX_RECENT, 1_024, |key, value| {
-                load_recent(&mut deletes, key, value)
-            });
+            let recent = for_each(engine, PREFIX_RECENT, 1_024, |key, value| deletes.load_part(key, value));
             recent.map_err(|fault| EngineError::Inconsistent(fault.0))?;
             if let Some(bytes) = engine.state(KEY_PURGED)? {
-                deletes.add_all(Deletes::read(&mut Reader::new(&bytes)).map_err(inconsistent)?);
+                deletes.add_all(Deletes::decode(&bytes).map_err(inconsistent)?);
             }
             let limits = engine.limits();
             deletes.retain_from(|kind, family| least_relevant_hlc(since_backup, &limits, kind, family));

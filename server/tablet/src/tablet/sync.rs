@@ -13,13 +13,13 @@ use crate::read::spawn_scan;
 use crate::state_keys::PREFIX_SALVAGE;
 use crate::sync::filter::{CopyFilter, CopyOrigin};
 use crate::sync::judge::Judge;
-use crate::sync::state::CopyProgress;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, Hlc, RegionId, Result, TimestampRange};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{CancelCheck, Engine, EngineError, EntryPage, EntrySpec};
+use tidemark_records::CopyProgress;
 use tidemark_runtime::mutant;
 
 /// How far an entry batch may exceed its size to complete a row. Rows that fit are copied atomically (O12).

@@ -2,9 +2,10 @@
 
 use crate::apply::context::ApplyContext;
 use crate::command::{cold, response};
-use crate::sync::state::{Salvage, salvage_key};
+use crate::sync::state::salvage_key;
 use bytes::Bytes;
 use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_records::Salvage;
 use tidemark_records::cold_command::{ClearSalvage, Operation};
 
 pub(crate) fn encode() -> Bytes {

@@ -1,8 +1,5 @@
 //! The record-backup command: notes in the log that a backup is about to read the tablet, or has read it (INV-92).
 //!
-//! ```text
-//! 'e' := n x (backup u64 | index u64 | since_backup)    the latest record of each backup, oldest first
-//! ```
 //! From the first record on, the tablet keeps bounds on what arrives. The leader proposes another after each page, so a
 //! state that has that record has all that the page saw. Clocks, terms and indexes alone prove nothing, because a
 //! region that was rolled back reaches them again.
@@ -14,9 +11,12 @@ use crate::command::{cold, response};
 use crate::state_keys::KEY_BACKUPS;
 use bytes::Bytes;
 use tidemark_base::Error;
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::Malformed;
 use tidemark_consensus::StateMachineFault;
+use tidemark_records as records;
+use tidemark_records::backups::Latest;
 use tidemark_records::cold_command::{Operation, RecordBackup};
+use tidemark_records::field::ensure;
 
 /// A backup takes one place. The mark of one that has lost its place is not accepted.
 const BACKUPS_MAX: usize = 256;
@@ -36,21 +36,21 @@ pub(crate) struct Backups(Vec<(BackupRecord, SinceBackup)>);
 
 impl Backups {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Backups, Malformed> {
-        let (mut r, mut records) = (Reader::new(bytes), Vec::new());
-        while !r.is_empty() {
-            let (backup, index) = (r.u64()?, r.u64()?);
-            records.push((BackupRecord { backup, index }, SinceBackup::read(&mut r)?));
-        }
-        Ok(Backups(records))
+        let stored: records::Backups = records::decode(bytes)?;
+        ensure(stored.latest.len() <= BACKUPS_MAX, "too many backups")?;
+        let load = |Latest { backup, index, arrived }| (BackupRecord { backup, index }, SinceBackup::from(arrived));
+        Ok(Backups(stored.latest.into_iter().map(load).collect()))
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        for (record, since_backup) in &self.0 {
-            out.extend([record.backup, record.index].map(u64::to_le_bytes).as_flattened());
-            since_backup.put(&mut out);
-        }
-        out
+        let latest = self.0.iter().map(|&(BackupRecord { backup, index }, arrived)| Latest {
+            backup,
+            index,
+            arrived: arrived.into(),
+        });
+        records::encode(&records::Backups {
+            latest: latest.collect(),
+        })
     }
 
     /// `None` if the tablet lacks the record.

@@ -2,13 +2,13 @@
 
 use crate::apply::context::ApplyContext;
 use crate::command::{cold, response};
-use crate::sync::state::{CURSOR_BYTES_MAX, CopyProgress};
+use crate::sync::state::CURSOR_BYTES_MAX;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::RegionId;
 use tidemark_base::codec::Malformed;
 use tidemark_records::cold_command::{self, Operation};
-use tidemark_records::field;
+use tidemark_records::{CopyProgress, field};
 
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
