@@ -1,4 +1,4 @@
-//! Conversions and checks for the fields that several records have. Protobuf has no required fields, no bounds and no
+//! Conversions and checks for the fields that several records have. Proto3 has no required fields, no bounds and no
 //! 16-bit integers.
 
 use crate::generated;

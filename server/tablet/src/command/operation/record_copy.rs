@@ -19,28 +19,20 @@ pub(crate) struct RecordCopy {
 }
 
 pub(crate) fn encode(command: &RecordCopy) -> Bytes {
-    let progress = &command.progress;
     cold::encode(Operation::RecordCopy(cold_command::RecordCopy {
         round: command.round,
         peer: command.peer.0.into(),
-        cursor: progress.cursor.clone(),
-        bytes: progress.bytes,
-        fraction_ppm: progress.fraction_ppm,
-        done: progress.done,
+        progress: Some(command.progress.clone()),
     }))
 }
 
 pub(crate) fn decode(record: cold_command::RecordCopy) -> Result<RecordCopy, Malformed> {
-    field::ensure(record.cursor.len() <= CURSOR_BYTES_MAX, "copy cursor too long")?;
+    let progress = record.progress.ok_or(Malformed("the progress is missing"))?;
+    field::ensure(progress.cursor.len() <= CURSOR_BYTES_MAX, "copy cursor too long")?;
     Ok(RecordCopy {
         round: record.round,
         peer: field::region(record.peer)?,
-        progress: CopyProgress {
-            cursor: record.cursor,
-            bytes: record.bytes,
-            fraction_ppm: record.fraction_ppm,
-            done: record.done,
-        },
+        progress,
     })
 }
 
