@@ -2,7 +2,8 @@
 
 use crate::connection::{Connection, Settings};
 use crate::failure::{Failure, Result};
-use crate::output::{OutputFormat, say};
+use crate::output::OutputFormat;
+use crate::stderr::say;
 use crate::syntax::time::duration_arg;
 use clap::Args;
 use std::sync::OnceLock;

@@ -1,6 +1,6 @@
 //! Command errors: their exit codes and their `error:` / `where:` / `hint:` report on stderr.
 
-use crate::output::say;
+use crate::stderr::say;
 use std::process::ExitCode;
 use std::{fmt, io};
 use tidemark_client::{ClientError, ErrorKind, Reason};

@@ -9,7 +9,7 @@
 //! | `connection`, `profiles` | Addresses and credentials from flags, the environment and the profiles file |
 //! | `live_region` | Choosing a region for the commands that must work while one is lost |
 //! | `syntax` | Parsing and formatting of bytes, times, families, selections and split points |
-//! | `output` | Table, JSON and CSV output |
+//! | `output`, `stderr` | Table, JSON and CSV output; messages beside it |
 //! | `listing` | Streaming cells to the output of `get`, `scan` and `export` |
 //! | `wide` | Reading rows by timestamp in bounded memory |
 //! | `peer_wait` | The `--wait-for-peer` flag |
@@ -35,6 +35,7 @@ mod profiles;
 #[cfg(test)]
 mod reference;
 mod signals;
+mod stderr;
 mod syntax;
 mod wide;
 

@@ -4,7 +4,7 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::say;
+use crate::stderr::say;
 use futures::future::join_all;
 use std::time::Duration;
 use tidemark_client::{Client, RegionEndpoints, TableInfo};

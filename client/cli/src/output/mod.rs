@@ -7,6 +7,7 @@ mod report;
 mod table;
 
 use crate::failure::Result;
+use crate::stderr::say;
 use crate::syntax::bytes::escape;
 use crate::syntax::time::format_time;
 use clap::ValueEnum;
@@ -146,12 +147,6 @@ impl<W: Write> Printer<W> {
         }
         Ok(())
     }
-}
-
-/// Prints a line to stderr. Unlike `eprintln!` it does not panic if the terminal or the pipe is gone, so that the
-/// command can finish its work.
-pub(crate) fn say(line: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{line}");
 }
 
 /// A typed value as an output field. JSON has no NaN and no infinities, so these are strings. Strings and bytes are

@@ -3,12 +3,10 @@
 mod drill;
 mod failback;
 mod failover;
-mod mode;
+pub(super) mod mode;
 mod status;
 mod switchover;
 mod tables;
-
-pub(crate) use mode::Mode;
 
 use crate::commands::review::list::{List, list};
 use crate::context::Context;

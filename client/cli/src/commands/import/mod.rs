@@ -14,6 +14,7 @@
 //! - Every reading is stored, or it is reported and the exit code is not 0.
 
 mod checkpoint;
+mod delimiter;
 mod format;
 mod infer;
 mod input;

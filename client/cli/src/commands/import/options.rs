@@ -1,6 +1,6 @@
 //! The flags that describe a file, and errors that ask for one of them.
 
-use super::format::delimited::Delimiter;
+use crate::commands::import::delimiter::Delimiter;
 use crate::failure::{ExitStatus, Failure};
 use clap::{Args, ValueEnum};
 use encoding_rs::Encoding;

@@ -2,7 +2,7 @@
 
 use super::progress::CopyDisplay;
 use super::{Link, print_warnings, resolve_peer};
-use crate::commands::dr::Mode;
+use crate::commands::dr::mode::Mode;
 use crate::commands::review::clear::count_salvaged;
 use crate::confirm::confirm;
 use crate::context::Context;

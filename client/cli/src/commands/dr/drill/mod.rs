@@ -11,7 +11,7 @@ mod report;
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::say;
+use crate::stderr::say;
 use crate::syntax::time::duration_arg;
 use clap::Args;
 use probes::Probes;

@@ -3,7 +3,8 @@
 use super::failed;
 use super::probes::Observed;
 use crate::failure::Result;
-use crate::output::{OutputFormat, Printer, say};
+use crate::output::{OutputFormat, Printer};
+use crate::stderr::say;
 use crate::syntax::time::format_time;
 use serde::Serialize;
 use std::io::{self, Write};

@@ -3,7 +3,8 @@
 use crate::commands::review::list::omitted;
 use crate::commands::review::record::{LATE_COLUMNS, record};
 use crate::failure::{Failure, Result};
-use crate::output::{OutputFormat, Printer, say};
+use crate::output::{OutputFormat, Printer};
+use crate::stderr::say;
 use serde_json::Value;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};

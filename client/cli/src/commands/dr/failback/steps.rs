@@ -6,7 +6,7 @@ use super::select::Task;
 use super::state::{Kind, Obstacle, Views, obstacle};
 use crate::commands::replication::compare;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::say;
+use crate::stderr::say;
 use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -8,8 +8,9 @@
 //!
 //! A file can hold several tables, each with its own annotations and header.
 
-use super::delimited::{Delimiter, Splitter};
+use super::delimited::Splitter;
 use super::{Format, Opened};
+use crate::commands::import::delimiter::Delimiter;
 use crate::commands::import::input::{Line, Lines};
 use crate::commands::import::options::{ReadOptions, counted, fatal, invalid};
 use crate::failure::Result;

@@ -7,11 +7,12 @@ pub(super) mod columns;
 mod shape;
 mod split;
 
-pub(crate) use self::split::{Delimiter, Splitter};
+pub(crate) use self::split::Splitter;
 
 use self::columns::{Columns, joined};
 use self::shape::Shape;
 use super::{Format, Opened};
+use crate::commands::import::delimiter::Delimiter;
 use crate::commands::import::input::{Line, Lines};
 use crate::commands::import::options::{ReadOptions, ask, counted, invalid};
 use crate::failure::{Failure, Result};

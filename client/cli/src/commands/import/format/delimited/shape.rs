@@ -3,7 +3,8 @@
 //! The end of the sample shows what a record looks like: how many fields it has, and which of them hold numbers or
 //! times. The first line that looks the same is the first record, and the header is among the lines before it.
 
-use super::split::{Delimiter, Splitter};
+use super::split::Splitter;
+use crate::commands::import::delimiter::Delimiter;
 use crate::commands::import::input::Line;
 use crate::commands::import::options::{ReadOptions, ask};
 use crate::failure::{Failure, Result};
