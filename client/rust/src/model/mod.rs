@@ -1,5 +1,6 @@
 //! The data model of the public API: mutations, rows and filters, with their wire encodings.
 
+pub(crate) mod family_view;
 pub(crate) mod filter;
 pub(crate) mod mutation;
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]

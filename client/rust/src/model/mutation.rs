@@ -1,10 +1,10 @@
 //! Row mutations and their wire encodings. A flat representation keeps a row of ten cells to a few allocations.
 
 use crate::error::ClientError;
+use crate::model::family_view::FamilyView;
 use crate::model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 use crate::model::timestamp_range::TimestampRange;
 use crate::model::value::wire_put;
-use crate::rpc::routing::FamilyView;
 use bytes::Bytes;
 use tidemark_base::codec::same_name;
 use tidemark_base::value::{Value, ValueType};

@@ -1,9 +1,9 @@
 //! Read results: rows and cells, and their decoding from the packed wire format.
 
 use crate::error::ClientError;
+use crate::model::family_view::FamilyView;
 use crate::model::timestamp::Timestamp;
 use crate::model::value::cell_value;
-use crate::rpc::routing::FamilyView;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::cells::for_each_cell;

@@ -12,8 +12,8 @@
 
 use crate::error::Failure;
 use crate::rpc::outbox::write_alone;
+use crate::rpc::request_id::new_request_id;
 use crate::rpc::target::Target;
-use crate::table::new_request_id;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};

@@ -11,6 +11,7 @@ pub(crate) mod expectation;
 pub(crate) mod outbox;
 pub(crate) mod placement;
 pub(crate) mod region;
+pub(crate) mod request_id;
 pub(crate) mod retry;
 pub(crate) mod routing;
 pub(crate) mod shared;

@@ -3,13 +3,14 @@
 //! A [`RoutingView`] is immutable except for its leaders, which redirects and failures update in place. A refresh
 //! replaces the whole view.
 
+use crate::model::family_view::FamilyView;
 use crate::model::value::column_types;
 use crate::rpc::coalescer::Coalescer;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tidemark_base::{ColumnTypes, FamilyId, RowRange};
+use tidemark_base::{FamilyId, RowRange};
 use tidemark_proto::v1;
 
 /// The key range and replicas of one tablet.
@@ -28,15 +29,6 @@ impl TabletView {
     pub(crate) fn leader(&self) -> Option<Arc<str>> {
         self.leader.read().clone()
     }
-}
-
-/// What the client needs to encode and decode the cells of one family.
-#[derive(Debug)]
-pub(crate) struct FamilyView {
-    /// Depends on `types`, so cells are never decoded with the types of another family of this name.
-    pub(crate) id: FamilyId,
-    pub(crate) name: Arc<str>,
-    pub(crate) types: ColumnTypes,
 }
 
 /// The routing of one table in one region.

@@ -23,6 +23,7 @@ use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
 use crate::rpc::coalescer::SingleWrite;
 use crate::rpc::outbox::{self, Outbox};
+use crate::rpc::request_id::new_request_id;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
@@ -30,7 +31,6 @@ use crate::table::scan::ScanRequest;
 use crate::table::scan_stream::{ChunkScan, Scan};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use rand::RngCore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::value::{ColumnTypes, Value};
@@ -596,11 +596,4 @@ fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
         qualifier,
         rule: Some(rule),
     }
-}
-
-/// Generates a request ID, which all attempts of one call share.
-pub(crate) fn new_request_id() -> [u8; limits::REQUEST_ID_BYTES] {
-    let mut request_id = [0; limits::REQUEST_ID_BYTES];
-    rand::rng().fill_bytes(&mut request_id);
-    request_id
 }
