@@ -29,6 +29,7 @@
 //! | `review` | a tablet's pages of late writes and salvaged cells |
 //! | `dr` | switchover, failover and changes of mode |
 //! | `grants` | keeps a table from a peer that is not granted it |
+//! | `peer_check` | rejects a region that is not a registered peer |
 //! | `peer_wait` | waits until the peers have a write |
 //! | `backlog` | the disk budget of each link |
 //! | [`status`] | lag, RPO, causes and metrics |
@@ -50,6 +51,7 @@ mod grants;
 pub mod link;
 pub mod memory;
 mod mutants;
+mod peer_check;
 mod peer_wait;
 pub mod protocol;
 pub mod receive;

@@ -5,10 +5,9 @@
 
 use super::{Owners, PUSH_TIMEOUT, conflict, owned};
 use crate::call::{FromReply, PeerCall, PeerReply, call_peer};
-use crate::link::admin::known_peer;
 use crate::link::round::MemberState;
+use crate::peer_check::{check_peer, known_peer};
 use crate::protocol::RegionIdentity;
-use crate::receive::receiver::check_peer;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;

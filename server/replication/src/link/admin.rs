@@ -2,12 +2,12 @@
 
 use crate::grants::Grants;
 use crate::link::round::start::Proposal;
+use crate::peer_check::{check_peer, known_peer};
 use crate::protocol::{PeerConnector, RegionIdentity, ReleaseTable, TabletAccess};
-use crate::receive::receiver::check_peer;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
-use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, PeerRecord, SyncPhase, TableRecord};
+use tidemark_catalog::{Catalog, Command, LinkChange, SyncPhase, TableRecord};
 use tidemark_runtime::{RngSource, SharedClock};
 
 /// How often a command plans its round if concurrent commands keep changing the links.
@@ -247,21 +247,6 @@ impl LinkAdmin {
         tracing::info!(table = table.name, peer, "replication disabled");
         Ok(())
     }
-}
-
-pub(crate) fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a PeerRecord> {
-    view.peers.get(peer).ok_or_else(|| {
-        Error::new(
-            ErrorKind::FailedPrecondition,
-            Reason::PeerNotFound,
-            format!("region {} has no peer of that name", view.region_name),
-        )
-        .object(format!("peer {peer}"))
-        .action(format!(
-            "register it in region {}: tidemark peer add {peer} --region-id ID --addresses HOST:PORT",
-            view.region_name
-        ))
-    })
 }
 
 /// True for an error that waiting does not clear. A round that has lost a race is planned again.

@@ -3,7 +3,7 @@
 //! The streams cannot tell: a region applies cells under whatever limits it has. A pending change is whatever a merge
 //! would do, in either direction. One of retention stays pending until an operator acts (INV-97).
 
-use crate::link::retention::resolve_action;
+use crate::link::schema_actions::resolve_action;
 use crate::status::report::LinkStatus;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use tidemark_catalog::{LinkRecord, SchemaChange, SchemaConflict, TableFamilies};

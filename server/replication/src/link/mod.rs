@@ -11,4 +11,5 @@ pub(crate) mod monitor;
 pub(crate) mod retention;
 pub(crate) mod rollback;
 pub(crate) mod round;
+pub(crate) mod schema_actions;
 mod schema_sync;

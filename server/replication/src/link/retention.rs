@@ -11,11 +11,11 @@
 //! a region that applied the change later could delete what has been written or kept meanwhile.
 
 use crate::call::PeerCall;
-use crate::link::admin::{LinkAdmin, known_peer};
+use crate::link::admin::LinkAdmin;
 use crate::link::drift::sends_schema;
 use crate::link::round::MemberState;
+use crate::peer_check::{check_peer, known_peer};
 use crate::protocol::RegionIdentity;
-use crate::receive::receiver::check_peer;
 use futures::future::{join, join_all, try_join, try_join_all};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
@@ -286,35 +286,4 @@ fn unfinished(table: &str, here: &str, region: &str, error: &Error) -> Error {
         .action(format!(
             "see how to finish or undo it, once {region} responds: tidemark replication status {table}"
         ))
-}
-
-/// The operator's choices when region `from` has a change of retention that `at` lacks.
-pub(crate) fn resolve_action(table: &str, change: &SchemaChange, at: &str, from: &str) -> String {
-    let resync = |good: &str, other: &str| {
-        format!("run in region {good}: tidemark replication resync {table} --peer {other} --yes")
-    };
-    let apply = format!("run in region {at}: tidemark table alter {table} --{change}");
-    let keep = match change {
-        SchemaChange::Drop(_) => rebuild_action(table, at, from),
-        _ if change.deletes_cells() => resync(at, from),
-        _ => return format!("if this persists, {apply}"),
-    };
-    format!("if this persists: to delete those cells in {at} too, {apply}; to keep them, {keep}")
-}
-
-/// How region `at` keeps a family that `other` has dropped. A dropped family never returns to a table (INV-30).
-pub(crate) fn rebuild_action(table: &str, at: &str, other: &str) -> String {
-    format!(
-        "rebuild the table in {other}: export what only {other} has, run there tidemark replication disable {table} \
-         --peer {at} --local-only (and for its other peers) and tidemark table drop {table}, then run in region {at}: \
-         tidemark replication resync {table} --peer {other} --yes"
-    )
-}
-
-/// How region `at` makes a change while its link with `other` is broken.
-pub(crate) fn alter_alone_action(table: &str, change: &SchemaChange, at: &str, other: &str) -> String {
-    format!(
-        "run in region {at}: tidemark replication disable {table} --peer {other} --local-only if it still has that \
-         link, then tidemark table alter {table} --{change}"
-    )
 }

@@ -19,6 +19,7 @@ use crate::grants::Grants;
 use crate::link::admin::LinkAdmin;
 use crate::link::rollback::check_not_rolled_back;
 use crate::memory::BatchMemory;
+use crate::peer_check::check_peer;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
 use crate::receive::retention;
@@ -33,7 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
-use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_base::{Error, ErrorKind, Hlc, Reason, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
 use tidemark_proto::replication::{Heartbeat, HeartbeatResponse, IdleStream};
 use tidemark_runtime::mutant;
@@ -370,32 +371,6 @@ fn check_table_ids(view: &CatalogView, table: &TableRecord, link: &LinkRecord, s
         ship.from_table, ship.to_table, table.id
     );
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, why).object(format!("table {}", ship.table)))
-}
-
-/// Checks that the calling region is registered as a peer with exactly this name, ID and cluster (INV-45).
-pub(crate) fn check_peer(view: &CatalogView, from: &RegionIdentity) -> Result<()> {
-    let known = view.peers.get(&from.name);
-    if let Some(peer) = known.filter(|peer| peer.region == from.region) {
-        return peer.check_cluster(&from.cluster_id);
-    }
-    let number = known.map(|peer| peer.region);
-    Err(unknown_peer(view, from, number))
-}
-
-fn unknown_peer(view: &CatalogView, from: &RegionIdentity, registered: Option<RegionId>) -> Error {
-    let why = match registered {
-        Some(number) => format!(
-            "region {} has registered {} with region ID {}, not {}",
-            view.region_name, from.name, number.0, from.region.0
-        ),
-        None => format!("region {} has no peer named {}", view.region_name, from.name),
-    };
-    Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, why)
-        .object(format!("peer {}", from.name))
-        .action(format!(
-            "register it in region {}: tidemark peer add {} --region-id {} --addresses HOST:PORT",
-            view.region_name, from.name, from.region.0
-        ))
 }
 
 /// Decompresses and decodes a message's batch, on a blocking thread if it is large.

@@ -9,7 +9,8 @@
 //! The sender keeps the batch in its feed, and retries.
 
 use crate::link::admin::LinkAdmin;
-use crate::link::retention::{RAISE_DELAY_MS_MAX, families_of, resolve_action};
+use crate::link::retention::{RAISE_DELAY_MS_MAX, families_of};
+use crate::link::schema_actions::resolve_action;
 use crate::protocol::Ship;
 use crate::receive::partition::{Decoded, DecodedBatch};
 use std::collections::BTreeSet;

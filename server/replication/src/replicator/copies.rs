@@ -3,8 +3,8 @@
 use super::Replicator;
 use crate::call::{PeerCall, call_peer};
 use crate::copy::ShipCopy;
+use crate::peer_check::check_peer;
 use crate::protocol::RegionIdentity;
-use crate::receive::receiver::check_peer;
 use crate::status::report::{LinkStatus, NodeReport, StreamState};
 use crate::status::sync::{self, SyncInputs};
 use futures::future::join_all;

@@ -2,8 +2,8 @@
 
 use super::messages::{range_of, rows_of};
 use crate::call::{FromReply, PeerReply, TabletCall, TabletReply, call_tablet, unsupported};
+use crate::peer_check::check_peer;
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
-use crate::receive::receiver::check_peer;
 use crate::{ReplicationSettings, ReplicatorOptions};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;

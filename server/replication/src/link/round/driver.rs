@@ -6,8 +6,9 @@
 use super::MemberState;
 use super::progress::Standing;
 use crate::call::{PeerCall, call_peer};
-use crate::link::admin::{LinkAdmin, known_peer};
+use crate::link::admin::LinkAdmin;
 use crate::link::location::Location;
+use crate::peer_check::known_peer;
 use crate::protocol::RegionIdentity;
 use crate::status::report::LinkStatus;
 use futures::future::join_all;

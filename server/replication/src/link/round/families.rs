@@ -3,7 +3,7 @@
 //! `enable` only adds families: any other difference could delete cells, so it is left to the operator. In a resync the
 //! coordinator's settings and drops win, but they delete cells only in a member that cannot have newer ones (INV-97).
 
-use crate::link::retention::{alter_alone_action, rebuild_action};
+use crate::link::schema_actions::{alter_alone_action, rebuild_action};
 use tidemark_base::schema::format_duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{Merged, SchemaChange, Stamp, TableFamilies};
