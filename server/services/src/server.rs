@@ -80,7 +80,7 @@ fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
     let service = crate::rpc::expectation::layer(context, service);
     let service = crate::rpc::memory::layer(context, service);
     // Metrics, which also count the requests that the other layers reject.
-    crate::rpc::metrics::layer(context, service)
+    crate::rpc::metrics::layer(context.calls.clone(), context.clock.clone(), service)
 }
 
 /// Builds the routes for all services, including health and reflection.

@@ -3,7 +3,7 @@
 use super::requests::{Inspect, NamedTable};
 use super::rules::Rule;
 use crate::rpc::errors::to_status;
-use crate::rpc::running::Running;
+use crate::rpc::registry::Running;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;

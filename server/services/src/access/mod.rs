@@ -10,7 +10,7 @@
 //! A new RPC needs a line in `rules`, an `Inspect` in `requests` if the rule looks at the message, and a line in the
 //! matrix test and in docs/reference/permissions.md.
 
-mod authorization;
+pub(crate) mod authorization;
 pub(crate) mod imports;
 mod layer;
 mod requests;
@@ -18,7 +18,7 @@ mod revocable;
 pub(crate) mod rules;
 pub(crate) mod who_am_i;
 
+pub(crate) use authorization::authorize;
 pub use authorization::{Authorization, authorize_later};
-pub(crate) use authorization::{authorize, check_authorized};
 pub(crate) use layer::layer;
 pub(crate) use revocable::serve_until;

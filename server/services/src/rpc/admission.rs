@@ -4,7 +4,7 @@
 
 pub use crate::rpc::slots::Permit;
 
-use crate::rpc::running::Registry;
+use crate::rpc::registry::Registry;
 use crate::rpc::slots::Slots;
 use crate::rpc::throttle::Throttle;
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! The wrapper around every RPC handler: deadline, tracing span, cluster check and panic handling.
 
-use crate::access::check_authorized;
+use crate::access::authorization::check_authorized;
 use crate::context::ServiceContext;
 use crate::rpc::errors::{Failure, deadline_exceeded, from_status};
 use bytes::Bytes;

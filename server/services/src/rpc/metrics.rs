@@ -4,7 +4,6 @@
 //! dropped before either was cancelled. No label value comes from the caller: a path that the protocols do not define
 //! is counted as `unknown`.
 
-use crate::context::ServiceContext;
 use crate::rpc::errors::{from_status, kind_of_code};
 use crate::rpc::{FLIGHT_METHODS, FLIGHT_PATH, HttpService};
 use bytes::Bytes;
@@ -132,12 +131,8 @@ impl Method {
 }
 
 /// Counts the calls of `inner`.
-pub fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
-    HttpService::new(Counting {
-        inner,
-        metrics: context.calls.clone(),
-        clock: context.clock.clone(),
-    })
+pub fn layer(metrics: CallMetrics, clock: SharedClock, inner: HttpService) -> HttpService {
+    HttpService::new(Counting { inner, metrics, clock })
 }
 
 #[derive(Clone)]

@@ -14,6 +14,7 @@ pub mod memory;
 mod message_size;
 pub mod metrics;
 pub(crate) mod off_thread;
+pub(crate) mod registry;
 pub(crate) mod running;
 pub(crate) mod slots;
 mod throttle;

@@ -4,77 +4,18 @@
 use crate::access::{Authorization, serve_until};
 use crate::context::ServiceContext;
 use crate::rpc::call::{FORWARDED, PRINCIPAL};
+use crate::rpc::registry::{Registration, Running};
 use crate::rpc::{FLIGHT_PATH, HttpService};
 use futures::future::Either;
 use http::{HeaderValue, Request, Response};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tidemark_base::limits::NAME_BYTES_MAX;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_runtime::SharedClock;
 use tidemark_tls::ConnectionInfo;
 use tokio::sync::Notify;
 use tonic::body::Body;
 use tower::ServiceExt;
-
-/// One registered request.
-pub(crate) struct Running {
-    pub(crate) method: &'static str,
-    pub(crate) principal: String,
-    pub(crate) address: Option<SocketAddr>,
-    /// Monotonic time.
-    pub(crate) started_at: Duration,
-    /// The first table that it has named.
-    pub(crate) table: OnceLock<String>,
-    cancelled: Notify,
-}
-
-impl Running {
-    pub(crate) fn note_table(&self, table: &str) {
-        if table.len() <= NAME_BYTES_MAX {
-            self.table.get_or_init(|| table.escape_debug().to_string());
-        }
-    }
-}
-
-/// The running requests of a node, by number. The budget of its connections bounds them.
-#[derive(Default)]
-pub(crate) struct Registry(Mutex<(u64, BTreeMap<u64, Arc<Running>>)>);
-
-impl Registry {
-    /// The oldest requests, and the number of all.
-    pub(crate) fn oldest(&self, count: usize) -> (Vec<(u64, Arc<Running>)>, usize) {
-        let requests = &self.0.lock().1;
-        let oldest = requests.iter().take(count).map(|(number, one)| (*number, one.clone()));
-        (oldest.collect(), requests.len())
-    }
-
-    /// Returns false if no such request is running.
-    pub(crate) fn cancel(&self, number: u64) -> bool {
-        let requests = &self.0.lock().1;
-        requests.get(&number).map(|one| one.cancelled.notify_one()).is_some()
-    }
-
-    /// A number is a time, so that it does not name another request after a restart.
-    fn add(self: &Arc<Self>, running: Arc<Running>, clock: &SharedClock) -> Registration {
-        let (last, requests) = &mut *self.0.lock();
-        *last = (*last + 1).max(clock.now_micros().unsigned_abs());
-        requests.insert(*last, running);
-        Registration(self.clone(), *last)
-    }
-}
-
-struct Registration(Arc<Registry>, u64);
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        self.0.0.lock().1.remove(&self.1);
-    }
-}
 
 /// The name of a method whose requests are registered. Single writes are not: they end within their deadline, and
 /// cancelling one would only leave its outcome unknown.
