@@ -5,14 +5,15 @@ use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{Ack, ApplyState};
 use crate::command::Command;
-use crate::command::operation::{conditional, import, load, remote, retire, write};
+use crate::command::operation::{conditional, import, load, remote, write};
 use crate::command::{cold, response};
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::Cursor;
 use crate::peer::feed::FeedEntry;
-use crate::peer::late::LateList;
+use crate::peer::late_list::LateList;
 use crate::peer::quarantine::{self, Entry};
 use crate::peer::reports;
+use crate::retirement::Retirement;
 use crate::sync::deletes::Deletes;
 use crate::sync::filter::CopyFilter;
 use crate::sync::state::SyncState;
@@ -30,7 +31,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "import", |b| command(b, import::KIND)),
     ("tablet-command", "load", |b| command(b, load::KIND)),
     ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
-    ("tablet-state", "retirement", |b| retire::Retirement::decode(b).is_ok()),
+    ("tablet-state", "retirement", |b| Retirement::decode(b).is_ok()),
     ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),
     ("tablet-state", "sync state", |b| SyncState::decode(b).is_ok()),
     ("feed-entry", "entry", feed_entry),

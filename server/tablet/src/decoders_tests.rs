@@ -7,7 +7,7 @@ use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestIdParams;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, discard, pin, record_backup, record_copy,
-    replay, set_schema,
+    replay, retire, set_schema,
 };
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
@@ -15,6 +15,7 @@ use crate::peer::cursor::{ReceivedRange, StreamId};
 use crate::peer::quarantine::EntryContent;
 use crate::peer::retention::tests::example as retention;
 use crate::peer::status::PeerQuarantine;
+use crate::retirement::{Retirement, Split};
 use tidemark_base::{
     BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, Hlc, PackedBatch, Reason, RegionId, RowRange, Scope,
     TableSchema, TimestampRange, TombstoneRef,
@@ -216,8 +217,8 @@ fn first_slice() -> compare::Compare {
     }
 }
 
-fn split() -> retire::Split {
-    retire::Split {
+fn split() -> Split {
+    Split {
         at: Bytes::from_static(b"device/7"),
         left: tidemark_base::TabletId(8),
         right: tidemark_base::TabletId(9),
@@ -226,7 +227,7 @@ fn split() -> retire::Split {
 
 #[test]
 fn state_records() {
-    let retired = retire::Retirement {
+    let retired = Retirement {
         split: split(),
         applied: Default::default(),
     };

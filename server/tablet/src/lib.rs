@@ -26,6 +26,7 @@
 //! | `expiry` | dropping expired partitions of series families |
 //! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
+//! | `retirement` | the split that has ended a tablet |
 //! | `state_keys` | the keys of all state records |
 //! | `write_sampler` | the keys of recent writes, for splits by load |
 //! | `shared` | the state shared by the handle, the proposer and apply |
@@ -40,7 +41,7 @@
 //! - INV-23: a retry with a request ID skips the rows that the tablet has applied (`apply/batch_request_ids.rs`).
 //! - INV-25: a change of retention is recorded in replicated row entries (`command/operation/set_schema.rs`).
 //! - INV-47: a put that has expired here or in a peer region is rejected (`propose/expiry.rs`).
-//! - INV-48: no entry at or below the horizon of an owed sweep is applied before that sweep (`sync/state.rs`).
+//! - INV-48: no entry at or below the horizon of an owed sweep is applied before that sweep (`sync/transitions.rs`).
 //! - INV-51: a copy revives no deleted cell, and removes no write without salvaging it (`sync/judge.rs`).
 //! - INV-58: a retired tablet changes no more, and serves no read once its children do (`tablet/split.rs`).
 //! - INV-76: a client write is applied only where and in the epoch in which the schema allows it (`fence.rs`).
@@ -72,6 +73,7 @@ mod mutants;
 pub mod peer;
 mod propose;
 mod read;
+mod retirement;
 mod scrub;
 mod settings;
 mod shared;
@@ -86,7 +88,6 @@ mod write_sampler;
 pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
 pub use command::operation::record_backup::BackupRecord;
-pub use command::operation::retire::Split;
 pub use command::response::OwnedCell;
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
@@ -95,7 +96,6 @@ pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
 pub use peer::history::StreamHistory;
-pub use peer::late::LateTotals;
 pub use peer::progress::{PeerProgress, Unconfirmed};
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
@@ -114,6 +114,8 @@ pub use tablet::{
     CheckAndMutate, LatePage, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome,
 };
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
+pub use peer::late_list::LateTotals;
+pub use retirement::Split;
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::entry_batch::EntryBatch;
 pub use tidemark_engine::read::digest::cell_hashes;

@@ -4,7 +4,7 @@
 use crate::apply::log_clock::log_micros;
 use crate::command::operation::replay;
 use crate::propose::proposal::Proposal;
-use crate::shared::durable_apply_state;
+use crate::shared::{TRIMMED_FEED_BYTES_MIN, durable_apply_state, is_large_backlog};
 use crate::tablet::Tablet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,8 +15,6 @@ use tidemark_engine::{Engine, EngineError, GcSafePoint};
 const SMALL_COMMAND_BYTES: usize = 64;
 /// Garbage collection runs this many times as often while the tablet is near its row-range tombstone limit.
 const GC_SPEEDUP: i64 = 60;
-/// Trimmed feed records that take less disk space than this are left to background compaction.
-const TRIMMED_FEED_BYTES_MIN: u64 = 512 << 10;
 /// An idle tablet with this much is flushed early if most of its data is unflushed.
 const UNMEASURED_BYTES_MIN: u64 = 1 << 20;
 /// The least time between two compactions of a tablet's feed. Each costs a flush.
@@ -297,11 +295,6 @@ impl Tablet {
     fn request_id_expiry_due(&self) -> bool {
         self.shared().rounds.fetch_add(1, Ordering::Relaxed).is_multiple_of(60)
     }
-}
-
-/// True if `bytes` of feed records take a quarter of the tablet's disk space.
-pub(crate) fn is_large_backlog(bytes: u64, engine: &dyn Engine) -> bool {
-    bytes >= TRIMMED_FEED_BYTES_MIN && bytes.min(engine.feed_disk_bytes()) > engine.disk_bytes() / 4
 }
 
 /// A per-tablet offset within `span`. Fibonacci hashing spreads consecutive IDs far apart.

@@ -7,6 +7,8 @@ use crate::descriptor::TabletDescriptor;
 use crate::peer::progress::Progress;
 use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
+use crate::scrub::disputes::FeedDisputes;
+use crate::scrub::open_slices::Slices;
 use crate::settings::TabletSettings;
 use crate::state_keys::KEY_APPLY_STATE;
 use crate::storage::factory::EngineFactory;
@@ -21,6 +23,9 @@ use tidemark_base::{CommitTs, TableSchema};
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::{ClockVerdict, HeldCounter, Metrics, SharedClock};
 use tokio::sync::{Notify, watch};
+
+/// Trimmed feed records that take less disk space than this are left to background compaction.
+pub(crate) const TRIMMED_FEED_BYTES_MIN: u64 = 512 << 10;
 
 /// The shared state of one tablet replica. None of its locks is held across an await.
 pub(crate) struct Shared {
@@ -73,8 +78,8 @@ pub(crate) struct Shared {
     pub(crate) close_stretch: AtomicU64,
     /// Counts maintenance rounds, to pace request ID expiry.
     pub(crate) rounds: AtomicU64,
-    pub(crate) slices: crate::scrub::Slices,
-    pub(crate) feed_disputes: crate::scrub::FeedDisputes,
+    pub(crate) slices: Slices,
+    pub(crate) feed_disputes: FeedDisputes,
     pub(crate) counters: Counters,
 }
 
@@ -260,7 +265,7 @@ impl Shared {
         let feed_bytes = if state.has_peers() { engine.feed_bytes() } else { 0 };
         let before = self.replication.send_replace(Arc::new(state.publish(feed_bytes)));
         // A backlog can build up and be trimmed between two rounds of maintenance.
-        if crate::maintenance::is_large_backlog(before.feed_bytes.saturating_sub(feed_bytes), engine) {
+        if is_large_backlog(before.feed_bytes.saturating_sub(feed_bytes), engine) {
             *self.backlog_end.lock() = Some(before.last_commit_ts);
         }
         let applied = state.applied.position.map_or(0, |position| position.index);
@@ -287,4 +292,9 @@ impl Shared {
 /// The apply state as of the engine's last flush.
 pub(crate) fn durable_apply_state(engine: &dyn Engine) -> Option<ApplyState> {
     ApplyState::decode(&engine.durable_state(KEY_APPLY_STATE)?).ok()
+}
+
+/// True if `bytes` of feed records take a quarter of the tablet's disk space.
+pub(crate) fn is_large_backlog(bytes: u64, engine: &dyn Engine) -> bool {
+    bytes >= TRIMMED_FEED_BYTES_MIN && bytes.min(engine.feed_disk_bytes()) > engine.disk_bytes() / 4
 }

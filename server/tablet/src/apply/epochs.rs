@@ -5,18 +5,7 @@ use crate::apply::state::TabletState;
 use crate::fence;
 use crate::peer::cursor::Cursor;
 use std::collections::BTreeMap;
-use tidemark_base::{CommitTs, Hlc, RegionId, Result, TableSchema, WriteKind};
-
-/// Bounds on the commit timestamps of the row entries that the tablet has ever applied or quarantined.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct EntryBounds {
-    /// Their greatest epoch.
-    pub(crate) epoch: u32,
-    /// Their greatest hlc.
-    pub(crate) hlc: Hlc,
-    /// No entry from before the schema's epoch has a greater hlc.
-    pub(crate) older_hlc: Hlc,
-}
+use tidemark_base::{CommitTs, RegionId, Result, TableSchema, WriteKind};
 
 impl TabletState {
     /// The epoch of local commit timestamps.

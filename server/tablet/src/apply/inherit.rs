@@ -5,8 +5,8 @@
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::TabletState;
-use crate::command::operation::retire::Retirement;
 use crate::descriptor::TabletDescriptor;
+use crate::retirement::Retirement;
 use crate::state_keys::{KEY_RETIREMENT, KEY_ROWS_ELSEWHERE};
 use std::sync::Arc;
 use tidemark_consensus::StateMachineFault;

@@ -5,15 +5,14 @@
 //! owned by apply. `state_keys.rs` lists the records.
 
 use crate::apply::batch_request_ids::{BatchRequestIds, WrittenInterval};
-use crate::apply::epochs::EntryBounds;
 use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
 use crate::apply::since_backup::SinceBackup;
-use crate::command::operation::retire::Retirement;
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
-use crate::peer::late::LateList;
+use crate::peer::late_list::LateList;
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
+use crate::retirement::Retirement;
 use crate::state_keys::{
     KEY_APPLIED, KEY_APPLY_STATE, KEY_LATE, KEY_PURGED, KEY_REPLAY, KEY_RETIREMENT, KEY_ROWS_ELSEWHERE, KEY_SCHEMA,
     KEY_SYNC, PREFIX_ACK, PREFIX_BATCH_REQUEST_ID, PREFIX_CURSOR, PREFIX_QUARANTINE, PREFIX_RECENT, PREFIX_REPORT,
@@ -39,6 +38,17 @@ const PAGE_OF_ROWS: usize = 8;
 /// Wraps a storage error or a decoding error as a fault, which stops the replica.
 pub(crate) fn fault(what: impl std::fmt::Display) -> StateMachineFault {
     StateMachineFault(what.to_string())
+}
+
+/// Bounds on the commit timestamps of the row entries that the tablet has ever applied or quarantined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EntryBounds {
+    /// Their greatest epoch.
+    pub(crate) epoch: u32,
+    /// Their greatest hlc.
+    pub(crate) hlc: Hlc,
+    /// No entry from before the schema's epoch has a greater hlc.
+    pub(crate) older_hlc: Hlc,
 }
 
 /// The counters and commit timestamps that change with nearly every entry, stored as one record.

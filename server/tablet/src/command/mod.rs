@@ -26,6 +26,7 @@ use crate::command::operation::{
     record_backup, record_copy, remote, replay, retire, set_schema, write,
 };
 use crate::peer::late;
+use crate::retirement::Split;
 use bytes::Bytes;
 use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader};
@@ -50,7 +51,7 @@ pub(crate) enum Command {
     Pin(pin::Pin),
     ClearSalvage,
     ClearLate(u64),
-    Retire(retire::Split),
+    Retire(Split),
     Compare(compare::Compare),
 }
 
@@ -84,7 +85,7 @@ impl Command {
             Operation::Pin(record) => Command::Pin(pin::decode(record)?),
             Operation::ClearSalvage(_) => Command::ClearSalvage,
             Operation::ClearLate(record) => Command::ClearLate(record.expected),
-            Operation::Retire(record) => Command::Retire(retire::decode(record)?),
+            Operation::Retire(record) => Command::Retire(Split::from_record(record)?),
             Operation::Compare(record) => Command::Compare(compare::decode(record)?),
         })
     }

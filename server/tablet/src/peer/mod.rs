@@ -6,6 +6,7 @@ pub mod feed;
 pub(crate) mod history;
 pub(crate) mod inherit;
 pub(crate) mod late;
+pub(crate) mod late_list;
 pub(crate) mod lineage;
 pub(crate) mod progress;
 pub mod quarantine;

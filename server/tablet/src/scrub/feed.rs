@@ -4,17 +4,11 @@
 use crate::error::engine_error;
 use crate::read::spawn_scan;
 use crate::tablet::Tablet;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use tidemark_base::Result;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// More than the records of one shipped batch.
 const DISPUTES_MAX: usize = 1 << 17;
-
-/// For each such record, whether a majority is known to hold the same bytes.
-#[derive(Default)]
-pub(crate) struct FeedDisputes(Mutex<BTreeMap<u64, bool>>);
 
 impl Tablet {
     /// True if no replica can supply a better copy of feed record `seq`, which does not decode here. Otherwise the

@@ -9,7 +9,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `state` | the replicated state, and how schema changes move it |
+//! | `state` | the replicated state |
+//! | `transitions` | how schema changes move it |
 //! | `deletes` | a bounded summary of tombstones, which outlives them |
 //! | `filter` | which entries a copy must include |
 //! | `judge` | which copied cells must stay deleted, and which of them are salvaged |
@@ -20,3 +21,4 @@ pub(crate) mod filter;
 pub(crate) mod judge;
 pub(crate) mod state;
 pub(crate) mod sweeper;
+pub(crate) mod transitions;

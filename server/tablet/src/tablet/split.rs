@@ -1,10 +1,11 @@
 //! The tablet's API for splits: finding a key, retiring the tablet, and cloning its children (ADR 35).
 
 use super::Tablet;
-use crate::command::operation::retire::{self, Split};
+use crate::command::operation::retire;
 use crate::error;
 use crate::propose::proposal::Proposal;
 use crate::read::spawn_scan;
+use crate::retirement::{Retirement, Split};
 use crate::state_keys::KEY_RETIREMENT;
 use bytes::Bytes;
 use tidemark_base::{Reason, Result, RowRange, TabletId};
@@ -38,11 +39,7 @@ impl Tablet {
     /// The split that this replica has retired the tablet for, if any.
     pub fn retired_split(&self) -> Option<Split> {
         let engine = self.engine().ok().filter(|_| self.is_retired())?;
-        Some(
-            retire::Retirement::decode(&engine.state(KEY_RETIREMENT).ok()??)
-                .ok()?
-                .split,
-        )
+        Some(Retirement::decode(&engine.state(KEY_RETIREMENT).ok()??).ok()?.split)
     }
 
     /// True if this replica has applied the retirement. [`Tablet::watch_replication`] reports the change.

@@ -1,7 +1,7 @@
 //! The set-schema command: installs a new schema revision (families, limits and peers) on every replica.
 //!
 //! An older or equal revision is ignored, so the command is idempotent. A new peer or sync round freezes garbage
-//! collection (`sync/state.rs`).
+//! collection (`sync/transitions.rs`).
 //!
 //! The stored schema keeps the tablet's epoch if that is greater than its own (`apply/epochs.rs`).
 //!
@@ -113,7 +113,7 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
         let entries = &mut ctx.state.apply_state.entries;
         entries.older_hlc = entries.hlc;
     }
-    sync::state::change_schema(ctx, &old, &schema);
+    sync::transitions::change_schema(ctx, &old, &schema);
     ctx.batch()
         .put_state(KEY_SCHEMA, &tidemark_records::schema::encode(&schema));
     ctx.state.schema = Some(schema.clone());
