@@ -1,5 +1,6 @@
 //! A link's backlog budget as status shows it: the fullest node, the time left, and a warning past half.
 
+use super::estimate::about;
 use crate::status::report::{BacklogReport, LinkStatus, NodeReport, StreamState};
 
 /// The share of the budget in use.
@@ -13,9 +14,7 @@ fn fill(backlog: &BacklogReport) -> f64 {
 pub(crate) fn warning(backlog: &BacklogReport) -> Option<String> {
     let budget = backlog.budget_bytes.filter(|_| fill(backlog) > 0.5)?;
     let when = match backlog.seconds_left {
-        Some(seconds @ ..120) => format!("in about {seconds} s"),
-        Some(seconds @ ..7_200) => format!("in about {} min", seconds / 60),
-        Some(seconds) => format!("in about {} h", seconds / 3_600),
+        Some(seconds) => format!("in {}", about(seconds)),
         None => "at the budget".to_owned(),
     };
     let BacklogReport { table, peer, bytes, .. } = backlog;

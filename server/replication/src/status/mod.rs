@@ -10,6 +10,7 @@
 
 pub(crate) mod backlog;
 pub mod cause;
+mod estimate;
 pub mod lag;
 pub(crate) mod leaders;
 pub(crate) mod max_rpo;

@@ -3,6 +3,7 @@
 //! Streams know only the feed. While older rows are still being copied, what they report would make a link look
 //! complete, so the link's lag and RPO become inexact and its watermarks are withheld (INV-43).
 
+use super::estimate::about;
 use super::of_latest_leaders;
 use crate::status::report::{CopyReport, LinkStatus, NodeReport, StreamState, SyncStatus, WHOLE_PPM};
 use std::collections::BTreeMap;
@@ -95,9 +96,7 @@ fn describe(copy: &CopySummary) -> String {
     };
     let time = match copy.seconds_left {
         None => String::new(),
-        Some(seconds @ ..120) => format!(" and about {} s", seconds.max(1)),
-        Some(seconds @ ..7_200) => format!(" and about {} min", seconds / 60),
-        Some(seconds) => format!(" and about {} h", seconds / 3_600),
+        Some(seconds) => format!(" and {}", about(seconds.max(1))),
     };
     let cause = if copy.cause.is_empty() {
         String::new()
