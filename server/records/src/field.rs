@@ -2,12 +2,40 @@
 //! 16-bit integers.
 
 use crate::generated;
-use tidemark_base::codec::Malformed;
+use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, Hlc, RegionId, RowRange, limits};
 
 /// Fails with `violation` unless the rule holds.
 pub fn ensure(holds: bool, violation: &'static str) -> Result<(), Malformed> {
     if holds { Ok(()) } else { Err(Malformed(violation)) }
+}
+
+/// Counts the elements of a repeated message field without allocating, so that a limit can be checked before decoding:
+/// an empty element has two bytes, and takes a hundred or more in memory.
+///
+/// `path` has the field numbers from the outermost message to the repeated field.
+pub fn count(message: &[u8], path: &[u64]) -> Result<usize, Malformed> {
+    let Some((number, inner)) = path.split_first() else {
+        return Ok(1);
+    };
+    let (mut reader, mut elements) = (Reader::new(message), 0);
+    while !reader.is_empty() {
+        let key = reader.varint()?;
+        // The low bits are protobuf's wire type.
+        match key & 7 {
+            0 => _ = reader.varint()?,
+            1 => _ = reader.u64()?,
+            5 => _ = reader.u32()?,
+            2 => {
+                let value = reader.slice(message.len(), "a field is longer than its record")?;
+                if key >> 3 == *number {
+                    elements += count(value, inner)?;
+                }
+            }
+            _ => return Err(Malformed("unknown wire type")),
+        }
+    }
+    Ok(elements)
 }
 
 /// A region ID.

@@ -1,8 +1,7 @@
 //! The stored form of a [`TableSchema`] (schema.proto).
 
-use crate::field::{ensure, region};
+use crate::field::{count, ensure, region};
 use crate::generated::{self, table_schema as stored};
-use prost::Message;
 use std::num::NonZeroU64;
 use tidemark_base::codec::Malformed;
 use tidemark_base::column_types::AddedType;
@@ -15,12 +14,8 @@ use tidemark_base::{
 /// short), the dropped families (48 KiB) and the peers.
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// Counts the families of a schema without allocating. Two bytes of input would become about 150 for each.
-#[derive(Message)]
-struct Outline {
-    #[prost(message, repeated, tag = "6")]
-    families: Vec<()>,
-}
+/// The number of the field `families`.
+const FAMILIES: u64 = 6;
 
 /// Encodes a schema. Equal schemas give equal bytes.
 pub fn encode(schema: &TableSchema) -> Vec<u8> {
@@ -58,8 +53,7 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         (1..=BYTES_MAX).contains(&bytes.len()),
         "the schema is empty or too long",
     )?;
-    let outline = Outline::decode(bytes).map_err(crate::RecordError::from)?;
-    ensure(outline.families.len() <= limits::FAMILIES_MAX, "too many families")?;
+    ensure(count(bytes, &[FAMILIES])? <= limits::FAMILIES_MAX, "too many families")?;
     let record: generated::TableSchema = crate::decode(bytes)?;
     ensure(record.peers.len() <= usize::from(u16::MAX), "too many peers")?;
     ensure(

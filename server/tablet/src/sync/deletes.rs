@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// A full summary takes about 880 KiB.
 const BUCKETS: usize = 1 << 14;
 const RANGES_PER_KIND_MAX: usize = 32;
-const RANGES_MAX: usize = 3 * RANGES_PER_KIND_MAX;
+pub(crate) const RANGES_MAX: usize = 3 * RANGES_PER_KIND_MAX;
 /// An upper bound for an encoded summary.
 pub(crate) const DELETES_BYTES_MAX: usize = BUCKETS * 64 + RANGES_MAX * (2 * limits::ROW_BYTES_MAX + 128);
 

@@ -1,11 +1,14 @@
 //! What the two ends of a copy tell each other before it starts, so that only differences cross the link.
 
-use crate::sync::deletes::{DELETES_BYTES_MAX, Deletes};
+use crate::sync::deletes::{DELETES_BYTES_MAX, Deletes, RANGES_MAX};
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{Hlc, RegionId, VersionLimit};
 use tidemark_records as records;
-use tidemark_records::field::ensure;
+use tidemark_records::field::{count, ensure};
+
+/// The field numbers of `deletes.ranges`.
+const RANGES: [u64; 2] = [2, 2];
 
 /// The sending tablet's description of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,10 +72,28 @@ impl CopyFilter {
     /// The inverse of [`CopyFilter::encode`].
     pub fn decode(bytes: &[u8]) -> Result<CopyFilter, Malformed> {
         ensure(bytes.len() <= DELETES_BYTES_MAX, "the copy filter is too long")?;
+        ensure(
+            count(bytes, &RANGES)? <= RANGES_MAX,
+            "the copy filter has too many ranges",
+        )?;
         let record: records::CopyFilter = records::decode(bytes)?;
         Ok(CopyFilter {
             after_hlc: Hlc(record.after_hlc),
             deletes: Deletes::from_record(record.deletes)?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// INV-66: the ranges of a peer's filter are counted before they are allocated.
+    #[test]
+    fn too_many_ranges_are_refused_before_decoding() {
+        let mut record = records::CopyFilter::default();
+        record.deletes.ranges.resize(RANGES_MAX + 1, Default::default());
+        let refused = CopyFilter::decode(&records::encode(&record));
+        assert_eq!(refused, Err(Malformed("the copy filter has too many ranges")));
     }
 }
