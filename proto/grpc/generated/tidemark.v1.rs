@@ -382,9 +382,14 @@ pub mod compare {
     }
 }
 /// The region that owns a replicated table, as the responding region knows it.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ownership {
     #[prost(enumeration = "ReplicationMode", tag = "1")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::status::by_name::<ReplicationMode, _>")
+    )]
     pub mode: i32,
     /// The name of the primary or home region.
     #[prost(string, tag = "2")]
@@ -400,6 +405,7 @@ pub struct Ownership {
     pub failback: ::core::option::Option<Failback>,
 }
 /// What it takes to bring a table back to normal.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Failback {
     /// The region that the table returns to. It may be the owner already.
@@ -442,6 +448,11 @@ impl Consistency {
     }
 }
 /// How the regions of a table share its writes.
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize),
+    serde(rename_all = "kebab-case")
+)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ReplicationMode {
@@ -877,47 +888,6 @@ pub struct SetLinkOptionsRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLinkOptionsResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadSalvageRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-    /// Empty = start at the beginning.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub page_token: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadSalvageResponse {
-    /// May be empty although more pages follow.
-    #[prost(message, repeated, tag = "1")]
-    pub cells: ::prost::alloc::vec::Vec<SalvagedCell>,
-    /// Empty = this is the last page.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub next_page_token: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SalvagedCell {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub row: ::prost::bytes::Bytes,
-    #[prost(message, optional, tag = "2")]
-    pub cell: ::core::option::Option<Cell>,
-    /// The name of the region that accepted the write, or its ID if it is no longer a peer.
-    #[prost(string, tag = "3")]
-    pub origin: ::prost::alloc::string::String,
-    /// When that region committed the write, in microseconds since the Unix epoch.
-    #[prost(int64, tag = "4")]
-    pub committed_micros: i64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClearSalvageRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClearSalvageResponse {
-    /// The number of cells deleted.
-    #[prost(uint64, tag = "1")]
-    pub cells: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DisableReplicationRequest {
     #[prost(string, tag = "1")]
     pub table: ::prost::alloc::string::String,
@@ -963,64 +933,186 @@ pub struct ReplicationStatusRequest {
     #[prost(bool, tag = "4")]
     pub latest_catalog: bool,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplicationStatusResponse {
     #[prost(message, repeated, tag = "1")]
     pub links: ::prost::alloc::vec::Vec<LinkStatus>,
 }
 /// The replication of one table with one peer, in both directions, as seen by this region.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LinkStatus {
     #[prost(string, tag = "1")]
     pub table: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub peer: ::prost::alloc::string::String,
-    /// STREAMING, LAGGING, CONNECTING (the peer has not responded yet), PAUSED or BLOCKED (for example, the peer is
-    /// unreachable or the clocks are too far apart).
-    #[prost(string, tag = "3")]
-    pub state: ::prost::alloc::string::String,
-    /// A human-readable reason for the state.
+    /// The worst state of its streams.
+    #[prost(enumeration = "StreamState", tag = "3")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::status::by_name::<StreamState, _>")
+    )]
+    pub state: i32,
+    /// Why the link is blocked or degraded; empty if it is healthy.
     #[prost(string, tag = "4")]
     pub cause: ::prost::alloc::string::String,
-    /// The suggested next step.
+    /// The operator's next step; empty if none is needed.
     #[prost(string, tag = "5")]
     pub action: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "6")]
-    pub outgoing: ::core::option::Option<Outgoing>,
-    #[prost(message, optional, tag = "7")]
-    pub incoming: ::core::option::Option<Incoming>,
-    /// One entry per tablet, if requested.
-    #[prost(message, repeated, tag = "8")]
-    pub streams: ::prost::alloc::vec::Vec<StreamStatus>,
-    /// A problem that does not stop the link, such as an incomplete mesh, with its remedy. Empty if there is none.
-    #[prost(string, tag = "9")]
+    /// Problems that do not stop the link, such as an incomplete mesh, with their remedies. Empty if there are none.
+    #[prost(string, tag = "6")]
     pub warning: ::prost::alloc::string::String,
     /// The schema changes that one side of the link has and the other lacks, such as "add-family events in west".
-    #[prost(string, repeated, tag = "60")]
+    #[prost(string, repeated, tag = "7")]
     pub schema_pending: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// How far the peer's clock is ahead of this region's; negative if it is behind. Absent if the peer is unreachable.
-    #[prost(sint64, optional, tag = "10")]
+    #[prost(sint64, optional, tag = "8")]
     pub clock_offset_ms: ::core::option::Option<i64>,
     /// The table's unfinished sync round; absent if there is none.
-    #[prost(message, optional, tag = "11")]
+    #[prost(message, optional, tag = "9")]
     pub sync: ::core::option::Option<SyncStatus>,
     /// The number of cells in this region's salvage list of the table.
-    #[prost(uint64, tag = "12")]
+    #[prost(uint64, tag = "10")]
     pub salvaged_cells: u64,
-    /// This region lacks data of the peer: its copy is still arriving, or the peer has let the link expire.
-    #[prost(bool, tag = "13")]
+    /// This region lacks data of the peer that the feed will not bring: during a copy, or after an expiry or a rollback.
+    #[prost(bool, tag = "11")]
     pub incomplete: bool,
     /// If this persists, the link needs a resync, and a sync round cannot finish; see `action`.
-    #[prost(bool, tag = "14")]
+    #[prost(bool, tag = "12")]
     pub broken: bool,
+    /// The lag in either direction is beyond the table's max-rpo, or may be.
+    #[prost(bool, tag = "13")]
+    pub rpo_exceeded: bool,
+    /// One entry per tablet, if requested.
+    #[prost(message, repeated, tag = "14")]
+    pub streams: ::prost::alloc::vec::Vec<StreamStatus>,
+    /// Age of this region's oldest write that the peer has not applied (R23).
+    #[prost(uint64, tag = "20")]
+    pub lag_ms: u64,
+    /// False if the state of some tablet is unknown. `lag_ms` is then an upper bound.
+    #[prost(bool, tag = "21")]
+    pub lag_exact: bool,
+    /// Feed records that the peer has not acknowledged.
+    #[prost(uint64, tag = "22")]
+    pub backlog_records: u64,
+    /// Bytes of feed retained: an upper bound of their size.
+    #[prost(uint64, tag = "23")]
+    pub backlog_bytes: u64,
+    /// The backlog on the node that is closest to its budget.
+    #[prost(uint64, tag = "24")]
+    pub backlog_node_bytes: u64,
+    /// That node's budget, past which the link expires; absent if it is unknown, or the link has expired.
+    #[prost(uint64, optional, tag = "25")]
+    pub backlog_budget_bytes: ::core::option::Option<u64>,
+    /// Seconds until the link expires at the current growth; absent if the backlog is not growing.
+    #[prost(uint64, optional, tag = "26")]
+    pub backlog_seconds_left: ::core::option::Option<u64>,
+    /// Row mutations shipped to the peer since the nodes started.
+    #[prost(uint64, tag = "27")]
+    pub rows_shipped: u64,
+    /// Compressed bytes sent to the peer since the nodes started.
+    #[prost(uint64, tag = "28")]
+    pub bytes_shipped: u64,
+    /// The peer has applied all of this region's writes before this time, in microseconds since the Unix epoch by this
+    /// region's clock; 0 = unknown.
+    #[prost(int64, tag = "29")]
+    pub acknowledged_through_micros: i64,
+    /// Row mutations of this region that wait in the peer's quarantine.
+    #[prost(uint64, tag = "30")]
+    pub peer_rows_quarantined: u64,
+    /// The recovery point: the time span of the peer's writes that would be missing here if the peer were lost now. It is
+    /// the peer's last reported lag plus the time since that report.
+    #[prost(uint64, tag = "40")]
+    pub rpo_ms: u64,
+    /// False if some stream has not reported, or the peer's own lag was inexact. `rpo_ms` is then an upper bound.
+    #[prost(bool, tag = "41")]
+    pub rpo_exact: bool,
+    /// The peer's writes before this time have been applied here, possibly with gaps such as quarantined rows. In
+    /// microseconds since the Unix epoch by either region's clock; 0 = unknown.
+    #[prost(int64, tag = "42")]
+    pub applied_through_micros: i64,
+    /// Like `applied_through_micros`, but without gaps.
+    #[prost(int64, tag = "43")]
+    pub complete_through_micros: i64,
+    /// Row mutations of the peer that wait in this region's quarantine.
+    #[prost(uint64, tag = "44")]
+    pub rows_quarantined: u64,
+    /// Row mutations of the peer that were applied here.
+    #[prost(uint64, tag = "45")]
+    pub rows_applied: u64,
+    /// Messages of the peer that had already been applied, in whole or in part, since the nodes started.
+    #[prost(uint64, tag = "46")]
+    pub duplicates: u64,
+}
+/// The outgoing stream of one tablet to one peer, as its leader reports it.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamStatus {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub peer: ::prost::alloc::string::String,
+    /// The tablet ID, which identifies the stream.
+    #[prost(uint64, tag = "3")]
+    pub tablet: u64,
+    /// The leader's term; 0 = no leader has reported. The report with the later term wins.
+    #[prost(uint64, tag = "4")]
+    pub term: u64,
+    #[prost(enumeration = "StreamState", tag = "5")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::status::by_name::<StreamState, _>")
+    )]
+    pub state: i32,
+    /// Why the stream is blocked or degraded; empty if it is healthy.
+    #[prost(string, tag = "6")]
+    pub cause: ::prost::alloc::string::String,
+    /// The operator's next step; empty if none is needed.
+    #[prost(string, tag = "7")]
+    pub action: ::prost::alloc::string::String,
+    /// Age of the oldest write that the peer has not applied; 0 if there is none.
+    #[prost(uint64, tag = "8")]
+    pub lag_ms: u64,
+    /// False if `lag_ms` is only an upper bound.
+    #[prost(bool, tag = "9")]
+    pub lag_exact: bool,
+    /// The peer may have lost writes that it acknowledged, so no earlier lag is a bound.
+    #[prost(bool, tag = "10")]
+    pub acked_in_doubt: bool,
+    /// If the cause persists, the link needs a resync.
+    #[prost(bool, tag = "11")]
+    pub broken: bool,
+    /// Feed records that the peer has not acknowledged.
+    #[prost(uint64, tag = "12")]
+    pub backlog_records: u64,
+    /// Bytes of feed retained for the slowest peer: an upper bound of this peer's backlog.
+    #[prost(uint64, tag = "13")]
+    pub backlog_bytes: u64,
+    /// Every record up to here is applied at the peer.
+    #[prost(uint64, tag = "14")]
+    pub acked_seq: u64,
+    /// The last record in the feed.
+    #[prost(uint64, tag = "15")]
+    pub last_seq: u64,
+    /// As in LinkStatus, for the writes of this tablet.
+    #[prost(int64, tag = "16")]
+    pub acknowledged_through_micros: i64,
+    /// As in LinkStatus.
+    #[prost(uint64, tag = "17")]
+    pub peer_rows_quarantined: u64,
 }
 /// The progress of a sync round, in which the regions of a table copy their existing data to each other.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SyncStatus {
-    /// FREEZING (the tablets prepare), COPYING (this region sends) or COPIED (it waits for the other regions).
-    #[prost(string, tag = "1")]
-    pub phase: ::prost::alloc::string::String,
-    /// What this region has sent to the peer in this round.
+    #[prost(enumeration = "SyncPhase", tag = "1")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::status::by_name::<SyncPhase, _>")
+    )]
+    pub phase: i32,
+    /// Compressed bytes of this region's copy that the peer has acknowledged.
     #[prost(uint64, tag = "2")]
     pub bytes_sent: u64,
     /// The estimated share of the data that is copied in the direction that is further behind, in parts per million.
@@ -1029,7 +1121,7 @@ pub struct SyncStatus {
     /// The estimated time until both directions are done; absent = unknown.
     #[prost(uint64, optional, tag = "4")]
     pub seconds_left: ::core::option::Option<u64>,
-    /// What the round is waiting for.
+    /// What the round is waiting for, with the progress of each copy. Never empty.
     #[prost(string, repeated, tag = "5")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1104,6 +1196,7 @@ pub struct Difference {
     #[prost(string, tag = "9")]
     pub detail: ::prost::alloc::string::String,
 }
+/// The counts of a verification. Those of differences are in cells, and exclude the second pass.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VerifyTotals {
     /// Cells compared.
@@ -1137,158 +1230,9 @@ pub struct VerifyTotals {
     #[prost(uint64, tag = "10")]
     pub bytes_exchanged: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListQuarantineRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-    /// Empty = all peers.
-    #[prost(string, tag = "2")]
-    pub peer: ::prost::alloc::string::String,
-    /// Maximum number of entries, up to 1,000; 0 = 100.
-    #[prost(uint32, tag = "3")]
-    pub limit: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListQuarantineResponse {
-    /// Grouped by tablet and peer, oldest record first.
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<QuarantineEntry>,
-    /// True if the list is truncated.
-    #[prost(bool, tag = "2")]
-    pub more: bool,
-}
-/// The row mutations of one feed record from a peer that are quarantined in one tablet of this region.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QuarantineEntry {
-    /// The ID for DiscardQuarantine: "local tablet:origin region:origin tablet:sequence number".
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub peer: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "3")]
-    pub tablet: u64,
-    /// A human-readable reason why the rows cannot be applied.
-    #[prost(string, tag = "4")]
-    pub cause: ::prost::alloc::string::String,
-    /// The suggested next step.
-    #[prost(string, tag = "5")]
-    pub action: ::prost::alloc::string::String,
-    /// Commit time of the oldest row by the peer's clock, in microseconds since the Unix epoch. A lower bound for an
-    /// undecodable record. 0 = unknown, in which case `age_ms` is also 0.
-    #[prost(int64, tag = "6")]
-    pub oldest_micros: i64,
-    /// Age of that row by this region's clock. The clocks of linked regions differ by at most 10 s.
-    #[prost(uint64, tag = "7")]
-    pub age_ms: u64,
-    /// Number of row mutations; 1 for an undecodable record.
-    #[prost(uint64, tag = "8")]
-    pub rows: u64,
-    #[prost(uint64, tag = "9")]
-    pub bytes: u64,
-    /// A sample of the row keys; empty for an undecodable record.
-    #[prost(bytes = "bytes", repeated, tag = "10")]
-    pub sample_rows: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiscardQuarantineRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub peer: ::prost::alloc::string::String,
-    /// At most 1,000 entry IDs. Empty = all entries from this peer that are currently quarantined.
-    #[prost(string, repeated, tag = "3")]
-    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Must be true (else WOULD_LOSE_DATA). The peer does not resend the rows, so the regions will differ permanently.
-    #[prost(bool, tag = "4")]
-    pub accept_loss: bool,
-}
-/// The totals of what was discarded. Entries that had already left the quarantine are not counted.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiscardQuarantineResponse {
-    #[prost(uint64, tag = "1")]
-    pub entries: u64,
-    #[prost(uint64, tag = "2")]
-    pub rows: u64,
-    #[prost(uint64, tag = "3")]
-    pub bytes: u64,
-}
-/// Replication from this region to the peer.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Outgoing {
-    /// Age of this region's oldest write that the peer has not applied (R23).
-    #[prost(uint64, tag = "1")]
-    pub lag_ms: u64,
-    /// Feed records that the peer has not acknowledged, and their size.
-    #[prost(uint64, tag = "2")]
-    pub backlog_records: u64,
-    #[prost(uint64, tag = "3")]
-    pub backlog_bytes: u64,
-    /// Row mutations and bytes shipped over this link. The counters reset when a node restarts.
-    #[prost(uint64, tag = "4")]
-    pub rows_shipped: u64,
-    #[prost(uint64, tag = "5")]
-    pub bytes_shipped: u64,
-    /// The peer has applied all of this region's writes before this time, in microseconds since the Unix epoch by this
-    /// region's clock; 0 = unknown.
-    #[prost(int64, tag = "6")]
-    pub acknowledged_through_micros: i64,
-    /// False if the state of some tablet is unknown. `lag_ms` is then an upper bound.
-    #[prost(bool, tag = "7")]
-    pub lag_exact: bool,
-    /// Row mutations of this region that wait in the peer's quarantine.
-    #[prost(uint64, tag = "8")]
-    pub rows_quarantined: u64,
-    /// The backlog on the node that is closest to its budget, and that budget. Past it, the link expires.
-    #[prost(uint64, tag = "9")]
-    pub backlog_node_bytes: u64,
-    #[prost(uint64, optional, tag = "10")]
-    pub backlog_budget_bytes: ::core::option::Option<u64>,
-    /// Seconds until the link expires at the current growth; absent if the backlog is not growing.
-    #[prost(uint64, optional, tag = "11")]
-    pub backlog_seconds_left: ::core::option::Option<u64>,
-}
-/// Replication from the peer to this region.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Incoming {
-    /// The recovery point: the time span of the peer's writes that would be missing here if the peer were lost now. It is
-    /// the peer's last reported lag plus the time since that report.
-    #[prost(uint64, tag = "1")]
-    pub rpo_ms: u64,
-    /// The peer's writes before this time have been applied here, possibly with gaps such as quarantined rows. In
-    /// microseconds since the Unix epoch by either region's clock; 0 = unknown.
-    #[prost(int64, tag = "2")]
-    pub applied_through_micros: i64,
-    /// Like `applied_through_micros`, but without gaps.
-    #[prost(int64, tag = "3")]
-    pub complete_through_micros: i64,
-    #[prost(uint64, tag = "4")]
-    pub rows_quarantined: u64,
-    #[prost(uint64, tag = "5")]
-    pub rows_applied: u64,
-    /// False if some stream has not reported, or the peer's own lag was inexact. `rpo_ms` is then an upper bound.
-    #[prost(bool, tag = "6")]
-    pub rpo_exact: bool,
-}
-/// The outgoing stream of one tablet. The fields have the same meaning as in LinkStatus and Outgoing.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StreamStatus {
-    #[prost(uint64, tag = "1")]
-    pub tablet: u64,
-    #[prost(string, tag = "2")]
-    pub state: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "3")]
-    pub lag_ms: u64,
-    #[prost(uint64, tag = "4")]
-    pub backlog_records: u64,
-    #[prost(uint64, tag = "5")]
-    pub backlog_bytes: u64,
-    #[prost(string, tag = "6")]
-    pub cause: ::prost::alloc::string::String,
-    #[prost(bool, tag = "7")]
-    pub lag_exact: bool,
-}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {}
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListNodesResponse {
     #[prost(message, repeated, tag = "1")]
@@ -1300,13 +1244,29 @@ pub struct ListNodesResponse {
     #[prost(bool, tag = "3")]
     pub stale: bool,
 }
+/// A node and what is placed on it.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodePlacement {
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<Node>,
+    /// The node's ID.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// host:port of its gRPC listener.
+    #[prost(string, tag = "10")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub zone: ::prost::alloc::string::String,
     #[prost(enumeration = "NodeState", tag = "2")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::status::by_name::<NodeState, _>")
+    )]
     pub state: i32,
     #[prost(enumeration = "NodeLiveness", tag = "3")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::status::by_name::<NodeLiveness, _>")
+    )]
     pub liveness: i32,
     /// The replicas that are assigned to the node, incoming ones included.
     #[prost(uint32, tag = "4")]
@@ -1463,6 +1423,7 @@ pub struct DetachRequest {}
 pub struct DetachResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterHealthRequest {}
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealthResponse {
     #[prost(string, tag = "1")]
@@ -1485,6 +1446,7 @@ pub struct ClusterHealthResponse {
     pub replication_factor: u32,
 }
 /// A problem or a running operation. Tablets with the same cause share one.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Finding {
     /// A stable name, such as NODE_DOWN; see docs/operations/monitoring.md#problems.
@@ -1508,6 +1470,7 @@ pub struct ClusterStatusRequest {
     #[prost(bool, tag = "1")]
     pub tablets: bool,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterStatusResponse {
     #[prost(string, tag = "1")]
@@ -1525,10 +1488,17 @@ pub struct ClusterStatusResponse {
     #[prost(uint64, tag = "6")]
     pub catalog_leader: u64,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeStatus {
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<Node>,
+    /// The node's ID.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// host:port of its gRPC listener.
+    #[prost(string, tag = "9")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "10")]
+    pub zone: ::prost::alloc::string::String,
     /// True if the node responded to the ping. If false, the counts and sizes are 0.
     #[prost(bool, tag = "2")]
     pub alive: bool,
@@ -1548,18 +1518,26 @@ pub struct NodeStatus {
     /// Empty = healthy.
     #[prost(string, tag = "8")]
     pub error: ::prost::alloc::string::String,
-    /// "live", "down" or "dead", followed by ", draining" or ", decommissioning" if the node is leaving.
+    /// For display: "live", "down" or "dead", followed by ", draining" or ", decommissioning" if the node is leaving.
+    /// NodePlacement has both parts as enums.
     #[prost(string, tag = "20")]
     pub state: ::prost::alloc::string::String,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TabletStatus {
     #[prost(uint64, tag = "1")]
     pub tablet: u64,
     #[prost(string, tag = "2")]
     pub table: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "3")]
-    pub range: ::core::option::Option<RowRange>,
+    /// The tablet's first row.
+    #[prost(bytes = "bytes", tag = "3")]
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub start: ::prost::bytes::Bytes,
+    /// Its exclusive end row; absent for the last tablet.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub end: ::core::option::Option<::prost::bytes::Bytes>,
     /// Node IDs.
     #[prost(uint64, repeated, tag = "4")]
     pub replicas: ::prost::alloc::vec::Vec<u64>,
@@ -1578,6 +1556,7 @@ pub struct TabletStatus {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRequestsRequest {}
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListRequestsResponse {
     /// The oldest first, and at most 1,000 of each node.
@@ -1590,6 +1569,7 @@ pub struct ListRequestsResponse {
     #[prost(uint64, repeated, tag = "3")]
     pub silent_nodes: ::prost::alloc::vec::Vec<u64>,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RunningRequest {
     /// The ID of the node that received it, a hyphen and a number.
@@ -1723,7 +1703,102 @@ impl Compression {
         }
     }
 }
+/// The state of a stream or link, ordered by severity.
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "UPPERCASE"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StreamState {
+    Unspecified = 0,
+    /// Records are being shipped, or there are none to ship.
+    Streaming = 1,
+    /// Records are being shipped, but the lag exceeds the warning threshold.
+    Lagging = 2,
+    /// The sync round that created the link has not ended, so one side may lack the other's older rows.
+    Bootstrapping = 3,
+    /// The peer has not responded since the stream started, so what it has is unconfirmed.
+    Connecting = 4,
+    /// An operator paused shipping; the feed is retained.
+    Paused = 5,
+    /// Nothing can be shipped, for example because the peer is unreachable or the clocks are too far apart.
+    Blocked = 6,
+    /// The link has given up its feed; only a resync restores it.
+    Expired = 7,
+}
+impl StreamState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STREAM_STATE_UNSPECIFIED",
+            Self::Streaming => "STREAM_STATE_STREAMING",
+            Self::Lagging => "STREAM_STATE_LAGGING",
+            Self::Bootstrapping => "STREAM_STATE_BOOTSTRAPPING",
+            Self::Connecting => "STREAM_STATE_CONNECTING",
+            Self::Paused => "STREAM_STATE_PAUSED",
+            Self::Blocked => "STREAM_STATE_BLOCKED",
+            Self::Expired => "STREAM_STATE_EXPIRED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STREAM_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STREAM_STATE_STREAMING" => Some(Self::Streaming),
+            "STREAM_STATE_LAGGING" => Some(Self::Lagging),
+            "STREAM_STATE_BOOTSTRAPPING" => Some(Self::Bootstrapping),
+            "STREAM_STATE_CONNECTING" => Some(Self::Connecting),
+            "STREAM_STATE_PAUSED" => Some(Self::Paused),
+            "STREAM_STATE_BLOCKED" => Some(Self::Blocked),
+            "STREAM_STATE_EXPIRED" => Some(Self::Expired),
+            _ => None,
+        }
+    }
+}
+/// How far a sync round has come in this region.
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "UPPERCASE"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SyncPhase {
+    Unspecified = 0,
+    /// The tablets prepare.
+    Freezing = 1,
+    /// This region sends.
+    Copying = 2,
+    /// It waits for the other regions.
+    Copied = 3,
+}
+impl SyncPhase {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SYNC_PHASE_UNSPECIFIED",
+            Self::Freezing => "SYNC_PHASE_FREEZING",
+            Self::Copying => "SYNC_PHASE_COPYING",
+            Self::Copied => "SYNC_PHASE_COPIED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SYNC_PHASE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SYNC_PHASE_FREEZING" => Some(Self::Freezing),
+            "SYNC_PHASE_COPYING" => Some(Self::Copying),
+            "SYNC_PHASE_COPIED" => Some(Self::Copied),
+            _ => None,
+        }
+    }
+}
 /// What the operator wants of a node.
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize),
+    serde(rename_all = "kebab-case")
+)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeState {
@@ -1759,6 +1834,11 @@ impl NodeState {
         }
     }
 }
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize),
+    serde(rename_all = "kebab-case")
+)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeLiveness {
@@ -2463,106 +2543,6 @@ pub mod replication_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.Replication", "VerifyReplication"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists rows that were received from peers but cannot be applied yet, for example because their family is missing.
-        pub async fn list_quarantine(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListQuarantineRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListQuarantineResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/tidemark.v1.Replication/ListQuarantine",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("tidemark.v1.Replication", "ListQuarantine"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Permanently discards quarantined rows. Not atomic across tablets.
-        pub async fn discard_quarantine(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DiscardQuarantineRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DiscardQuarantineResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/tidemark.v1.Replication/DiscardQuarantine",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("tidemark.v1.Replication", "DiscardQuarantine"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns one page of this region's salvage list: the cells that a resync could not order against purged deletes.
-        pub async fn read_salvage(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadSalvageRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadSalvageResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/tidemark.v1.Replication/ReadSalvage",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("tidemark.v1.Replication", "ReadSalvage"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Permanently deletes this region's salvage list. Not atomic across tablets.
-        pub async fn clear_salvage(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ClearSalvageRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ClearSalvageResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/tidemark.v1.Replication/ClearSalvage",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("tidemark.v1.Replication", "ClearSalvage"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3586,7 +3566,12 @@ pub struct DigestRequest {
     pub now_micros: i64,
     #[prost(enumeration = "Consistency", tag = "4")]
     pub consistency: i32,
+    /// Leaves out the rows before this one. To resume, repeat the request with the last `resume_at` received.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub start_at: ::prost::bytes::Bytes,
 }
+/// The digest of the rows between the previous message's `resume_at` and this one's. Counts add up, and so do hashes,
+/// modulo 2^128. An empty message is a keepalive, which is sent twice a second.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestResponse {
     #[prost(uint64, tag = "1")]
@@ -3599,6 +3584,12 @@ pub struct DigestResponse {
     /// A 128-bit little-endian hash of the cells, including their commit timestamps.
     #[prost(bytes = "bytes", tag = "4")]
     pub commit_ts_hash: ::prost::bytes::Bytes,
+    /// The first row that the messages so far do not cover. Empty in the last message.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub resume_at: ::prost::bytes::Bytes,
+    /// True in the last message of a successful stream.
+    #[prost(bool, tag = "6")]
+    pub complete: bool,
 }
 /// How the values of untyped columns are read as numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3648,8 +3639,8 @@ pub mod data_client {
     ///
     /// Any node of a region accepts any request. A node that does not lead the tablet forwards the request and returns a
     /// `redirect`. The server's timeout is 30 s, or the request's deadline if that is shorter; streams apply it to each
-    /// write or tablet. Digest uses the request's deadline, up to 1 hour (60 s without one), and Aggregate and Count use it
-    /// up to 24 hours. The servers stop working on a read when its caller cancels it or disconnects.
+    /// write or tablet. Aggregate, Count and Digest use the request's deadline, up to 24 hours. The servers stop working on
+    /// a read when its caller cancels it or disconnects.
     ///
     /// A request of any service may have the headers `tidemark-expect-cluster`, `tidemark-expect-region` and
     /// `tidemark-expect-id`. A server with another cluster name, region name or cluster ID rejects it with WRONG_CLUSTER
@@ -3953,10 +3944,15 @@ pub mod data_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Computes an order-independent hash of the visible cells in key ranges, for comparing regions or tables.
+        /// The result is the sum of all messages, and is complete only if the last one says so. After an error, resume with
+        /// `start_at`.
         pub async fn digest(
             &mut self,
             request: impl tonic::IntoRequest<super::DigestRequest>,
-        ) -> std::result::Result<tonic::Response<super::DigestResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::DigestResponse>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -3969,7 +3965,7 @@ pub mod data_client {
             let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/Digest");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Digest"));
-            self.inner.unary(req, path, codec).await
+            self.inner.server_streaming(req, path, codec).await
         }
         /// Reads one page of a backup: all cells of some rows, or their changes since an earlier backup. Safe to retry.
         pub async fn read_backup_page(
@@ -4648,6 +4644,7 @@ pub struct DrStatusRequest {
     #[prost(string, repeated, tag = "1")]
     pub tables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DrStatusResponse {
     /// The responding region.
@@ -4656,6 +4653,7 @@ pub struct DrStatusResponse {
     #[prost(message, repeated, tag = "2")]
     pub tables: ::prost::alloc::vec::Vec<TableDrStatus>,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TableDrStatus {
     #[prost(string, tag = "1")]
@@ -4668,11 +4666,12 @@ pub struct TableDrStatus {
     /// The regions other than the owner.
     #[prost(message, repeated, tag = "4")]
     pub candidates: ::prost::alloc::vec::Vec<Candidate>,
-    /// The table's max-rpo; 0 = none.
-    #[prost(uint64, tag = "5")]
-    pub max_rpo_ms: u64,
+    /// The table's max-rpo; absent if it has none.
+    #[prost(uint64, optional, tag = "5")]
+    pub max_rpo_ms: ::core::option::Option<u64>,
 }
 /// A region that could take over from the owner.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Candidate {
     #[prost(string, tag = "1")]
@@ -4690,85 +4689,6 @@ pub struct Candidate {
     #[prost(string, repeated, tag = "5")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListLateWritesRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-    /// Empty for the first page.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub page_token: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListLateWritesResponse {
-    /// Of one tablet, in commit order. There may be none although more pages follow.
-    #[prost(message, repeated, tag = "1")]
-    pub writes: ::prost::alloc::vec::Vec<LateWrite>,
-    /// Empty after the last page.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub next_page_token: ::prost::bytes::Bytes,
-    /// The size of the whole list. Only the first page has it.
-    #[prost(message, optional, tag = "3")]
-    pub totals: ::core::option::Option<LateTotals>,
-}
-/// A put cell or a delete that the old primary committed and had not shipped at a failover.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LateWrite {
-    /// The name of the region that accepted the write, or its ID if it is no longer a peer.
-    #[prost(string, tag = "1")]
-    pub origin: ::prost::alloc::string::String,
-    /// When that region committed the write, in microseconds since the Unix epoch.
-    #[prost(int64, tag = "2")]
-    pub committed_micros: i64,
-    /// The row, or the first row of a range delete.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub row: ::prost::bytes::Bytes,
-    /// For a put: a read returns this cell now. Otherwise it was overwritten, deleted, evicted or has expired.
-    #[prost(bool, tag = "9")]
-    pub visible: bool,
-    #[prost(oneof = "late_write::Change", tags = "4, 5, 6, 7, 8")]
-    pub change: ::core::option::Option<late_write::Change>,
-}
-/// Nested message and enum types in `LateWrite`.
-pub mod late_write {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Change {
-        #[prost(message, tag = "4")]
-        Put(super::Cell),
-        #[prost(message, tag = "5")]
-        DeleteFromColumn(super::DeleteFromColumn),
-        #[prost(message, tag = "6")]
-        DeleteFromFamily(super::DeleteFromFamily),
-        #[prost(message, tag = "7")]
-        DeleteFromRow(super::DeleteFromRow),
-        /// Each tablet lists its own part. `range` is always set.
-        #[prost(message, tag = "8")]
-        DeleteRange(super::RangeDelete),
-    }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LateTotals {
-    /// Late writes in the list. Those of dropped families are counted but not returned.
-    #[prost(uint64, tag = "1")]
-    pub listed: u64,
-    /// Late writes that were applied but not listed, because their tablet's list was full.
-    #[prost(uint64, tag = "2")]
-    pub omitted: u64,
-    /// The omitted ones were committed between these times, in microseconds since the Unix epoch; 0 if there are none.
-    #[prost(int64, tag = "3")]
-    pub omitted_from_micros: i64,
-    #[prost(int64, tag = "4")]
-    pub omitted_through_micros: i64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClearLateWritesRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-    /// `listed` plus `omitted`, as the caller has seen them.
-    #[prost(uint64, tag = "2")]
-    pub expected: u64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClearLateWritesResponse {}
 /// Generated client implementations.
 pub mod disaster_recovery_client {
     #![allow(
@@ -4989,12 +4909,303 @@ pub mod disaster_recovery_client {
                 .insert(GrpcMethod::new("tidemark.v1.DisasterRecovery", "DrStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns one page of the writes that arrived from an old primary after the responding region's failover.
-        pub async fn list_late_writes(
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListReviewRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// Unspecified = all kinds. QUARANTINE fails with NOT_REPLICATED if the table has no such peer, and is the only kind
+    /// that can be listed while a tablet has no leader.
+    #[prost(enumeration = "ReviewKind", tag = "2")]
+    pub kind: i32,
+    /// Only entries with this origin; empty = all.
+    #[prost(string, tag = "3")]
+    pub peer: ::prost::alloc::string::String,
+    /// Empty for the first page.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub page_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListReviewResponse {
+    /// Of one kind and one tablet. There may be none although more pages follow.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<ReviewEntry>,
+    /// Empty after the last page.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next_page_token: ::prost::bytes::Bytes,
+    /// The size of the whole list of late writes. Only the first page has it, and only if that kind is requested.
+    #[prost(message, optional, tag = "3")]
+    pub late_totals: ::core::option::Option<LateTotals>,
+    /// A tablet has more quarantined records than the 1,000 or 32 MiB that are listed for it.
+    #[prost(bool, tag = "4")]
+    pub truncated: bool,
+}
+/// A quarantined record, a late write or a salvaged cell.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReviewEntry {
+    #[prost(enumeration = "ReviewKind", tag = "1")]
+    pub kind: i32,
+    /// The name of the region that accepted the write, or its ID if it is no longer a peer.
+    #[prost(string, tag = "2")]
+    pub origin: ::prost::alloc::string::String,
+    /// When that region committed the write, in microseconds since the Unix epoch. For a quarantined record it is the
+    /// time of its oldest row, or a lower bound if it is undecodable; 0 = unknown.
+    #[prost(int64, tag = "3")]
+    pub committed_micros: i64,
+    /// The row, or the first row of a range delete. Empty for a quarantined record.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub row: ::prost::bytes::Bytes,
+    /// For a late put: a read returns this cell now. Otherwise it was overwritten, deleted, evicted or has expired.
+    #[prost(bool, tag = "8")]
+    pub visible: bool,
+    #[prost(oneof = "review_entry::Content", tags = "5, 6, 7")]
+    pub content: ::core::option::Option<review_entry::Content>,
+}
+/// Nested message and enum types in `ReviewEntry`.
+pub mod review_entry {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Content {
+        #[prost(message, tag = "5")]
+        Quarantined(super::QuarantinedRecord),
+        /// A late put or a salvaged cell.
+        #[prost(message, tag = "6")]
+        Cell(super::Cell),
+        #[prost(message, tag = "7")]
+        Delete(super::LateDelete),
+    }
+}
+/// The row mutations of one feed record from a peer that are quarantined in one tablet of this region.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuarantinedRecord {
+    /// The ID for ClearReview: "local tablet:origin region:origin tablet:sequence number".
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub tablet: u64,
+    /// A human-readable reason why the rows cannot be applied.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+    /// The suggested next step.
+    #[prost(string, tag = "4")]
+    pub action: ::prost::alloc::string::String,
+    /// Age of the oldest row by this region's clock; 0 = unknown. The clocks of linked regions differ by at most 10 s.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+    /// Number of row mutations; 1 for an undecodable record.
+    #[prost(uint64, tag = "6")]
+    pub rows: u64,
+    #[prost(uint64, tag = "7")]
+    pub bytes: u64,
+    /// A sample of the row keys; empty for an undecodable record.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub sample_rows: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// What a late delete covers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LateDelete {
+    /// Absent = all families.
+    #[prost(string, optional, tag = "1")]
+    pub family: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent = all columns.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub qualifier: ::core::option::Option<::prost::bytes::Bytes>,
+    /// It covers a range of rows. Each tablet lists its own part.
+    #[prost(bool, tag = "3")]
+    pub is_range: bool,
+    /// The first row after that range; absent = the end of the table.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub end_row: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The first timestamp that it covers, and the first one after those; absent = unbounded.
+    #[prost(int64, optional, tag = "5")]
+    pub start_micros: ::core::option::Option<i64>,
+    #[prost(int64, optional, tag = "6")]
+    pub end_micros: ::core::option::Option<i64>,
+}
+/// The size of a table's list of late writes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LateTotals {
+    /// Late writes in the list. Those of dropped families are counted but not returned.
+    #[prost(uint64, tag = "1")]
+    pub listed: u64,
+    /// Late writes that were applied but not listed, because their tablet's list was full.
+    #[prost(uint64, tag = "2")]
+    pub omitted: u64,
+    /// The omitted ones were committed between these times, in microseconds since the Unix epoch; 0 if there are none.
+    #[prost(int64, tag = "3")]
+    pub omitted_from_micros: i64,
+    #[prost(int64, tag = "4")]
+    pub omitted_through_micros: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearReviewRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// Required.
+    #[prost(enumeration = "ReviewKind", tag = "2")]
+    pub kind: i32,
+    /// QUARANTINE only, and required: the peer that sent the rows.
+    #[prost(string, tag = "3")]
+    pub peer: ::prost::alloc::string::String,
+    /// QUARANTINE only: at most 1,000 entry IDs. Empty = all entries from this peer that are currently quarantined.
+    #[prost(string, repeated, tag = "4")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// QUARANTINE: must be true (else WOULD_LOSE_DATA). The peer does not resend the rows, so the regions will differ.
+    #[prost(bool, tag = "5")]
+    pub accept_loss: bool,
+    /// LATE: `listed` plus `omitted`, as the caller has seen them. Fails with OPERATION_OUTDATED unless the list is empty
+    /// or has this size.
+    #[prost(uint64, tag = "6")]
+    pub expected: u64,
+}
+/// The totals of what was deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearReviewResponse {
+    /// Quarantined records that were still there, salvaged cells, or the expected number of late writes.
+    #[prost(uint64, tag = "1")]
+    pub entries: u64,
+    /// QUARANTINE only: the row mutations in those records, and the bytes that they counted against its limit.
+    #[prost(uint64, tag = "2")]
+    pub rows: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+/// Why an entry is in the list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReviewKind {
+    Unspecified = 0,
+    /// Rows of a peer that cannot be applied yet, for example because their family is missing. They are applied
+    /// automatically as soon as that is possible.
+    Quarantine = 1,
+    /// A put or delete that the old primary had not shipped at this region's failover. It has been applied below every
+    /// write since the failover.
+    Late = 2,
+    /// A cell that a resync kept out of the table, because a purged delete covered it or may have covered it.
+    Salvage = 3,
+}
+impl ReviewKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REVIEW_KIND_UNSPECIFIED",
+            Self::Quarantine => "REVIEW_KIND_QUARANTINE",
+            Self::Late => "REVIEW_KIND_LATE",
+            Self::Salvage => "REVIEW_KIND_SALVAGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REVIEW_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "REVIEW_KIND_QUARANTINE" => Some(Self::Quarantine),
+            "REVIEW_KIND_LATE" => Some(Self::Late),
+            "REVIEW_KIND_SALVAGE" => Some(Self::Salvage),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod review_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Each region has its own review list for each table.
+    #[derive(Debug, Clone)]
+    pub struct ReviewClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ReviewClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ReviewClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ReviewClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ReviewClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns one page of the responding region's list, ordered by kind and then by tablet.
+        pub async fn list_review(
             &mut self,
-            request: impl tonic::IntoRequest<super::ListLateWritesRequest>,
+            request: impl tonic::IntoRequest<super::ListReviewRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::ListLateWritesResponse>,
+            tonic::Response<super::ListReviewResponse>,
             tonic::Status,
         > {
             self.inner
@@ -5007,22 +5218,19 @@ pub mod disaster_recovery_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/tidemark.v1.DisasterRecovery/ListLateWrites",
+                "/tidemark.v1.Review/ListReview",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("tidemark.v1.DisasterRecovery", "ListLateWrites"),
-                );
+                .insert(GrpcMethod::new("tidemark.v1.Review", "ListReview"));
             self.inner.unary(req, path, codec).await
         }
-        /// Permanently deletes that list. Fails with OPERATION_OUTDATED unless it is empty or has the expected size. Not
-        /// atomic across tablets.
-        pub async fn clear_late_writes(
+        /// Permanently deletes entries of one kind. The table's cells do not change. Not atomic across tablets.
+        pub async fn clear_review(
             &mut self,
-            request: impl tonic::IntoRequest<super::ClearLateWritesRequest>,
+            request: impl tonic::IntoRequest<super::ClearReviewRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::ClearLateWritesResponse>,
+            tonic::Response<super::ClearReviewResponse>,
             tonic::Status,
         > {
             self.inner
@@ -5035,13 +5243,11 @@ pub mod disaster_recovery_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/tidemark.v1.DisasterRecovery/ClearLateWrites",
+                "/tidemark.v1.Review/ClearReview",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("tidemark.v1.DisasterRecovery", "ClearLateWrites"),
-                );
+                .insert(GrpcMethod::new("tidemark.v1.Review", "ClearReview"));
             self.inner.unary(req, path, codec).await
         }
     }
