@@ -27,10 +27,13 @@ use tidemark_runtime::fs::{replace_file, temporary_path};
 const IDENTITY_FILE: &str = "identity.json";
 const REMOVED_FILE: &str = "REMOVED";
 
+/// The format of the data directories that this release reads and writes.
+pub const FORMAT: u32 = 2;
+
 /// The content of `identity.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The directory's format version; currently 1.
+    /// The directory's format version: [`FORMAT`].
     pub format: u32,
     /// Cluster name.
     pub cluster: String,
@@ -151,9 +154,10 @@ impl DataDir {
             .map_err(|error| anyhow!("{} is corrupt ({error}); {REJOIN_ACTION}", path.display()))?;
         if found.format != identity.format {
             bail!(
-                "{} has format {}: another release wrote it",
+                "{} has format {}, and this release reads format {}; start the release that wrote it",
                 path.display(),
-                found.format
+                found.format,
+                identity.format
             );
         }
         *self.identity.lock() = found;
@@ -247,7 +251,7 @@ mod tests {
 
     fn identity(node: u64) -> Identity {
         Identity {
-            format: 1,
+            format: FORMAT,
             cluster: "c".into(),
             region: "east".into(),
             region_id: 1,
@@ -275,6 +279,19 @@ mod tests {
         let path = root.path().join(IDENTITY_FILE);
         fs::rename(&path, temporary_path(&path)).unwrap();
         assert_eq!(open(&later), "later");
+    }
+
+    #[test]
+    fn a_directory_of_another_format_is_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let earlier = Identity {
+            format: FORMAT - 1,
+            ..identity(1)
+        };
+        DataDir::open(root.path(), &earlier, &SystemDisk).unwrap();
+        let message = DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap_err();
+        assert!(message.to_string().contains("start the release that wrote it"));
+        DataDir::open(root.path(), &earlier, &SystemDisk).unwrap();
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! otherwise                    -> the directory's; a setting that is given must agree with it
 //! ```
 
-use crate::identity::{DataDir, Identity};
+use crate::identity::{DataDir, FORMAT, Identity};
 use crate::settings::{RawSettings, Settings};
 use anyhow::{Result, bail, ensure};
 use std::time::Duration;
@@ -26,7 +26,7 @@ const WARN_ROUNDS: usize = 20;
 /// The identity of a new data directory.
 pub(crate) fn new_identity(settings: &Settings, rng_source: &RngSource) -> Identity {
     Identity {
-        format: 1,
+        format: FORMAT,
         cluster: settings.cluster.clone(),
         region: settings.raw.region.name.clone(),
         region_id: settings.region.0,
