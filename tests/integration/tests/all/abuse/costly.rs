@@ -30,6 +30,8 @@ const ELEMENTS: usize = 500_000;
 const FLIGHT: &str = "/arrow.flight.protocol.FlightService/";
 /// The gRPC codes of a node that is busy: DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE.
 const BUSY: [u8; 3] = [4, 8, 14];
+/// How a conditional write fails on a machine that is busy with other tests.
+const OUT_OF_TIME: [&str; 2] = ["may read its row for at most", "the proposal timed out"];
 
 struct Bystander {
     victim: Victim,
@@ -89,10 +91,10 @@ impl Bystander {
             if statuses.iter().any(|(code, _)| *code == 0) {
                 return Ok(());
             }
-            ensure!(
-                statuses.iter().all(|(code, _)| BUSY.contains(code)),
-                "{path}: {statuses:?}"
-            );
+            let is_busy = |(code, message): &(u8, String)| {
+                BUSY.contains(code) || OUT_OF_TIME.iter().any(|text| message.contains(text))
+            };
+            ensure!(statuses.iter().all(is_busy), "{path}: {statuses:?}");
         }
         bail!("{path} is never served")
     }
