@@ -87,8 +87,14 @@ impl Table {
             start_at: Bytes::new(),
         };
         let mut query = Query::new(&table, &whole, request);
-        let mut total = Digest::default();
+        let (mut total, mut reached) = (Digest::default(), Bytes::new());
         while let Some(part) = query.next().await? {
+            // Otherwise the same rows would be added again and again.
+            if !part.complete && part.resume_at <= reached {
+                let message = "the server's digest does not advance; use a client of the server's release";
+                return Err(ClientError::new(ErrorKind::Internal, Reason::MessageMalformed, message));
+            }
+            reached.clone_from(&part.resume_at);
             total.add(&part)?;
             progress(&total);
         }
