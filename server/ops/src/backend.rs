@@ -128,7 +128,7 @@ impl Parameters {
     fn get<T: FromStr>(&self, name: &str) -> Result<T> {
         self.0.get(name).and_then(|text| text.parse().ok()).ok_or_else(|| {
             let message = format!("the parameter {name} is missing or malformed");
-            Error::invalid(Reason::MessageMalformed, message)
+            Error::invalid(Reason::RequestInvalid, message)
         })
     }
 }
