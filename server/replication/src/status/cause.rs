@@ -229,7 +229,7 @@ impl Cause {
                 "clock quarantine: {peer} rejected a batch whose timestamps exceed the maximum clock offset: {why}"
             ),
             Cause::QuarantineFull(why) => format!("the quarantine at {peer} is full: {why}"),
-            Cause::Quarantined(rows) => format!("{rows} row mutations are in quarantine at {peer}"),
+            Cause::Quarantined(rows) => format!("{rows} row mutations of one tablet are in quarantine at {peer}"),
             Cause::Rejected(why) => format!("{peer} rejected a batch: {why}"),
             Cause::AwaitingResponse => format!("{peer} has not responded since the stream started"),
             Cause::FamiliesUnconfirmed => format!("{peer} has not confirmed that it has the table's families"),
