@@ -1,6 +1,6 @@
 //! The columns and escapes of the text that `tidemark export` writes.
 
-use crate::error::{MappingError, Result};
+use crate::error::{MappingError, Result, invalid};
 
 /// The columns of cell listings, which `export` writes and `import` reads too.
 pub const CELL_COLUMNS: [&str; 5] = ["row", "family", "qualifier", "timestamp", "value"];
@@ -27,6 +27,18 @@ pub fn is_export(names: &[String]) -> bool {
 /// Whether these are the columns of an export with one record per cell.
 pub fn is_long(names: &[String]) -> bool {
     names == CELL_COLUMNS || names == SALVAGE_COLUMNS
+}
+
+/// Refuses the columns of an exported review list with late writes or quarantined rows, which would be stored as
+/// readings named `cause`, `visible` and so on.
+pub fn check_not_review_list(names: &[String]) -> Result<()> {
+    let has = |columns: &[&str]| columns.iter().all(|column| names.iter().any(|name| name == column));
+    if has(&["origin", "committed"]) && (has(&["operation", "visible", "scope"]) || has(&["sample_rows", "cause"])) {
+        return Err(invalid(
+            "this is a review list, of which only the salvaged cells can be imported; export those alone",
+        ));
+    }
+    Ok(())
 }
 
 /// The family and qualifier of a wide export's column.

@@ -2,7 +2,7 @@
 
 use super::document::{Document, Kind, NodeId};
 use crate::error::{MappingError, Result, excerpt, invalid};
-use crate::export::{CELL_COLUMNS, SALVAGE_COLUMNS, is_export};
+use crate::export::{CELL_COLUMNS, SALVAGE_COLUMNS, check_not_review_list, is_export};
 use crate::time::{TimeNames, looks_like_time};
 
 /// The roles in objects with certain members. They depend on the names alone.
@@ -13,6 +13,7 @@ pub(super) struct Roles {
     /// An export with one object per cell.
     pub(super) is_long: bool,
     pub(super) is_export: bool,
+    is_review_list: bool,
 }
 
 impl Roles {
@@ -31,6 +32,7 @@ impl Roles {
         };
         self.is_long = are(&CELL_COLUMNS) || are(&SALVAGE_COLUMNS);
         self.is_export = self.is_long || is_export(&names);
+        self.is_review_list = check_not_review_list(&names).is_err();
         self.time = TimeNames::of(&names);
         if self.is_export {
             self.time.others.clear();
@@ -40,6 +42,9 @@ impl Roles {
 
     /// The members of `object` that hold its time; none if it has no time. Fails if others could hold it too.
     pub(super) fn time(&self, document: &Document<'_>, object: NodeId) -> Result<impl Iterator<Item = NodeId>> {
+        if self.is_review_list {
+            check_not_review_list(&self.names)?;
+        }
         let member = move |at: &usize| document.children(object).nth(*at);
         let others = self
             .time

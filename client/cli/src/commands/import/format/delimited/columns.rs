@@ -3,7 +3,7 @@
 use crate::commands::import::options::{ReadOptions, ask, excerpt};
 use crate::failure::{Failure, Result};
 use std::collections::HashSet;
-use tidemark_mapping::export::exported_column;
+use tidemark_mapping::export::{check_not_review_list, exported_column};
 use tidemark_mapping::row_key::Template;
 use tidemark_mapping::time::find_time_columns;
 
@@ -43,6 +43,7 @@ impl Columns {
             check_unique(&names, 0..names.len())?;
         }
         let time = if options.mapping.time_column.is_empty() {
+            check_not_review_list(&names)?;
             find_time_columns(&names, |set| joined(sample, set))?
         } else {
             find_all(&names, &options.mapping.time_column)?
