@@ -60,7 +60,6 @@ replies! {
     TabletReply::Sync => wire::TabletSync,
     TabletReply::Filter => wire::FilterResponse,
     TabletReply::Page => wire::TabletPage,
-    TabletReply::Cleared => u64,
     TabletReply::Pinned => wire::Pinned,
     TabletReply::Waiting => wire::Waiting,
     TabletReply::Scanned => wire::Scanned,

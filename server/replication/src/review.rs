@@ -115,15 +115,17 @@ pub(crate) fn reports(tablets: &dyn TabletAccess) -> Vec<SalvageReport> {
     tablets.not_retired().into_iter().filter_map(of).collect()
 }
 
-/// Serves [`crate::TabletCall::LateTotals`].
-pub(crate) async fn serve_late_totals(tablet: &Tablet) -> Result<TabletTotals> {
+/// Serves [`crate::TabletCall::ListTotals`].
+pub(crate) async fn serve_totals(tablet: &Tablet) -> Result<TabletTotals> {
     tablet.read_index().await?;
-    let totals = tablet.replication_state().late;
+    let state = tablet.replication_state();
+    let totals = state.late;
     Ok(TabletTotals {
         listed: totals.listed,
         omitted: totals.omitted,
         omitted_from_ms: totals.omitted_from_ms,
         omitted_through_ms: totals.omitted_through_ms,
+        salvaged: state.salvaged_cells,
     })
 }
 

@@ -10,15 +10,15 @@ use tidemark_tablet::Tablet;
 
 /// Runs `call` on the local replica. Fails with `NOT_LEADER` unless it leads.
 pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
-    use TabletReply::{CaughtUp, Cleared, Done, Filter, Page, Totals, Wait};
+    use TabletReply::{CaughtUp, Done, Filter, Page, Totals, Wait};
     match call {
         TabletCall::SyncStatus(linearizable) => member::serve_status(tablet, linearizable).await.map(TabletReply::Sync),
         TabletCall::CopyFilter(request) => target::serve_filter(tablet, request).await.map(Filter),
         TabletCall::Import(request) => target::serve_import(tablet, request).await.map(Done),
         TabletCall::FinishImport(request) => tablet.finish_import(request.round).await.map(Done),
         TabletCall::Salvage(position) => review::serve_salvage(tablet, position).await.map(Page),
-        TabletCall::ClearSalvage(()) => tablet.clear_salvage().await.map(Cleared),
-        TabletCall::LateTotals(()) => review::serve_late_totals(tablet).await.map(Totals),
+        TabletCall::ClearSalvage(count) => tablet.clear_salvage(count).await.map(Done),
+        TabletCall::ListTotals(()) => review::serve_totals(tablet).await.map(Totals),
         TabletCall::LateWrites(position) => review::serve_late_writes(tablet, position).await.map(Page),
         TabletCall::ClearLateWrites(count) => tablet.clear_late_writes(count).await.map(Done),
         TabletCall::WaitForPeers(request) => peer_wait::serve(tablet, request).await.map(Wait),

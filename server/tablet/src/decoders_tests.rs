@@ -169,7 +169,7 @@ fn commands() {
             }),
         ),
         command("pin", pin::encode(pinned)),
-        command("clear-salvage", clear_salvage::encode()),
+        command("clear-salvage", clear_salvage::encode(3)),
         command("clear-late", clear_late::encode(3)),
         command("retire", retire::encode(&split())),
         command("compare", compare::encode(&first_slice())),

@@ -20,6 +20,7 @@ pub struct ReviewList {
     request: v1::ListReviewRequest,
     page: std::vec::IntoIter<ReviewEntry>,
     late_totals: LateTotals,
+    salvaged: u64,
     is_truncated: bool,
 }
 
@@ -37,6 +38,7 @@ impl Admin {
             },
             page: Vec::new().into_iter(),
             late_totals: LateTotals::default(),
+            salvaged: 0,
             is_truncated: false,
         };
         list.read_page().await?;
@@ -48,7 +50,7 @@ impl Admin {
     pub async fn clear_review(&self, request: ClearReviewRequest) -> Result<ClearReviewResponse> {
         // Without an expected size, a retry would also delete entries that arrived after the first attempt.
         let idempotency = match request.kind() {
-            ReviewKind::Late => Idempotency::Idempotent,
+            ReviewKind::Late | ReviewKind::Salvage => Idempotency::Idempotent,
             _ => Idempotency::None,
         };
         let clear = |t: Target, r| async move { Ok(t.review().clear_review(t.request(r)).await?.into_inner()) };
@@ -70,6 +72,12 @@ impl ReviewList {
         self.late_totals
     }
 
+    /// The cells in the table's whole salvage list when reading began, with expired ones, which are not returned. Zero
+    /// unless that kind is listed.
+    pub fn salvaged(&self) -> u64 {
+        self.salvaged
+    }
+
     /// Whether a tablet that has been read so far has more quarantined records than the server lists.
     pub fn is_truncated(&self) -> bool {
         self.is_truncated
@@ -82,6 +90,7 @@ impl ReviewList {
         self.page = response.entries.into_iter();
         self.request.page_token = response.next_page_token;
         self.late_totals = response.late_totals.unwrap_or(self.late_totals);
+        self.salvaged = response.salvaged.unwrap_or(self.salvaged);
         self.is_truncated |= response.truncated;
         Ok(())
     }

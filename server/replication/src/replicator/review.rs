@@ -14,6 +14,31 @@ use tidemark_tablet::LateTotals;
 /// Tablets that are called at a time.
 const TABLET_CALLS_MAX: usize = 16;
 
+/// A list of which each tablet has a part.
+struct List {
+    /// Its `--kind`.
+    kind: &'static str,
+    /// What messages call its entries.
+    entries: &'static str,
+    size: fn(&TabletTotals) -> u64,
+    /// Clears a tablet's part, which must have the given size.
+    clear: fn(u64) -> TabletCall,
+}
+
+const LATE_WRITES: List = List {
+    kind: "late",
+    entries: "late writes",
+    size: |totals| totals.listed + totals.omitted,
+    clear: TabletCall::ClearLateWrites,
+};
+
+const SALVAGE: List = List {
+    kind: "salvage",
+    entries: "salvaged cells",
+    size: |totals| totals.salvaged,
+    clear: TabletCall::ClearSalvage,
+};
+
 impl Replicator {
     /// Returns one page of a tablet's late writes.
     pub async fn read_late_writes(&self, position: ListPosition) -> Result<ListPage> {
@@ -29,69 +54,69 @@ impl Replicator {
         ListPage::of_salvage(page, position).await
     }
 
-    /// The size of the table's list of late writes, over its tablets in `view`.
-    pub async fn late_totals(&self, view: &CatalogView, table: &str) -> Result<LateTotals> {
-        let mut sum = LateTotals::default();
-        for (_, list) in self.late_lists(view, table).await? {
-            sum.merge(list);
+    /// The size of the table's list of late writes and the cells of its salvage list, over its tablets in `view`.
+    pub async fn list_totals(&self, view: &CatalogView, table: &str) -> Result<(LateTotals, u64)> {
+        let (mut late, mut salvaged) = (LateTotals::default(), 0);
+        for (_, totals) in self.tablet_totals(view, table).await? {
+            if totals.listed + totals.omitted > 0 {
+                late.merge(LateTotals {
+                    listed: totals.listed,
+                    omitted: totals.omitted,
+                    omitted_from_ms: totals.omitted_from_ms,
+                    omitted_through_ms: totals.omitted_through_ms,
+                });
+            }
+            salvaged += totals.salvaged;
         }
-        Ok(sum)
+        Ok((late, salvaged))
     }
 
     /// Empties the table's list of late writes. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected`
-    /// mutations, with the omitted ones. Not atomic across tablets: each checks its own count again.
+    /// mutations, with the omitted ones.
     pub async fn clear_late_writes(&self, table: &str, expected: u64) -> Result<()> {
+        self.clear(table, &LATE_WRITES, expected).await
+    }
+
+    /// Empties the table's salvage list. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected` cells.
+    pub async fn clear_salvage(&self, table: &str, expected: u64) -> Result<()> {
+        self.clear(table, &SALVAGE, expected).await
+    }
+
+    /// Not atomic across tablets: each checks its own count again.
+    async fn clear(&self, table: &str, list: &List, expected: u64) -> Result<()> {
         let cleared = &AtomicU64::new(0);
         let attempt = |view: Arc<CatalogView>| async move {
-            let lists = self.late_lists(&view, table).await?;
-            let count = cleared.load(Ordering::Relaxed) + lists.iter().map(|(_, list)| list.count()).sum::<u64>();
-            if count != expected && !lists.is_empty() {
-                let why = format!("table {table} has {count} late writes, not {expected}");
-                let error = Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, why);
-                return Err(error.action(format!("list them again: tidemark review list {table} --kind late")));
+            let mut sizes = Vec::new();
+            for (tablet, totals) in self.tablet_totals(&view, table).await? {
+                let size = (list.size)(&totals);
+                sizes.extend((size > 0).then_some((tablet, size)));
             }
-            for (tablet, list) in lists {
-                let call = TabletCall::ClearLateWrites(list.count());
-                self.call_leader::<()>(tablet, call).await?;
-                cleared.fetch_add(list.count(), Ordering::Relaxed);
+            let count = cleared.load(Ordering::Relaxed) + sizes.iter().map(|(_, size)| size).sum::<u64>();
+            if count != expected && !sizes.is_empty() {
+                let why = format!("table {table} has {count} {}, not {expected}", list.entries);
+                let again = format!("list them again: tidemark review list {table} --kind {}", list.kind);
+                return Err(Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, why).action(again));
+            }
+            for (tablet, size) in sizes {
+                self.call_leader::<()>(tablet, (list.clear)(size)).await?;
+                cleared.fetch_add(size, Ordering::Relaxed);
             }
             Ok(())
         };
         across_splits(&self.inner.catalog, attempt).await
     }
 
-    /// Empties the table's salvage list and returns the number of cells. Not atomic across tablets.
-    pub async fn clear_salvage(&self, table: &str) -> Result<u64> {
-        let cells = &AtomicU64::new(0);
-        let attempt = |view: Arc<CatalogView>| async move {
-            for tablet in tablet_ids(&view, table)? {
-                let cleared: u64 = self.call_leader(tablet, TabletCall::ClearSalvage(())).await?;
-                cells.fetch_add(cleared, Ordering::Relaxed);
-            }
-            Ok(cells.load(Ordering::Relaxed))
-        };
-        across_splits(&self.inner.catalog, attempt).await
-    }
-
-    /// The tablets that have late writes, in key order.
-    async fn late_lists(&self, view: &CatalogView, table: &str) -> Result<Vec<(TabletId, LateTotals)>> {
-        let (ids, mut lists) = (tablet_ids(view, table)?, Vec::new());
+    /// The sizes of each tablet's lists, in key order.
+    async fn tablet_totals(&self, view: &CatalogView, table: &str) -> Result<Vec<(TabletId, TabletTotals)>> {
+        let (ids, mut totals) = (tablet_ids(view, table)?, Vec::new());
         for group in ids.chunks(TABLET_CALLS_MAX) {
             let mut calls = Vec::new();
             for tablet in group {
-                calls.push(self.call_leader::<TabletTotals>(*tablet, TabletCall::LateTotals(())));
+                calls.push(self.call_leader::<TabletTotals>(*tablet, TabletCall::ListTotals(())));
             }
-            for (tablet, list) in group.iter().zip(try_join_all(calls).await?) {
-                let list = LateTotals {
-                    listed: list.listed,
-                    omitted: list.omitted,
-                    omitted_from_ms: list.omitted_from_ms,
-                    omitted_through_ms: list.omitted_through_ms,
-                };
-                lists.extend((list.count() > 0).then_some((*tablet, list)));
-            }
+            totals.extend(try_join_all(calls).await?);
         }
-        Ok(lists)
+        Ok(ids.into_iter().zip(totals).collect())
     }
 
     async fn call_leader<R: FromReply<TabletReply>>(&self, tablet: TabletId, call: TabletCall) -> Result<R> {

@@ -397,7 +397,7 @@ async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
     let rejected = west.replicator.clear_late_writes(TABLE, 1).await.unwrap_err();
     assert_eq!(rejected.reason(), Reason::OperationOutdated);
     west.replicator.clear_late_writes(TABLE, 2).await.unwrap();
-    let totals = west.replicator.late_totals(&west.view(), TABLE).await.unwrap();
+    let (totals, _) = west.replicator.list_totals(&west.view(), TABLE).await.unwrap();
     assert_eq!(totals.count(), 0);
 
     let page = run(&east, request(None)).await;

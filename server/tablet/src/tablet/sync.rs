@@ -192,11 +192,11 @@ impl Tablet {
         self.with_engine(read).await
     }
 
-    /// Deletes the salvage list and returns the number of its cells. Rejected during a sync round.
-    pub async fn clear_salvage(&self) -> Result<u64> {
-        let proposal = |responder| Proposal::Encoded(clear_salvage::encode(), responder);
-        let body = self.propose_and_wait(1, proposal).await?;
-        response::decode_number(&body)
+    /// Deletes the salvage list. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected` cells, and with
+    /// `SYNC_PENDING` during a sync round.
+    pub async fn clear_salvage(&self, expected: u64) -> Result<()> {
+        let proposal = |responder| Proposal::Encoded(clear_salvage::encode(expected), responder);
+        self.propose_and_wait(1, proposal).await.map(drop)
     }
 
     /// Stops the purge horizon until the GC safe point passes `until_hlc`, for at most a day. Also closes a timestamp

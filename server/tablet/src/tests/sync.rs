@@ -489,8 +489,12 @@ fn a_resync_keeps_deletes_merges_new_writes_and_salvages_the_rest() {
     east.engine.flush().unwrap();
     east.crash();
     assert_eq!(east.state, state);
-    let cleared = east.apply(clear_salvage::encode()).unwrap();
-    assert_eq!(crate::command::response::decode_number(&cleared), Ok(1));
+    let rejected = east.apply(clear_salvage::encode(0)).unwrap_err();
+    assert_eq!(rejected.reason(), tidemark_base::Reason::OperationOutdated);
+    assert_eq!(east.state.sync.salvage.cells, 1, "the operator has not seen it");
+    for _retry in 0..2 {
+        east.apply(clear_salvage::encode(1)).unwrap();
+    }
     assert_eq!(pair.salvaged(EAST), [].into());
 }
 

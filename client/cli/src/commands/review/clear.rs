@@ -58,20 +58,16 @@ pub(super) async fn run(command: Clear, context: &Context) -> Result<()> {
         accept_loss: command.accept_loss,
         expected: 0,
     };
-    if kind == Kind::Late {
-        let totals = admin.list_review(&table, Some(kind.into()), None).await?.late_totals();
-        request.expected = totals.listed + totals.omitted;
+    if kind != Kind::Quarantine {
+        // The server refuses if the list has grown since, for example while the question was open.
+        let list = admin.list_review(&table, Some(kind.into()), None).await?;
+        let late = list.late_totals();
+        request.expected = late.listed + late.omitted + list.salvaged();
         if request.expected > 0 {
-            let loss = format!(
-                "the record of {} late writes is lost; to keep it: {keep}",
-                request.expected
-            );
-            confirm(&format!("clearing the late writes of {table}"), &[loss], command.yes)?;
+            let loss = format!("{} entries are lost; to keep them: {keep}", request.expected);
+            let action = format!("clearing the {} entries of {table}", kind.name());
+            confirm(&action, &[loss], command.yes)?;
         }
-    } else if kind == Kind::Salvage && !command.yes {
-        let cells = count_salvaged(&admin, &table).await?;
-        let loss = format!("{cells} cells are lost; to keep them: {keep}");
-        confirm(&format!("clearing the salvage list of {table}"), &[loss], false)?;
     }
     let cleared = admin.clear_review(request).await?;
     let mut fields = vec![

@@ -3,13 +3,13 @@
 use super::record::{Kind, export_columns, list_columns, record};
 use crate::commands::export::{format_of, write_file};
 use crate::context::Context;
-use crate::failure::Result;
+use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::{OutputFormat, Printer};
 use crate::stderr::say;
 use crate::syntax::time::format_time;
 use clap::Args;
 use std::io::{BufWriter, Write, stdout};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tidemark_client::{LateTotals, ReviewKind, ReviewList};
 
 /// The arguments that select entries.
@@ -20,7 +20,7 @@ struct Selection {
     /// Only entries of this kind [default: all kinds]
     #[arg(long, value_enum)]
     kind: Option<Kind>,
-    /// Only entries that this region wrote [default: all regions]
+    /// Only entries that the named region wrote [default: all regions]
     #[arg(long)]
     peer: Option<String>,
 }
@@ -59,7 +59,7 @@ and run: tidemark import FILE --table TABLE"
 pub(crate) struct Export {
     #[command(flatten)]
     selection: Selection,
-    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip
+    /// Write to this new file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
 }
@@ -88,11 +88,14 @@ pub(crate) async fn list(List { selection, limit }: List, context: &Context) -> 
     if entries.next_entry().await?.is_some() {
         say("more entries exist; raise --limit to show them");
     }
-    warn_if_incomplete(&entries);
+    for gap in gaps(&entries) {
+        say(format_args!("warning: the list is incomplete: {gap}"));
+    }
     Ok(())
 }
 
 pub(super) async fn export(Export { selection, to }: Export, context: &Context) -> Result<()> {
+    to.as_deref().map_or(Ok(()), check_destination)?;
     let (named, gzip) = to.as_deref().map_or((OutputFormat::Csv, false), format_of);
     let format = context.global.output.unwrap_or(named);
     let columns = export_columns(selection.kind, format);
@@ -106,7 +109,26 @@ pub(super) async fn export(Export { selection, to }: Export, context: &Context) 
         None => write(&mut stdout()).await?,
     }
     say(summary(printed, "exported", selection.kind));
-    warn_if_incomplete(&entries);
+    let gaps = gaps(&entries);
+    if gaps.is_empty() {
+        return Ok(());
+    }
+    let message = format!("the export is incomplete: {}", gaps.join("; "));
+    Err(Failure::new(ExitStatus::Partial, message))
+}
+
+/// Refuses to overwrite a file, because an earlier export may be the only copy of entries that were cleared since.
+fn check_destination(path: &Path) -> Result<()> {
+    if path
+        .extension()
+        .is_some_and(|ending| ending.eq_ignore_ascii_case("parquet"))
+    {
+        return Err(Failure::usage("the review list cannot be exported as Parquet").hint("use a .csv or .jsonl file"));
+    }
+    if path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0) {
+        let failure = Failure::usage(format!("{} already exists", path.display()));
+        return Err(failure.hint("choose another name, or remove the file"));
+    }
     Ok(())
 }
 
@@ -136,17 +158,18 @@ fn summary(printed: u64, verb: &str, kind: Option<Kind>) -> String {
         (0, Some(Kind::Late)) => {
             "no late writes have arrived in this region; the old primary sends them when it returns".to_owned()
         }
+        (1, _) => format!("{verb} 1 entry; each region has its own list"),
         _ => format!("{verb} {printed} entries; each region has its own list"),
     }
 }
 
-fn warn_if_incomplete(entries: &ReviewList) {
-    if let Some(omitted) = omitted(entries.late_totals()) {
-        say(format_args!("warning: the list is incomplete: {omitted}"));
-    }
+/// Describes what the list lacks.
+fn gaps(entries: &ReviewList) -> Vec<String> {
+    let mut gaps = Vec::from_iter(omitted(entries.late_totals()));
     if entries.is_truncated() {
-        say("warning: the list is incomplete: a tablet has more quarantined records than it lists at a time");
+        gaps.push("a tablet has more quarantined records than it lists at a time".to_owned());
     }
+    gaps
 }
 
 /// Describes the late writes that were not listed, if there are any.
@@ -164,6 +187,15 @@ pub(crate) fn omitted(totals: LateTotals) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_export_overwrites_nothing() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(check_destination(file.path()).is_ok(), "it is empty");
+        std::fs::write(&file, "an earlier export").unwrap();
+        assert!(check_destination(file.path()).is_err());
+        assert!(check_destination(Path::new("salvage.parquet")).is_err());
+    }
 
     #[test]
     fn a_full_list_is_reported_as_incomplete() {

@@ -2,11 +2,25 @@
 
 use crate::convert::wire_cell;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{FamilyId, RegionId, TimestampRange};
+use tidemark_base::{Error, ErrorKind, FamilyId, Reason, RegionId, Result, TimestampRange};
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::v1::{self, ReviewKind, review_entry::Content};
 use tidemark_replication::ListEntry;
 use tidemark_tablet::LateTotals;
+
+/// The origin of the cells that a repair wrote.
+const REPAIR: &str = "repair";
+
+/// Rejects an origin that no entry can have, because the list would look empty.
+pub(super) fn check_origin(view: &CatalogView, origin: &str) -> Result<()> {
+    let is_peer = view.peers.values().any(|peer| peer.name == origin);
+    if is_peer || ["", REPAIR, view.region_name.as_str()].contains(&origin) || origin.parse::<u16>().is_ok() {
+        return Ok(());
+    }
+    let message = format!("region {} has no peer of that name", view.region_name);
+    let error = Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message);
+    Err(error.action("list the entries of all origins; a former peer appears under its region ID"))
+}
 
 /// `None` if the family has been dropped, which deletes its entries too, or if the cell has expired (INV-105).
 pub(super) fn wire(
@@ -92,7 +106,7 @@ fn region_name(view: &CatalogView, region: RegionId) -> String {
     match view.peers.values().find(|peer| peer.region == region) {
         Some(peer) => peer.name.clone(),
         None if region == view.region => view.region_name.clone(),
-        None if region == RegionId::REPAIR => "repair".to_owned(),
+        None if region == RegionId::REPAIR => REPAIR.to_owned(),
         None => region.0.to_string(),
     }
 }

@@ -50,7 +50,7 @@ async fn clear(
 ) -> Result<v1::ClearReviewResponse, Failure> {
     let invalid = |why: &str| Failure::from(Error::invalid(Reason::RequestInvalid, why.to_owned()));
     let replicator = &context.replicator;
-    let entries = match request.kind() {
+    match request.kind() {
         ReviewKind::Unspecified => return Err(invalid("the request does not specify a known kind")),
         ReviewKind::Quarantine => return quarantine::discard(context, call, request).await,
         // Ignoring a selection would clear more than the caller has asked for.
@@ -60,15 +60,14 @@ async fn clear(
         ReviewKind::Late => {
             context.refresh_catalog(0).await?;
             replicator.clear_late_writes(&request.table, request.expected).await?;
-            request.expected
         }
         ReviewKind::Salvage => {
             context.refresh_catalog(0).await?;
-            replicator.clear_salvage(&request.table).await?
+            replicator.clear_salvage(&request.table, request.expected).await?;
         }
-    };
+    }
     Ok(v1::ClearReviewResponse {
-        entries,
+        entries: request.expected,
         ..v1::ClearReviewResponse::default()
     })
 }

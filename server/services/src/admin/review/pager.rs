@@ -58,6 +58,7 @@ pub(super) async fn list(
         }
         Ok(_) => {
             context.refresh_catalog(0).await?;
+            entries::check_origin(&context.catalog.view(), &request.peer)?;
         }
     }
     let attempt = |view: Arc<CatalogView>| async move { page(context, &view, request).await };
@@ -72,9 +73,10 @@ async fn page(
     let parts = parts(view, request)?;
     let mut response = v1::ListReviewResponse::default();
     let mut next = if request.page_token.is_empty() {
-        if is_requested(request, ReviewKind::Late) {
-            let totals = context.replicator.late_totals(view, &request.table).await?;
-            response.late_totals = Some(entries::wire_totals(totals));
+        if request.kind() != ReviewKind::Quarantine {
+            let (late, salvaged) = context.replicator.list_totals(view, &request.table).await?;
+            response.late_totals = is_requested(request, ReviewKind::Late).then(|| entries::wire_totals(late));
+            response.salvaged = is_requested(request, ReviewKind::Salvage).then_some(salvaged);
         }
         parts.first().map(Position::start_of)
     } else {

@@ -327,6 +327,16 @@ async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
         let restored = cluster.table(WEST).get("deleted-unseen").await?;
         ensure!(restored.and_then(|row| row.float64("n", "level")) == Some(2.5));
 
+        let mistyped = arguments("review list T --kind salvage --peer wset");
+        cluster.cli(EAST)?.rejected(&mistyped, 1, &["PEER_NOT_FOUND"]).await?;
+        for name in ["all.csv", "all.jsonl"] {
+            let file = cluster.world.root().join(name).display().to_string();
+            run(&cluster, EAST, &format!("review export T --to {file}")).await?;
+            let import = format!("import {file} --table T");
+            let refusal = run(&cluster, EAST, &import).await.err().context("it was imported")?;
+            ensure!(format!("{refusal:#}").contains("is a review list"), "{refusal:#}");
+        }
+
         let clear = "review clear T --kind salvage";
         cluster.cli(EAST)?.rejected(&arguments(clear), 2, &["--yes"]).await?;
         run(&cluster, EAST, &format!("{clear} --yes")).await?;
