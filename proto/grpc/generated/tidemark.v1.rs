@@ -4919,7 +4919,7 @@ pub struct ListReviewRequest {
     /// that can be listed while a tablet has no leader.
     #[prost(enumeration = "ReviewKind", tag = "2")]
     pub kind: i32,
-    /// Only entries with this origin; empty = all.
+    /// Only entries with this origin; empty = all. Fails with PEER_NOT_FOUND for an unknown region.
     #[prost(string, tag = "3")]
     pub peer: ::prost::alloc::string::String,
     /// Empty for the first page.
@@ -4940,6 +4940,10 @@ pub struct ListReviewResponse {
     /// A tablet has more quarantined records than the 1,000 or 32 MiB that are listed for it.
     #[prost(bool, tag = "4")]
     pub truncated: bool,
+    /// The cells in the whole salvage list, with those that are not returned because they have expired or their family
+    /// was dropped. Only the first page has it, and only if that kind is requested.
+    #[prost(uint64, optional, tag = "5")]
+    pub salvaged: ::core::option::Option<u64>,
 }
 /// A quarantined record, a late write or a salvaged cell.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5053,15 +5057,15 @@ pub struct ClearReviewRequest {
     /// QUARANTINE: must be true (else WOULD_LOSE_DATA). The peer does not resend the rows, so the regions will differ.
     #[prost(bool, tag = "5")]
     pub accept_loss: bool,
-    /// LATE: `listed` plus `omitted`, as the caller has seen them. Fails with OPERATION_OUTDATED unless the list is empty
-    /// or has this size.
+    /// The size of the list as the caller has seen it: `listed` plus `omitted` for LATE, and `salvaged` for SALVAGE. Fails
+    /// with OPERATION_OUTDATED unless the list is empty or has this size.
     #[prost(uint64, tag = "6")]
     pub expected: u64,
 }
 /// The totals of what was deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClearReviewResponse {
-    /// Quarantined records that were still there, salvaged cells, or the expected number of late writes.
+    /// Quarantined records that were still there, or else `expected`.
     #[prost(uint64, tag = "1")]
     pub entries: u64,
     /// QUARANTINE only: the row mutations in those records, and the bytes that they counted against its limit.
