@@ -6,7 +6,7 @@
 //! response frames    charged until they are written to the socket
 //! response stream    charged an estimate of its queue while the client does not read
 //! ```
-//! Every request passes the [`MessageMeter`] before it is decoded. One from this region's nodes reserves only what an
+//! Every request passes the `MessageMeter` before it is decoded. One from this region's nodes reserves only what an
 //! unusual number of elements expands to: Raft must not wait for clients, and a forwarded request has been accounted
 //! for by the node that received it.
 
