@@ -3946,7 +3946,7 @@ pub mod data_client {
         /// Computes an order-independent hash of the visible cells in key ranges, for comparing regions or tables.
         /// The result is the sum of all messages, and is complete only if the last one says so. After an error, resume with
         /// `start_at`.
-        pub async fn digest(
+        pub async fn digest_ranges(
             &mut self,
             request: impl tonic::IntoRequest<super::DigestRequest>,
         ) -> std::result::Result<
@@ -3962,9 +3962,9 @@ pub mod data_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/Digest");
+            let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/DigestRanges");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Digest"));
+            req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "DigestRanges"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Reads one page of a backup: all cells of some rows, or their changes since an earlier backup. Safe to retry.
@@ -5051,7 +5051,7 @@ pub struct ClearReviewRequest {
     /// QUARANTINE only, and required: the peer that sent the rows.
     #[prost(string, tag = "3")]
     pub peer: ::prost::alloc::string::String,
-    /// QUARANTINE only: at most 1,000 entry IDs. Empty = all entries from this peer that are currently quarantined.
+    /// QUARANTINE only, and required: 1 to 1,000 entry IDs.
     #[prost(string, repeated, tag = "4")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// QUARANTINE: must be true (else WOULD_LOSE_DATA). The peer does not resend the rows, so the regions will differ.

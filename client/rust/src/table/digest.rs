@@ -106,7 +106,7 @@ impl QueryRequest for v1::DigestRequest {
     type Message = v1::DigestResponse;
 
     async fn send(&self, target: &Target) -> std::result::Result<Response<Streaming<Self::Message>>, Status> {
-        target.data().digest(self.clone()).await
+        target.data().digest_ranges(self.clone()).await
     }
 
     fn advance(&mut self, message: &Self::Message) -> bool {

@@ -84,7 +84,7 @@ rules! {
         Write | WaitForPeer => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
         Read => on_table(&[READ]),
-        Scan | Aggregate | Count | Digest | ReadBackupPage => watched(on_table(&[READ])),
+        Scan | Aggregate | Count | DigestRanges | ReadBackupPage => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
         // It bypasses the checks of a write, such as those of timestamps.

@@ -1,4 +1,4 @@
-//! `Digest`: streams the digests of the tablets that overlap the requested ranges, for the caller to add up.
+//! `DigestRanges`: streams the digests of the tablets that overlap the requested ranges, for the caller to add up.
 //!
 //! The sum is order-independent, so it does not depend on how a region splits the table into tablets. A tablet's digest
 //! is sent only after those of all tablets before it, so that one row key says where to resume.
@@ -18,9 +18,9 @@ use tidemark_tablet::{RangeDigest, Tablet};
 use tonic::Status;
 
 /// The method's name in metrics.
-pub const METHOD: &str = "Data.Digest";
+pub const METHOD: &str = "Data.DigestRanges";
 
-/// Handles `Digest`.
+/// Handles `DigestRanges`.
 pub async fn digest(
     context: &ServiceContext,
     call: &Call,
@@ -96,7 +96,7 @@ async fn digest_part(query: &Query, request: &v1::DigestRequest, part: Part) -> 
                 sum.add(digest_of(&message)?);
                 Ok(message.complete)
             };
-            receive(client.digest(request).await?.into_inner(), add).await?;
+            receive(client.digest_ranges(request).await?.into_inner(), add).await?;
             Ok(sum)
         }
     };

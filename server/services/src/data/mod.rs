@@ -47,7 +47,7 @@ impl Data for DataService {
     type WriteStreamStream = ReceiverStream<Result<v1::WriteStreamResponse, Status>>;
     type AggregateStream = ReceiverStream<Result<v1::AggregateResponse, Status>>;
     type CountStream = ReceiverStream<Result<v1::CountResponse, Status>>;
-    type DigestStream = ReceiverStream<Result<v1::DigestResponse, Status>>;
+    type DigestRangesStream = ReceiverStream<Result<v1::DigestResponse, Status>>;
     type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
     async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
@@ -131,7 +131,7 @@ impl Data for DataService {
         handle(&self.context, "Data.Load", &metadata, DATA_TIMEOUT, work).await
     }
 
-    async fn digest(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestStream> {
+    async fn digest_ranges(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestRangesStream> {
         let (metadata, message) = authorize(request).await?;
         let work = |call| async move { digest::digest(&self.context, &call, message).await };
         handle(&self.context, digest::METHOD, &metadata, QUERY_TIMEOUT, work).await

@@ -1,4 +1,4 @@
-//! The driver of reads over key ranges: `Scan`, `Aggregate`, `Count`, `Digest` and Arrow Flight.
+//! The driver of reads over key ranges: `Scan`, `Aggregate`, `Count`, `DigestRanges` and Arrow Flight.
 //!
 //! ```text
 //! Query::plan     validates the request and divides its ranges into one part per tablet

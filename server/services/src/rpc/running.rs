@@ -25,7 +25,7 @@ fn method(path: &str) -> Option<&'static str> {
         "Data.Scan",
         "Data.Aggregate",
         "Data.Count",
-        "Data.Digest",
+        "Data.DigestRanges",
         "Data.ReadBackupPage",
         "Data.WriteStream",
     ];

@@ -158,24 +158,24 @@ async fn a_digest_can_be_resumed_after_each_message() {
         start_at,
         ..v1::DigestRequest::default()
     };
-    let mut messages = node.data().digest(from("".into())).await.unwrap().into_inner();
+    let mut messages = node.data().digest_ranges(from("".into())).await.unwrap().into_inner();
     let mut counted = 0;
     while let Some(message) = messages.message().await.unwrap() {
         counted += message.rows;
         if !message.resume_at.is_empty() {
-            let rest = node.data().digest(from(message.resume_at)).await;
+            let rest = node.data().digest_ranges(from(message.resume_at)).await;
             assert_eq!(counted + digest_total(rest).await.unwrap().rows, 6);
         }
     }
     assert_eq!(counted, 6);
-    let rest = node.data().digest(from("e\0".into())).await;
+    let rest = node.data().digest_ranges(from("e\0".into())).await;
     assert_eq!(digest_total(rest).await.unwrap().rows, 2);
 }
 
 /// A request counts as cancelled when its future is dropped, which is what cancels its scan.
 #[test]
 fn an_abandoned_read_stops_on_the_node_that_it_was_forwarded_to() {
-    for method in ["Data.Aggregate", "Data.Count", "Data.Digest", "Data.Read"] {
+    for method in ["Data.Aggregate", "Data.Count", "Data.DigestRanges", "Data.Read"] {
         with_slow_reads(async |world| {
             let (leader, other) = (world.leader(TABLET).await, world.other(TABLET).await);
             let digest = v1::DigestRequest {
@@ -188,7 +188,11 @@ fn an_abandoned_read_stops_on_the_node_that_it_was_forwarded_to() {
                 let request = match method {
                     "Data.Aggregate" => aggregate(other, aggregate_all()).map(drop).boxed_local(),
                     "Data.Count" => count(other, count_all()).map(drop).boxed_local(),
-                    "Data.Digest" => data.digest(digest.clone()).then(digest_total).map(drop).boxed_local(),
+                    "Data.DigestRanges" => data
+                        .digest_ranges(digest.clone())
+                        .then(digest_total)
+                        .map(drop)
+                        .boxed_local(),
                     _ => data.read(read("t", &["a"])).map(drop).boxed_local(),
                 };
                 let _ = tokio::time::timeout(Duration::from_millis(200), request).await;
@@ -222,6 +226,6 @@ async fn an_earlier_time_in_the_request_brings_no_expired_cell_back() {
         now_micros: 1,
         ..v1::DigestRequest::default()
     };
-    let status = digest_total(node.data().digest(digest).await).await.unwrap_err();
+    let status = digest_total(node.data().digest_ranges(digest).await).await.unwrap_err();
     assert_eq!(from_status(&status).error.reason(), Reason::TimestampInvalid);
 }

@@ -47,7 +47,7 @@ async fn a_local_read_on_an_empty_learner_is_forwarded_or_fails() {
     for voter in &voters {
         let rows = learner.data().read(get.clone()).await.unwrap().into_inner().rows;
         assert_eq!(format_cells(&rows), ["a=1"]);
-        let response = learner.data().digest(digest.clone()).await;
+        let response = learner.data().digest_ranges(digest.clone()).await;
         assert_eq!(digest_total(response).await.unwrap().rows, 1);
         voter.kill().await;
     }

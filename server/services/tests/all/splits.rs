@@ -73,7 +73,10 @@ async fn read_in_every_way(node: &Node) {
             table: "t".into(),
             ..Default::default()
         };
-        digest_total(node.data().digest(request).await).await.unwrap().cells
+        digest_total(node.data().digest_ranges(request).await)
+            .await
+            .unwrap()
+            .cells
     };
     let get = async {
         format_cells(

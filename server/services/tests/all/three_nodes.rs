@@ -78,11 +78,11 @@ async fn any_node_serves_requests_and_returns_a_redirect() {
         now_micros: 1,
         ..v1::DigestRequest::default()
     };
-    let first = world.nodes[0].data().digest(digest.clone()).await;
+    let first = world.nodes[0].data().digest_ranges(digest.clone()).await;
     let first = digest_total(first).await.unwrap();
     assert_eq!((first.rows, first.cells, first.content_hash.len()), (4, 4, 16));
     for node in &world.nodes {
-        let response = node.data().digest(digest.clone()).await;
+        let response = node.data().digest_ranges(digest.clone()).await;
         assert_eq!(digest_total(response).await.unwrap(), first);
     }
 }

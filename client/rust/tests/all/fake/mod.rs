@@ -632,10 +632,13 @@ impl v1::data_server::Data for Node {
         Err(Status::unimplemented("load"))
     }
 
-    type DigestStream = tokio_stream::Iter<std::vec::IntoIter<Result<v1::DigestResponse, Status>>>;
+    type DigestRangesStream = tokio_stream::Iter<std::vec::IntoIter<Result<v1::DigestResponse, Status>>>;
 
     /// Returns one message per row, with a simpler hash than real servers. Streams break and end like those of scans.
-    async fn digest(&self, request: Request<v1::DigestRequest>) -> Result<Response<Self::DigestStream>, Status> {
+    async fn digest_ranges(
+        &self,
+        request: Request<v1::DigestRequest>,
+    ) -> Result<Response<Self::DigestRangesStream>, Status> {
         let request = request.into_inner();
         let ranges = row_ranges(&request.ranges);
         let mut state = self.state.lock();

@@ -52,7 +52,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         "Write WriteStream WaitForPeer",
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
-    ("Data", "Read Scan Aggregate Count Digest ReadBackupPage", READERS),
+    ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),
     ("Data", "Load", TABLE_ADMINS),
     (
         "Data",

@@ -113,7 +113,7 @@ pub async fn drain(mut stream: tonic::Streaming<v1::ScanResponse>) -> Result<Vec
     Ok(messages)
 }
 
-/// Adds up the messages of a `Digest` response, which must be complete unless it fails.
+/// Adds up the messages of a `DigestRanges` response, which must be complete unless it fails.
 pub async fn digest_total(
     response: Result<tonic::Response<tonic::Streaming<v1::DigestResponse>>, tonic::Status>,
 ) -> Result<v1::DigestResponse, tonic::Status> {

@@ -226,7 +226,7 @@ pub fn data(name: &str, table: &TableInfo, family_id: u32) -> Option<Vec<Vec<u8>
             filter: value_regex()
         })],
         // Each range is a read of its own, so the most ranges would only take long.
-        "Digest" => vec![request!(DigestRequest {
+        "DigestRanges" => vec![request!(DigestRequest {
             ranges: ranges().split_off(READ_RANGES_MAX - 20)
         })],
         "ReadBackupPage" => vec![request!(ReadBackupPageRequest {
