@@ -143,7 +143,7 @@ fn usage_errors_are_reported_before_connecting() {
                 "quarantine",
                 "--peer",
                 "west",
-                "--all",
+                "--entry=5:2:9:258",
             ],
             "--accept-loss",
         ),

@@ -48,7 +48,7 @@ impl Admin {
     /// Permanently deletes entries of one kind from a table's review list. The table's cells do not change, but the
     /// peer does not resend quarantined rows. An unpinned handle uses the first region.
     pub async fn clear_review(&self, request: ClearReviewRequest) -> Result<ClearReviewResponse> {
-        // Without an expected size, a retry would also delete entries that arrived after the first attempt.
+        // A retry would not count the quarantined records that the first attempt deleted.
         let idempotency = match request.kind() {
             ReviewKind::Late | ReviewKind::Salvage => Idempotency::Idempotent,
             _ => Idempotency::None,

@@ -34,7 +34,7 @@ async fn digest(node: &Node) -> v1::DigestResponse {
         now_micros: 1,
         ..v1::DigestRequest::default()
     };
-    digest_total(node.data().digest(request).await).await.unwrap()
+    digest_total(node.data().digest_ranges(request).await).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -352,14 +352,16 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     };
     assert_eq!(discard(west, &[], false).await, Err(Reason::WouldLoseData));
     assert_eq!(discard(west, &["1:1:1:1"], true).await, Err(Reason::RequestInvalid));
+    assert_eq!(discard(west, &[], true).await, Err(Reason::RequestInvalid));
     assert_eq!(quarantined(west).await.len(), 2, "rejections discard nothing");
     assert_eq!(discard(west, &[&entries[0].id], true).await, Ok((1, 1)));
+    let both = [entries[0].id.as_str(), entries[1].id.as_str()];
     assert_eq!(
-        discard(&west_world.nodes[1], &[], true).await,
+        discard(&west_world.nodes[1], &both, true).await,
         Ok((1, 1)),
         "the remaining entry"
     );
-    assert_eq!(discard(&west_world.nodes[2], &[], true).await, Ok((0, 0)));
+    assert_eq!(discard(&west_world.nodes[2], &both, true).await, Ok((0, 0)));
     // Followers may lag briefly.
     let gone = async {
         while !quarantined(west).await.is_empty() {

@@ -170,9 +170,8 @@ impl Tablet {
         page.map_err(|e| Error::internal(format!("listing the quarantine panicked: {e}")))?
     }
 
-    /// Discards the given quarantine entries from `region`, or all of them if `entry_ids` is empty. Leader only. The
-    /// rows are permanently lost in this region, and the complete watermark no longer waits for them. Only an
-    /// operator's request calls this.
+    /// Discards the given quarantine entries from `region`. Leader only. The rows are permanently lost in this region,
+    /// and the complete watermark no longer waits for them. Only an operator's request calls this.
     pub async fn discard_quarantine(&self, region: RegionId, entry_ids: &[(StreamId, u64)]) -> Result<Discarded> {
         if entry_ids.len() > discard::ENTRIES_MAX {
             let message = format!(
@@ -180,8 +179,7 @@ impl Tablet {
                 entry_ids.len(),
                 discard::ENTRIES_MAX
             );
-            return Err(Error::invalid(Reason::RequestTooLarge, message)
-                .action("specify fewer, or discard all entries of the peer"));
+            return Err(Error::invalid(Reason::RequestTooLarge, message).action("specify fewer"));
         }
         let command = discard::encode(region, entry_ids);
         let body = self

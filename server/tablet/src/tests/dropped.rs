@@ -186,7 +186,7 @@ fn discard_removes_one_entry_or_all_of_a_peer() {
     assert!(quarantine::page(&replica.engine, None, 2).unwrap().more);
     assert_eq!(quarantine::page(&replica.engine, None, 10).unwrap().entries.len(), 3);
 
-    let rest = discard_entries(&mut replica, REMOTE, &[]);
+    let rest = discard_entries(&mut replica, REMOTE, &[(STREAM, 1), (STREAM, 3)]);
     assert_eq!((rest.entries, rest.rows), (2, 4));
     assert_eq!(
         replica.state.complete_hlc(STREAM),

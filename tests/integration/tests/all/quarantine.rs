@@ -129,7 +129,7 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
 
         let mut discard = vec!["review", "clear", TABLE, "--kind", "quarantine", "--peer", &peer];
         let rejected = [&discard[..], &["--all"]].concat();
-        west.rejected(&rejected, 2, &["--accept-loss", "permanently lose"])
+        west.rejected(&rejected, 2, &["--accept-loss", "permanently lose", "with 2 rows"])
             .await?;
         let unknown_entry = [&discard[..], &["--entry", "1:9:1:1", "--accept-loss"]].concat();
         west.rejected(&unknown_entry, 1, &["REQUEST_INVALID"]).await?;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! read     one tablet: the local replica, else the leader's, else any other
-//! discard  every tablet named by an entry ID (no IDs: every tablet), at its leader, one log entry each
+//! discard  every tablet named by an entry ID, at its leader, one log entry each
 //! ```
 //! Discarding is not atomic across tablets. It is safe to retry: entries that are already gone are skipped.
 
@@ -48,7 +48,7 @@ pub(super) async fn read(
     Ok(())
 }
 
-/// Discards the given entries, or all of the peer's if none is given.
+/// Discards the given entries.
 pub(super) async fn discard(
     context: &ServiceContext,
     call: &Call,
@@ -64,8 +64,8 @@ pub(super) async fn discard(
                 .into(),
         );
     }
-    if peer.is_empty() {
-        return Err(Error::invalid(Reason::RequestInvalid, "the request does not specify a peer").into());
+    if peer.is_empty() || request.ids.is_empty() {
+        return Err(Error::invalid(Reason::RequestInvalid, "the request needs a peer and entry IDs").into());
     }
     if request.ids.len() > ENTRIES_MAX {
         let message = format!(
@@ -83,11 +83,7 @@ pub(super) async fn discard(
             .into());
     }
     let mut total = Discarded::default();
-    for tablet in tablets
-        .iter()
-        .filter(|tablet| named.is_empty() || named.contains_key(*tablet))
-    {
-        let record_ids = named.get(tablet).map_or(&[][..], Vec::as_slice);
+    for (tablet, record_ids) in &named {
         let mut pending = vec![*tablet];
         while let Some(tablet) = pending.pop() {
             match discard_at_leader(context, call, tablet, region, record_ids).await {
@@ -175,7 +171,7 @@ async fn page(
 }
 
 /// Proposes the discard at the tablet's current leader. An attempt with an unknown outcome is not retried, because the
-/// retry would also discard records that arrived in the meantime.
+/// retry would not count what the first attempt discarded.
 async fn discard_at_leader(
     context: &ServiceContext,
     call: &Call,

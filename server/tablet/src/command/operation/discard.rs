@@ -24,7 +24,6 @@ pub(crate) const ENTRIES_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Discard {
     pub(crate) region: RegionId,
-    /// The entries to discard; empty means all entries from `region`.
     pub(crate) entry_ids: Vec<(StreamId, u64)>,
 }
 
@@ -52,16 +51,9 @@ pub(crate) fn decode(record: cold_command::Discard) -> Result<Discard, Malformed
 }
 
 pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
-    let entry_ids = if command.entry_ids.is_empty() {
-        ctx.state.pins.of_region(command.region)
-    } else {
-        command.entry_ids
-    };
+    let Discard { region, entry_ids } = command;
     let mut discarded = Discarded::default();
-    for (stream, seq) in entry_ids
-        .into_iter()
-        .filter(|(stream, _)| stream.region == command.region)
-    {
+    for (stream, seq) in entry_ids.into_iter().filter(|(stream, _)| stream.region == region) {
         if let Some((rows, bytes)) = ctx.state.pins.remove(stream, seq) {
             ctx.batch().delete_state(&quarantine::key(stream, seq));
             discarded.entries += 1;
