@@ -3962,9 +3962,12 @@ pub mod data_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/DigestRanges");
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Data/DigestRanges",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "DigestRanges"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Data", "DigestRanges"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Reads one page of a backup: all cells of some rows, or their changes since an earlier backup. Safe to retry.
