@@ -414,7 +414,7 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::sync::a_resync_keeps_deletes_merges_new_writes_and_salvages_the_rest",
                 &["the visible cells of east and west"],
             ),
-            seeds(1, &[RESYNC]),
+            seeds(49_071, &[RESYNC]),
         ],
         Mutant::RelayedCellTrusted => vec![rules(
             TABLET,
@@ -440,7 +440,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::a_full_quarantine_parks_the_stream",
                 &["a rejected batch does not advance the cursor"],
             ),
-            seeds(5, &[WATERMARK, "O5", "O6"]),
+            seeds(4, &[WATERMARK, "O5", "O6"]),
         ],
         Mutant::HlcNotMerged => vec![
             rules(TABLET, KEPT, &["R7"]),
@@ -470,7 +470,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
                 &["quarantined rows are not complete"],
             ),
-            seeds(1, &[WATERMARK]),
+            seeds(49_077, &[WATERMARK]),
         ],
         Mutant::RowCutInTheMiddle => vec![
             rules(
