@@ -7,7 +7,7 @@ use tidemark_simulation::site::regions;
 const PINNED: u64 = 40;
 /// These run first, and should cover everything; some have three regions. If a change of the code makes them
 /// miss something, the other fixed seeds follow. Add the one that ends the run here.
-const COVER: &str = "49014,49013,49021,49016,49008,49001,49018,49017,49004,49019,49003";
+const COVER: &str = "49083,49038,49063,49059,49053,49078,49076,49082,49080,49079";
 
 fn simulate(arguments: &[&str]) -> Output {
     // Simulated time does not mind a busy machine, and the tests that run beside these do.
