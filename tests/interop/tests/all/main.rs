@@ -4,6 +4,7 @@
 
 mod console;
 mod haproxy;
+mod hbase;
 mod helm;
 mod kafka;
 mod kafka_rate;
