@@ -31,7 +31,7 @@ NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
-INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase)
+INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline)
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -53,9 +53,8 @@ Use
   demo [--seconds N] [--csv DIR] [--seed S] [--json FILE] [--keep] [--dir DIR]
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
-  install [--prefix DIR] [--kafka] [--hbase]
-           build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka,
-           and --hbase tidemark-hbase
+  install [--prefix DIR] [--kafka]
+           build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka
 
 Develop
   check [CRATE]
@@ -68,7 +67,7 @@ Develop
 Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
-           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase
+           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -325,8 +324,7 @@ run_install() {
             --prefix=?*) prefix="${1#--prefix=}" ;;
             --prefix) prefix="${2:?--prefix needs a directory}" && shift ;;
             --kafka) crates+=(kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
-            --hbase) crates+=(hbase) binaries+=(tidemark-hbase) ;;
-            *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase]" ;;
+            *) die "usage: ./x install [--prefix DIR] [--kafka]" ;;
         esac
         shift
     done
@@ -533,8 +531,6 @@ run_interop() {
             spark) needs_python=1 && install_java ;;
             kafka) install_kafka_broker ;;
             pipeline) needs_python=1 && install_kafka_broker ;;
-            # Each of its tests downloads the jars that it needs.
-            hbase) install_java && export TIDEMARK_TEST_HBASE="$CACHE/hbase" ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
         esac
     done

@@ -26,7 +26,6 @@
 //! | [`read`] | read specifications and filters |
 //! | [`resume`] | resume tokens of scans |
 //! | [`cells`] | packed cells: the encoding of read results |
-//! | [`cells_hash`] | the hash of a read result, for writing only if it is unchanged |
 //! | [`aggregate`] | statistics by time bucket, computed in bounded passes; counts |
 //!
 //! When you change the packed batch or packed cells, also update docs/internals/formats, the golden tests and the
@@ -36,7 +35,6 @@ pub mod aggregate;
 pub mod batch;
 pub mod blocks;
 pub mod cells;
-pub mod cells_hash;
 pub mod codec;
 pub mod column_types;
 pub mod commit_ts;
@@ -56,7 +54,6 @@ pub mod schema;
 pub mod value;
 
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, PointRef, PointShape, RowRef};
-pub use cells_hash::CellsHash;
 pub use commit_ts::CommitTs;
 pub use error::{Error, ErrorKind, Result};
 pub use hlc::Hlc;
@@ -65,7 +62,5 @@ pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef, VersionLimit};
-pub use schema::{
-    CopyState, CopyUse, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer,
-};
+pub use schema::{CopyState, CopyUse, FamilySettings, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer};
 pub use value::{ColumnTypes, Value, ValueType};

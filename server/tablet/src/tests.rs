@@ -18,4 +18,3 @@ mod shipped_request_ids;
 mod split;
 mod support;
 mod sync;
-mod unchanged;

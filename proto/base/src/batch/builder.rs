@@ -198,8 +198,7 @@ impl BatchBuilder {
 
     /// Adds a tombstone. A row range is not a mutation of a row: see [`BatchBuilder::push_range_delete`].
     pub fn delete(&mut self, scope: Scope<'_>, timestamps: TimestampRange) -> Result<()> {
-        let needs_time = timestamps == TimestampRange::THROUGH_SERVER_TIME;
-        if timestamps.from > timestamps.to && !needs_time {
+        if timestamps.from > timestamps.to {
             return Err(Error::invalid(
                 Reason::RequestInvalid,
                 "an empty timestamp range deletes nothing",
@@ -236,7 +235,6 @@ impl BatchBuilder {
         }
         row.body.extend_from_slice(&timestamps.from.to_le_bytes());
         row.body.extend_from_slice(&timestamps.to.to_le_bytes());
-        row.server_timestamps |= needs_time;
         row.mutations += 1;
         Ok(())
     }

@@ -97,7 +97,6 @@ impl CatalogState {
                 families,
                 split_at,
                 max_future_micros,
-                precision,
                 if_not_exists,
                 ..
             } => {
@@ -107,7 +106,6 @@ impl CatalogState {
                     families,
                     split_at,
                     max_future_micros: *max_future_micros,
-                    precision: *precision,
                     if_not_exists: *if_not_exists,
                 };
                 create_table::apply(self, &request)
@@ -118,7 +116,6 @@ impl CatalogState {
                 set,
                 drop,
                 max_future_micros,
-                precision,
                 max_rpo,
                 ..
             } => {
@@ -128,7 +125,6 @@ impl CatalogState {
                     set,
                     drop,
                     max_future_micros: *max_future_micros,
-                    precision: *precision,
                     max_rpo: *max_rpo,
                     now,
                 };

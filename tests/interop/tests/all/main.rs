@@ -4,7 +4,6 @@
 
 mod console;
 mod haproxy;
-mod hbase;
 mod helm;
 mod kafka;
 mod kafka_rate;

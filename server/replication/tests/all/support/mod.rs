@@ -488,7 +488,6 @@ impl Region {
                 .map(|row| Bytes::copy_from_slice(row.as_bytes()))
                 .collect(),
             max_future_micros: None,
-            precision: None,
             if_not_exists: false,
         };
         self.catalog.execute(create).await.unwrap();
@@ -535,7 +534,6 @@ impl Region {
             set,
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
-            precision: None,
             max_rpo: Default::default(),
         }
     }
