@@ -31,7 +31,7 @@ NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
-INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline)
+INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase)
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -53,8 +53,9 @@ Use
   demo [--seconds N] [--csv DIR] [--seed S] [--json FILE] [--keep] [--dir DIR]
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
-  install [--prefix DIR] [--kafka]
-           build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka
+  install [--prefix DIR] [--kafka] [--hbase]
+           build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka,
+           and --hbase tidemark-hbase
 
 Develop
   check [CRATE]
@@ -67,7 +68,7 @@ Develop
 Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
-           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline
+           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -92,6 +93,8 @@ Measure
            measure how cost and latency change with devices, tablets, history, load and backups; --help lists the NAMEs
   kafka-rate [--devices N] [--points N]
            compare the ingest rate of tidemark-kafka, from a real broker, with that of the Rust client
+  hbase-rate
+           compare puts, gets and scans of an HBase client on tidemark-hbase with those on HBase
 
 RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or downloads conda-forge's build. Except on x86-64 Linux, that needs
 micromamba, mamba or conda. Otherwise, or with ROCKSDB_COMPILE=1, it compiles RocksDB: about 25 minutes on two cores.
@@ -324,7 +327,8 @@ run_install() {
             --prefix=?*) prefix="${1#--prefix=}" ;;
             --prefix) prefix="${2:?--prefix needs a directory}" && shift ;;
             --kafka) crates+=(kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
-            *) die "usage: ./x install [--prefix DIR] [--kafka]" ;;
+            --hbase) crates+=(hbase) binaries+=(tidemark-hbase) ;;
+            *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase]" ;;
         esac
         shift
     done
@@ -492,6 +496,12 @@ install_kafka_broker() {
     cp "$pom" "$dir/pom.xml"
 }
 
+# Each test downloads the jars that it needs.
+prepare_hbase() {
+    install_java
+    export TIDEMARK_TEST_HBASE="$CACHE/hbase"
+}
+
 # Creates a virtual environment with the pinned packages, and installs client/python into it as a user would.
 install_python() {
     local dir="$CACHE/python" requirements=tests/interop/requirements.txt
@@ -531,6 +541,7 @@ run_interop() {
             spark) needs_python=1 && install_java ;;
             kafka) install_kafka_broker ;;
             pipeline) needs_python=1 && install_kafka_broker ;;
+            hbase) prepare_hbase ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
         esac
     done
@@ -642,13 +653,18 @@ run_kafka_rate() {
         shift 2
     done
     install_kafka_broker
+    measure_gateway kafka
+}
+
+# Runs the module NAME_rate of tests/interop with release binaries.
+measure_gateway() {
     setup_with_kafka
     # Both commands select the same packages, so that they share their compilation.
-    local build=(--locked --release --features tidemark-interop/interop --package=tidemark-{node,cli,kafka,interop})
+    local build=(--locked --release --features tidemark-interop/interop --package=tidemark-{node,cli,"$1",interop})
     say "building the release binaries"
     cargo build "${build[@]}" --bins --test interop
     say "measuring; keep other load off this machine"
-    TIDEMARK_TEST_PREBUILT=1 cargo test "${build[@]}" --test interop -- kafka_rate::
+    TIDEMARK_TEST_PREBUILT=1 cargo test "${build[@]}" --test interop -- "$1_rate::"
 }
 
 # The wrapper adds coverage instrumentation to the workspace crates only; dependencies are reused.
@@ -691,7 +707,7 @@ fuzz_one() {
 
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
-if (($#)) && [[ $command =~ ^(build|test|fmt|docs)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
+if (($#)) && [[ $command =~ ^(build|test|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
     build) build_programs 6 tidemarkd tidemark ;;
@@ -709,6 +725,7 @@ case "$command" in
     compare) run_compare "$@" ;;
     floors) run_floors "$@" ;;
     kafka-rate) run_kafka_rate "$@" ;;
+    hbase-rate) prepare_hbase; measure_gateway hbase ;;
     help | --help | -h) help ;;
     *) help >&2; die "unknown command '$command'" ;;
 esac

@@ -281,6 +281,7 @@ impl Job<'_> {
                 bytes: totals.bytes,
                 files: totals.files,
                 max_future_ms: self.info.max_future.as_millis() as u64,
+                millisecond_precision: info.precision == tidemark_client::Precision::Milliseconds,
                 families: (totals.families.iter().flatten())
                     .filter_map(|stored| {
                         let latest = info.families.iter().find(|family| family.name == stored.name)?;

@@ -55,6 +55,8 @@ pub struct Manifest {
     /// The number of those files.
     pub files: u64,
     pub(crate) max_future_ms: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) millisecond_precision: bool,
     /// Sorted by name.
     pub(crate) families: Vec<StoredFamily>,
     /// The tablets at the start, in order.

@@ -205,6 +205,11 @@ pub(crate) fn table_spec(
     Ok(TableSpec::new(name, families)
         .split_at((1..tablets).map(start_of))
         .max_future(MAX_FUTURE_WHILE_LOADING)
+        .precision(
+            manifest
+                .millisecond_precision
+                .then_some(tidemark_client::Precision::Milliseconds),
+        )
         // This makes the request safe to retry.
         .if_not_exists(true))
 }

@@ -91,6 +91,7 @@ fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
         bytes: 0,
         files: 0,
         max_future_ms: 0,
+        millisecond_precision: false,
         families: families.map(|(id, family)| StoredFamily::new(*id, family)).collect(),
         parts: Vec::new(),
     }

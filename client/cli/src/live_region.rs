@@ -152,6 +152,7 @@ pub(crate) mod tests {
             id: 1,
             families: Vec::new(),
             max_future: Duration::ZERO,
+            precision: Default::default(),
             max_rpo: None,
             rpo_throttle: false,
             tablets: 1,

@@ -128,19 +128,21 @@ pub use model::row::{Cell, Row};
 pub use model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
+pub use rpc::request_id::RequestId;
 pub use secret::Secret;
+pub use table::Table;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 #[cfg(feature = "backup")]
 pub use table::backup::{BackupMark, BackupPage, BackupPageOptions, BackupPosition, LoadBatch};
+pub use table::conditional::{Rule, Unchanged};
 pub use table::count::Count;
 pub use table::digest::Digest;
 pub use table::mutate_rows::RowResults;
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
-pub use table::{Rule, Table};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
-pub use tidemark_base::schema::{CopyState, CopyUse, ReplicationMode};
+pub use tidemark_base::schema::{CopyState, CopyUse, Precision, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
 #[cfg(feature = "admin")]

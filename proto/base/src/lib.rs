@@ -26,6 +26,7 @@
 //! | [`read`] | read specifications and filters |
 //! | [`resume`] | resume tokens of scans |
 //! | [`cells`] | packed cells: the encoding of read results |
+//! | [`cells_hash`] | the hash of a read result, for writing only if it is unchanged |
 //! | [`aggregate`] | statistics by time bucket, computed in bounded passes; counts |
 //!
 //! When you change the packed batch or packed cells, also update docs/internals/formats, the golden tests and the
@@ -35,6 +36,7 @@ pub mod aggregate;
 pub mod batch;
 pub mod blocks;
 pub mod cells;
+pub mod cells_hash;
 pub mod codec;
 pub mod column_types;
 pub mod commit_ts;
@@ -54,6 +56,7 @@ pub mod schema;
 pub mod value;
 
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, PointRef, PointShape, RowRef};
+pub use cells_hash::CellsHash;
 pub use commit_ts::CommitTs;
 pub use error::{Error, ErrorKind, Result};
 pub use hlc::Hlc;
@@ -62,5 +65,7 @@ pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef, VersionLimit};
-pub use schema::{CopyState, CopyUse, FamilySettings, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer};
+pub use schema::{
+    CopyState, CopyUse, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer,
+};
 pub use value::{ColumnTypes, Value, ValueType};

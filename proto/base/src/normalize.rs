@@ -13,7 +13,7 @@ use crate::range::{RowRange, TimestampRange};
 use crate::row_entry::Scope;
 use std::collections::BTreeMap;
 
-/// Returns the batch in normal form, with server-assigned timestamps set to `now_micros`.
+/// Returns the batch in normal form, with server-assigned timestamps and ends of deletes set from `now_micros`.
 ///
 /// A batch that is already normal, the usual case, is returned without copying. The check is free if parsing found only
 /// ascending puts, and takes one pass over the rows otherwise.
@@ -109,6 +109,7 @@ fn normal_form<'a>(mutations: impl Iterator<Item = MutationRef<'a>>, now_micros:
                 && later_deletes.start_of_cover(*family, qualifier, *timestamp).is_none()
         }
         MutationRef::Delete { scope, timestamps } => {
+            *timestamps = timestamps.resolve(now_micros);
             later_deletes.add(*scope, *timestamps);
             true
         }
@@ -220,6 +221,32 @@ mod tests {
     fn server_timestamps_are_assigned_and_then_collide_like_any_other() {
         let batch = build(&[put(b"a", SERVER_TIMESTAMP, b"x"), put(b"a", 9, b"y")]);
         assert_eq!(list(&normalize(&batch, 9).unwrap()), vec![put(b"a", 9, b"y")]);
+    }
+
+    /// INV-111.
+    #[test]
+    fn a_delete_through_the_servers_time_ends_with_its_millisecond() {
+        let delete = |timestamps| MutationRef::Delete {
+            scope: Scope::Row,
+            timestamps,
+        };
+        let through = delete(TimestampRange::THROUGH_SERVER_TIME);
+        let resolved = delete(TimestampRange { from: -1, to: 7_999 });
+        let built = build(&[
+            put(b"a", 7_999, b"x"),
+            put(b"b", 8_000, b"y"),
+            through,
+            put(b"c", 5, b"z"),
+        ]);
+        let parsed = PackedBatch::parse(built.bytes().clone()).unwrap();
+        for batch in [parsed.subset(|_| true).unwrap(), parsed, built] {
+            assert!(batch.has_server_timestamps());
+            let normal = normalize(&batch, 7_123).unwrap();
+            assert_eq!(list(&normal), [put(b"b", 8_000, b"y"), resolved, put(b"c", 5, b"z")]);
+            assert!(!normal.has_server_timestamps());
+        }
+        let of_rows = BatchBuilder::new().push_range_delete(&RowRange::all(), TimestampRange::THROUGH_SERVER_TIME);
+        assert!(of_rows.is_err() && TimestampRange::for_read(Some(0), Some(-1)).is_err());
     }
 
     /// Each delete visits only its own column. Visiting every earlier put would take 1.25 billion comparisons here.

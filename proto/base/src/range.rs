@@ -155,6 +155,13 @@ impl TimestampRange {
         to: i64::MAX,
     };
 
+    /// In a delete within one row: every timestamp up to the leader's time. No other inverted range is valid, and this
+    /// one only until the leader has [resolved](TimestampRange::resolve) it.
+    pub const THROUGH_SERVER_TIME: TimestampRange = TimestampRange { from: 0, to: -1 };
+
+    /// The start of a resolved range. No cell has a negative timestamp, so it is as good as unbounded.
+    const RESOLVED_FROM: i64 = -1;
+
     /// Exactly one timestamp.
     pub fn one(timestamp: i64) -> TimestampRange {
         TimestampRange {
@@ -175,6 +182,30 @@ impl TimestampRange {
             Error::invalid(Reason::RequestInvalid, "an empty timestamp range deletes nothing")
                 .action("the end is exclusive: to delete the timestamp t, use [t, t + 1)")
         })
+    }
+
+    /// Like [`TimestampRange::for_delete`], but `[0, -1)` gives [`TimestampRange::THROUGH_SERVER_TIME`].
+    pub fn for_delete_in_row(start: Option<i64>, end: Option<i64>) -> Result<TimestampRange> {
+        match (start, end) {
+            (Some(0), Some(-1)) => Ok(TimestampRange::THROUGH_SERVER_TIME),
+            _ => TimestampRange::for_delete(start, end),
+        }
+    }
+
+    /// Makes [`TimestampRange::THROUGH_SERVER_TIME`] end with the millisecond of `now_micros`. Keeps any other range.
+    pub fn resolve(self, now_micros: i64) -> TimestampRange {
+        if self != TimestampRange::THROUGH_SERVER_TIME {
+            return self;
+        }
+        TimestampRange {
+            from: TimestampRange::RESOLVED_FROM,
+            to: (now_micros.max(0) / 1_000 * 1_000).saturating_add(999),
+        }
+    }
+
+    /// True for every range whose end a leader has chosen, and for hardly any other.
+    pub fn may_be_resolved(self) -> bool {
+        self.from == TimestampRange::RESOLVED_FROM
     }
 
     /// `None` if the range is empty.

@@ -79,7 +79,7 @@ pub enum Reason {
     /// with `tidemark table describe`.
     TypeMismatch,
     /// An increment needs an `int64` column, or an untyped column whose newest value is a decimal integer or absent.
-    /// Delete the value first, or use another column.
+    /// A binary increment needs 8 bytes instead. Delete the value first, or use another column.
     NotACounter,
     /// An increment would take a counter beyond the range of a signed 64-bit integer. Nothing was written. Reset the
     /// counter with a put, or use another column.

@@ -196,6 +196,9 @@ pub struct DeleteFromRow {
 }
 /// The timestamps in \[start, end), in microseconds since the Unix epoch. If `end` is before `start`, the request fails
 /// with REQUEST_INVALID. If they are equal, a read returns nothing and a delete fails with REQUEST_INVALID.
+///
+/// As an exception, a delete within one row takes start 0 with end -1 to mean every timestamp up to the end of the
+/// server's current millisecond.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimestampRange {
     /// Inclusive. Absent = unbounded.
@@ -572,6 +575,8 @@ pub struct Table {
     /// The state of this region's copy, such as "complete" or "rolled-back"; see docs/concepts/replication.md.
     #[prost(string, tag = "13")]
     pub state: ::prost::alloc::string::String,
+    #[prost(enumeration = "Precision", tag = "14")]
+    pub precision: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTableRequest {
@@ -589,6 +594,9 @@ pub struct CreateTableRequest {
     /// TABLE_MISMATCH.
     #[prost(bool, tag = "5")]
     pub if_not_exists: bool,
+    /// Absent = microseconds, and any precision if the table exists.
+    #[prost(enumeration = "Precision", optional, tag = "6")]
+    pub precision: ::core::option::Option<i32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTablesRequest {
@@ -653,6 +661,9 @@ pub struct AlterTableRequest {
     /// See Table.rpo_throttle. Absent = unchanged, or false for a new limit.
     #[prost(bool, optional, tag = "7")]
     pub rpo_throttle: ::core::option::Option<bool>,
+    /// Absent = unchanged.
+    #[prost(enumeration = "Precision", optional, tag = "8")]
+    pub precision: ::core::option::Option<i32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubTableRequest {
@@ -1699,6 +1710,34 @@ impl Compression {
             "COMPRESSION_LZ4" => Some(Self::Lz4),
             "COMPRESSION_NONE" => Some(Self::None),
             "COMPRESSION_ZSTD" => Some(Self::Zstd),
+            _ => None,
+        }
+    }
+}
+/// The precision of the timestamps that the server assigns. Explicit timestamps are stored as they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Precision {
+    Microseconds = 0,
+    /// A later put of a column in the same millisecond replaces the earlier one.
+    Milliseconds = 1,
+}
+impl Precision {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Microseconds => "PRECISION_MICROSECONDS",
+            Self::Milliseconds => "PRECISION_MILLISECONDS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PRECISION_MICROSECONDS" => Some(Self::Microseconds),
+            "PRECISION_MILLISECONDS" => Some(Self::Milliseconds),
             _ => None,
         }
     }
@@ -3285,10 +3324,27 @@ pub struct CheckAndMutateRequest {
     /// As in WriteRequest.
     #[prost(uint32, optional, tag = "9")]
     pub wait_for_peer_ms: ::core::option::Option<u32>,
+    /// Set this instead of `on_match` and `on_mismatch`. `predicate` then selects the cells that must be unchanged.
+    #[prost(message, optional, tag = "10")]
+    pub if_unchanged: ::core::option::Option<IfUnchanged>,
+}
+/// Writes only if a Read of the row with the request's `predicate` as its filter would return the same cells as before.
+/// Otherwise nothing is written and the request ID stays unused, so the caller can read again and repeat the request.
+///
+/// Once such a request is applied, every later one with its row and request ID returns its result, whatever it contains.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IfUnchanged {
+    /// The sum of the cells' hashes modulo 2^128, as 16 little-endian bytes. docs/internals/formats/packed-cells.md
+    /// defines the hash of a cell.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cells_hash: ::prost::bytes::Bytes,
+    /// May be empty. A put with an explicit timestamp may lie below the column's newest version.
+    #[prost(message, repeated, tag = "2")]
+    pub mutations: ::prost::alloc::vec::Vec<Mutation>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckAndMutateResponse {
-    /// True if the predicate matched.
+    /// True if the predicate matched. With `if_unchanged`: true if this request or an earlier one was applied.
     #[prost(bool, tag = "1")]
     pub matched: bool,
     #[prost(message, optional, tag = "2")]
@@ -3296,6 +3352,9 @@ pub struct CheckAndMutateResponse {
     /// Set if the request had `wait_for_peer_ms`.
     #[prost(message, optional, tag = "3")]
     pub peer: ::core::option::Option<PeerStatus>,
+    /// With `if_unchanged`: the puts of the applied request, with their final timestamps. Absent if it had no mutation.
+    #[prost(message, optional, tag = "4")]
+    pub written: ::core::option::Option<Row>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadModifyWriteRequest {
@@ -3327,7 +3386,7 @@ pub struct ReadModifyWriteRule {
     pub family: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub qualifier: ::prost::bytes::Bytes,
-    #[prost(oneof = "read_modify_write_rule::Rule", tags = "3, 4")]
+    #[prost(oneof = "read_modify_write_rule::Rule", tags = "3, 4, 5")]
     pub rule: ::core::option::Option<read_modify_write_rule::Rule>,
 }
 /// Nested message and enum types in `ReadModifyWriteRule`.
@@ -3341,6 +3400,10 @@ pub mod read_modify_write_rule {
         /// missing cell counts as 0. Errors: NOT_A_COUNTER, COUNTER_OVERFLOW.
         #[prost(int64, tag = "4")]
         Increment(i64),
+        /// Added to the latest value of an int64 column, or of a bytes column that holds 8 big-endian bytes (else
+        /// NOT_A_COUNTER). A missing cell counts as 0, and the sum wraps around.
+        #[prost(int64, tag = "5")]
+        IncrementBinary(i64),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::TabletId;
-use tidemark_base::{FamilyId, NodeId, TableId, ValueType};
+use tidemark_base::{FamilyId, NodeId, Precision, TableId, ValueType};
 
 /// How [`Command::MergeFamilies`] treats the given families.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,7 +161,10 @@ pub enum Command {
         /// `None` selects the default of one day.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         max_future_micros: Option<i64>,
-        /// Succeed if a table with this name, these families and this `max_future` already exists.
+        /// `None` selects microseconds.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+        precision: Option<Precision>,
+        /// Succeed if a table with this name, these families and the given settings already exists.
         #[serde(default)]
         if_not_exists: bool,
     },
@@ -187,6 +190,9 @@ pub enum Command {
         /// The change of `max-rpo`.
         #[serde(default, skip_serializing_if = "serde_adapter::is_default")]
         max_rpo: MaxRpoChange,
+        /// `None` leaves it unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+        precision: Option<Precision>,
     },
     /// Merges another region's families into a table's. Idempotent. Returns [`CommandOutput::Table`]. To copy a table,
     /// create it without families and with the same `max_future`, then merge.

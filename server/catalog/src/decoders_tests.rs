@@ -53,6 +53,7 @@ fn commands() {
                 families: vec![FamilySpec::new("m"), series],
                 split_at: vec![Bytes::from_static(b"\xff\x00")],
                 max_future_micros: Some(1_000_000),
+                precision: None,
                 if_not_exists: true,
             },
         ),

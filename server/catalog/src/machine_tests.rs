@@ -107,6 +107,7 @@ fn command() -> impl Strategy<Value = Command> {
         families,
         split_at: splits.into_iter().map(Bytes::from).collect(),
         max_future_micros: None,
+        precision: None,
         if_not_exists,
     });
     let alter = (
@@ -122,6 +123,7 @@ fn command() -> impl Strategy<Value = Command> {
         set: set.into_iter().map(Into::into).collect(),
         drop,
         max_future_micros: None,
+        precision: None,
         max_rpo: Default::default(),
     });
     let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {

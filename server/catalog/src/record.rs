@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use tidemark_base::{
-    CopyUse, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound, TableId,
-    TableSchema, WriteKind,
+    CopyUse, Error, ErrorKind, FamilyId, NodeId, Precision, Reason, RegionId, ReplicationMode, Result, SyncRound,
+    TableId, TableSchema, WriteKind,
 };
 
 /// The next step for a node whose identity or data is unusable.
@@ -240,7 +240,7 @@ pub struct TableRecord {
     #[serde(default, skip_serializing_if = "is_default")]
     pub renamed: bool,
     /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers,
-    /// ownership, and the start and end of a sync round.
+    /// precision, ownership, and the start and end of a sync round.
     pub revision: u64,
     /// Live families, in creation order.
     pub families: Vec<FamilyRecord>,
@@ -261,6 +261,12 @@ pub struct TableRecord {
     /// When `max_rpo` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub max_rpo_stamp: Stamp,
+    /// The precision of server-assigned timestamps.
+    #[serde(default, skip_serializing_if = "is_default", with = "serde_adapter")]
+    pub precision: Precision,
+    /// When `precision` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub precision_stamp: Stamp,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,
@@ -334,6 +340,7 @@ impl TableRecord {
             epoch: self.ownership.as_ref().map_or(0, |ownership| ownership.commit_epoch),
             writer: self.owner().map(|ours| ours.writer(may_write(ours.mode))),
             max_future_micros: self.max_future_micros,
+            precision: self.precision,
             peers,
             links: self.live_links().map(|(_, link)| (link.peer, link.link)).collect(),
             sync: self.unfinished_round().map(|round| SyncRound {

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tidemark_base::column_types::AddedType;
-use tidemark_base::schema::{Compression, Layout};
+use tidemark_base::schema::{Compression, Layout, Precision};
 use tidemark_base::{ColumnTypes, FamilyId, NodeId, RegionId, ReplicationMode, TableId, TabletId, ValueType};
 
 /// `Serialize` and `Deserialize` for a foreign type.
@@ -104,6 +104,7 @@ macro_rules! adapt {
 adapt!(ids: FamilyId, NodeId, RegionId, TableId, TabletId);
 adapt!(Compression => CompressionJson);
 adapt!(Layout => LayoutJson);
+adapt!(Precision => PrecisionJson);
 adapt!(ReplicationMode => ModeJson);
 adapt!(ValueType => ValueTypeJson);
 
@@ -112,6 +113,13 @@ adapt!(ValueType => ValueTypeJson);
 enum ModeJson {
     ActiveActive,
     ActivePassive,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Precision", rename_all = "snake_case")]
+enum PrecisionJson {
+    Microseconds,
+    Milliseconds,
 }
 
 #[derive(Serialize, Deserialize)]

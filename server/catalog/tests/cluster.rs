@@ -237,6 +237,7 @@ fn create(name: &str, request: u8) -> Command {
         families: vec![FamilySpec::new("m")],
         split_at: vec![Bytes::from_static(b"m")],
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     }
 }

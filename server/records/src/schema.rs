@@ -7,7 +7,8 @@ use tidemark_base::codec::Malformed;
 use tidemark_base::column_types::AddedType;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{
-    ColumnTypes, FamilyId, FamilySettings, ReplicationMode, SyncRound, TableSchema, ValueType, Writer, limits,
+    ColumnTypes, FamilyId, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, ValueType, Writer,
+    limits,
 };
 
 /// An encoded schema: 64 families (20 KiB), their overrides (128 KiB) and added types (1.2 MiB if all qualifiers are
@@ -40,6 +41,7 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
             .map(|SyncRound { id, coordinator }| stored::SyncRound { id, coordinator }),
         writer: schema.writer.as_ref().map(store_writer),
         throttle_rpo_ms: schema.throttle_rpo_ms.map_or(0, NonZeroU64::get),
+        has_millisecond_precision: schema.precision == Precision::Milliseconds,
     })
 }
 
@@ -75,6 +77,11 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
             .map(|stored::SyncRound { id, coordinator }| SyncRound { id, coordinator }),
         writer: record.writer.map(load_writer).transpose()?,
         throttle_rpo_ms: NonZeroU64::new(record.throttle_rpo_ms),
+        precision: if record.has_millisecond_precision {
+            Precision::Milliseconds
+        } else {
+            Precision::Microseconds
+        },
         ..TableSchema::new(region(record.region)?)
     };
     for peer in record.peers {

@@ -48,7 +48,11 @@ fn sample() -> TableSchema {
 
 #[test]
 fn a_schema_round_trips() {
-    for schema in [sample(), TableSchema::new(RegionId(1))] {
+    let coarse = TableSchema {
+        precision: Precision::Milliseconds,
+        ..sample()
+    };
+    for schema in [sample(), coarse, TableSchema::new(RegionId(1))] {
         assert_eq!(decode(&encode(&schema)), Ok(schema));
     }
 }

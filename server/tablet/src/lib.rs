@@ -15,7 +15,7 @@
 //! |---|---|
 //! | [`tablet`] | the public handle: lifecycle, writes, reads, schema and replication |
 //! | `propose` | the leader's side: validation, timestamp assignment, group commit |
-//! | `conditional` | the leader's evaluation of check-and-mutate and read-modify-write |
+//! | `conditional` | the leader's evaluation of check-and-mutate, read-modify-write and mutate-if-unchanged |
 //! | `fence` | whether this region and epoch may take a client write (R20) |
 //! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
@@ -50,6 +50,8 @@
 //! - INV-81: every late write that the feed delivers is listed or counted exactly once (`peer/late.rs`).
 //! - INV-100: applying an entry takes bounded memory and work (`command/expansion.rs`).
 //! - INV-101: a conditional write is applied only to the state that it was evaluated on (`conditional`).
+//! - INV-110: a mutate-if-unchanged applies only to the cells that were read, and once per request ID (`conditional`).
+//! - INV-111: server-assigned cell timestamps never decrease along the log (`propose/timestamps.rs`).
 //!
 //! When you change a format:
 //! - A command: update proto/tidemark/storage/v1/commands.proto, or its grammar, its golden test and
@@ -88,7 +90,7 @@ mod write_sampler;
 pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
 pub use command::operation::record_backup::BackupRecord;
-pub use command::response::OwnedCell;
+pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
 pub use error::engine_error;
@@ -111,7 +113,8 @@ pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::SyncStatus;
 pub use tablet::backup::{BackupMark, BackupPage, BackupPageRequest, BackupPosition};
 pub use tablet::{
-    CheckAndMutate, LatePage, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome,
+    CheckAndMutate, LatePage, MutateIfUnchanged, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions,
+    WriteOutcome,
 };
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use peer::late_list::LateTotals;

@@ -18,3 +18,4 @@ mod shipped_request_ids;
 mod split;
 mod support;
 mod sync;
+mod unchanged;

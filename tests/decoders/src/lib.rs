@@ -66,6 +66,7 @@ pub fn decoders() -> Vec<Decoder> {
         tidemark_access::decoders::DECODERS,
         tidemark_backup::decoders::DECODERS,
         tidemark_flight::decoders::DECODERS,
+        tidemark_hbase::decoders::DECODERS,
     ];
     lists.concat()
 }

@@ -129,6 +129,10 @@ fn check_and_mutate(request: v1::CheckAndMutateRequest) -> Result<()> {
     for mutations in [&request.on_match, &request.on_mismatch] {
         convert::mutations(&request.row, mutations, &SCHEMA, TABLE)?;
     }
+    if let Some(condition) = &request.if_unchanged {
+        convert::cells_hash(&condition.cells_hash)?;
+        convert::mutations(&request.row, &condition.mutations, &SCHEMA, TABLE)?;
+    }
     Ok(())
 }
 

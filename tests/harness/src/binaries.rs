@@ -19,7 +19,7 @@ struct Build {
     outcome: OnceLock<Result<(), String>>,
 }
 
-static BUILDS: [Build; 3] = [
+static BUILDS: [Build; 4] = [
     Build {
         binaries: &["tidemarkd", "tidemark"],
         packages: &["tidemark-node", "tidemark-cli"],
@@ -29,6 +29,12 @@ static BUILDS: [Build; 3] = [
     Build {
         binaries: &["tidemark-kafka"],
         packages: &["tidemark-kafka"],
+        sources: &["Cargo.toml", "Cargo.lock", "client", "proto"],
+        outcome: OnceLock::new(),
+    },
+    Build {
+        binaries: &["tidemark-hbase"],
+        packages: &["tidemark-hbase"],
         sources: &["Cargo.toml", "Cargo.lock", "client", "proto"],
         outcome: OnceLock::new(),
     },

@@ -26,6 +26,9 @@ pub(crate) struct Increment {
     /// Amount to add; may be negative
     #[arg(default_value_t = 1, allow_hyphen_values = true)]
     by: i64,
+    /// The untyped column holds 8 big-endian bytes, as in HBase; the sum wraps around
+    #[arg(long)]
+    binary: bool,
     #[command(flatten)]
     peer_wait: PeerWait,
 }
@@ -39,8 +42,14 @@ pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
     };
     let row = unescape(&increment.row)?;
     let table = context.table(&increment.table).await?;
-    let (key, by) = (&row, increment.by);
-    let add = |table: Table| async move { table.increment(key, &family, qualifier, by).await };
+    let (key, by, binary) = (&row, increment.by, increment.binary);
+    let add = |table: Table| async move {
+        if binary {
+            table.increment_binary(key, &family, qualifier, by).await
+        } else {
+            table.increment(key, &family, qualifier, by).await
+        }
+    };
     let count = increment.peer_wait.run(table, add).await?;
     print_record(
         context.format,

@@ -3,6 +3,7 @@
 use super::{Compression, Family, FamilyChange, Layout, Peer, TableChange, TableInfo, TableSpec};
 use crate::model::value::{column_types, wire_column, wire_types};
 use std::time::Duration;
+use tidemark_base::Precision;
 use tidemark_proto::v1;
 
 fn millis(duration: Duration) -> u64 {
@@ -14,6 +15,13 @@ fn wire_compression(compression: Compression) -> i32 {
         Compression::Lz4 => v1::Compression::Lz4.into(),
         Compression::None => v1::Compression::None.into(),
         Compression::Zstd => v1::Compression::Zstd.into(),
+    }
+}
+
+fn wire_precision(precision: Precision) -> i32 {
+    match precision {
+        Precision::Microseconds => v1::Precision::Microseconds.into(),
+        Precision::Milliseconds => v1::Precision::Milliseconds.into(),
     }
 }
 
@@ -89,6 +97,7 @@ impl From<TableSpec> for v1::CreateTableRequest {
             split_at: spec.split_at.into_iter().map(Into::into).collect(),
             max_future_ms: spec.max_future.map_or(0, millis),
             if_not_exists: spec.if_not_exists,
+            precision: spec.precision.map(wire_precision),
         }
     }
 }
@@ -105,12 +114,17 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
             .max_rpo
             .map(|limit| limit.map_or(0, |limit| millis(limit).max(1))),
         rpo_throttle: change.rpo_throttle,
+        precision: change.precision.map(wire_precision),
     }
 }
 
 impl From<v1::Table> for TableInfo {
     fn from(table: v1::Table) -> TableInfo {
         TableInfo {
+            precision: match table.precision() {
+                v1::Precision::Microseconds => Precision::Microseconds,
+                v1::Precision::Milliseconds => Precision::Milliseconds,
+            },
             name: table.name,
             id: table.id,
             history: table.history,

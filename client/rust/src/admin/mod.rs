@@ -55,6 +55,8 @@ pub struct TableInfo {
     pub families: Vec<Family>,
     /// How far a cell's timestamp may be ahead of the server's clock.
     pub max_future: Duration,
+    /// The precision of the timestamps that the server assigns.
+    pub precision: tidemark_base::Precision,
     /// The longest replication lag that the table tolerates.
     pub max_rpo: Option<Duration>,
     /// Whether writes fail with `RPO_EXCEEDED` beyond `max_rpo`. Otherwise the lag is only reported.

@@ -1,7 +1,7 @@
 //! The definitions of tables and families, and changes to them.
 
 use std::time::Duration;
-use tidemark_base::{ColumnTypes, ValueType};
+use tidemark_base::{ColumnTypes, Precision, ValueType};
 
 /// The on-disk compression of a column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -127,6 +127,8 @@ pub struct TableSpec {
     pub split_at: Vec<Vec<u8>>,
     /// How far a cell's timestamp may be ahead of the server's clock. `None` means one day.
     pub max_future: Option<Duration>,
+    /// The precision of the timestamps that the server assigns. `None` means microseconds.
+    pub precision: Option<Precision>,
     /// Succeed if the table already exists with the same families.
     pub if_not_exists: bool,
 }
@@ -150,6 +152,12 @@ impl TableSpec {
     /// Sets [`max_future`](field@Self::max_future).
     pub fn max_future(mut self, max_future: impl Into<Option<Duration>>) -> TableSpec {
         self.max_future = max_future.into();
+        self
+    }
+
+    /// Sets [`precision`](field@Self::precision).
+    pub fn precision(mut self, precision: impl Into<Option<Precision>>) -> TableSpec {
+        self.precision = precision.into();
         self
     }
 
@@ -239,6 +247,8 @@ pub struct TableChange {
     pub drop_families: Vec<String>,
     /// A new limit on how far a cell's timestamp may be ahead of the server's clock.
     pub max_future: Option<Duration>,
+    /// A new precision of the timestamps that the server assigns. Stored cells keep theirs.
+    pub precision: Option<Precision>,
     /// A new [`TableInfo::max_rpo`](crate::TableInfo::max_rpo), from 1 second to 30 days. `Some(None)` removes it.
     pub max_rpo: Option<Option<Duration>>,
     /// A new [`TableInfo::rpo_throttle`](crate::TableInfo::rpo_throttle). The table must have or get a `max_rpo`.
@@ -267,6 +277,12 @@ impl TableChange {
     /// Sets [`max_future`](field@Self::max_future).
     pub fn max_future(mut self, max_future: impl Into<Option<Duration>>) -> TableChange {
         self.max_future = max_future.into();
+        self
+    }
+
+    /// Sets [`precision`](field@Self::precision).
+    pub fn precision(mut self, precision: impl Into<Option<Precision>>) -> TableChange {
+        self.precision = precision.into();
         self
     }
 

@@ -295,17 +295,17 @@ impl RowMutation {
                         family: view(family).id,
                         qualifier: take(qualifier_bytes),
                     },
-                    timestamps: timestamps.for_delete().map_err(reject)?,
+                    timestamps: timestamps.for_delete_in_row().map_err(reject)?,
                 },
                 Op::DeleteFamily { family, timestamps } => MutationRef::Delete {
                     scope: Scope::Family {
                         family: view(family).id,
                     },
-                    timestamps: timestamps.for_delete().map_err(reject)?,
+                    timestamps: timestamps.for_delete_in_row().map_err(reject)?,
                 },
                 Op::DeleteRow { timestamps } => MutationRef::Delete {
                     scope: Scope::Row,
-                    timestamps: timestamps.for_delete().map_err(reject)?,
+                    timestamps: timestamps.for_delete_in_row().map_err(reject)?,
                 },
             };
             if let Err(error) = batch.push(mutation) {

@@ -1,6 +1,6 @@
 //! The half-open range of cell timestamps that filters and deletes take.
 
-use crate::model::timestamp::Timestamp;
+use crate::model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 use tidemark_proto::v1;
 
@@ -26,6 +26,14 @@ pub struct TimestampRange {
 impl TimestampRange {
     /// Every timestamp.
     pub const ALL: TimestampRange = TimestampRange { start: None, end: None };
+
+    /// For a delete in a [`RowMutation`](crate::RowMutation): every timestamp up to the end of the server's current
+    /// millisecond. It covers the earlier puts that the server has stamped, whatever the client's clock shows, and
+    /// spares versions in the future. Anywhere else it is an inverted range.
+    pub const THROUGH_SERVER_TIME: TimestampRange = TimestampRange {
+        start: Some(Timestamp::from_micros(0)),
+        end: Some(SERVER_TIMESTAMP),
+    };
 
     /// Exactly one timestamp.
     pub fn one(timestamp: Timestamp) -> TimestampRange {
@@ -60,6 +68,12 @@ impl TimestampRange {
     pub(crate) fn for_delete(self) -> tidemark_base::Result<tidemark_base::TimestampRange> {
         let [start, end] = self.micros();
         tidemark_base::TimestampRange::for_delete(start, end)
+    }
+
+    /// Like [`TimestampRange::for_delete`], but also takes [`TimestampRange::THROUGH_SERVER_TIME`].
+    pub(crate) fn for_delete_in_row(self) -> tidemark_base::Result<tidemark_base::TimestampRange> {
+        let [start, end] = self.micros();
+        tidemark_base::TimestampRange::for_delete_in_row(start, end)
     }
 
     pub(crate) fn to_wire(self) -> Option<v1::TimestampRange> {

@@ -1,9 +1,10 @@
-//! The [`Table`] handle: point reads, row mutations and conditional writes.
+//! The [`Table`] handle: point reads and row mutations.
 
 pub(crate) mod aggregate;
 #[cfg(feature = "backup")]
 pub(crate) mod backup;
 mod canary;
+pub(crate) mod conditional;
 pub(crate) mod count;
 pub(crate) mod digest;
 mod grouping;
@@ -23,7 +24,7 @@ use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
 use crate::rpc::coalescer::SingleWrite;
 use crate::rpc::outbox::{self, Outbox};
-use crate::rpc::request_id::new_request_id;
+use crate::rpc::request_id::RequestId;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
@@ -34,7 +35,7 @@ use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::value::{ColumnTypes, Value};
-use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, limits};
+use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, RowRange, limits};
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
@@ -56,30 +57,8 @@ pub struct Table {
     consistency: scan::Consistency,
     /// Collects the receipts of this handle's writes, if the caller waits for the peers.
     receipts: Option<Arc<parking_lot::Mutex<peer_wait::Receipts>>>,
-}
-
-/// One operation of [`Table::read_modify_write`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Rule {
-    /// Appends to the newest value of a `bytes` or `string` column. A missing value counts as empty.
-    Append {
-        /// The family name.
-        family: String,
-        /// The column qualifier.
-        qualifier: Bytes,
-        /// The bytes to append.
-        value: Bytes,
-    },
-    /// Adds to a counter, as [`Table::increment`] does. [`Cell::counter`](crate::Cell::counter) reads the result.
-    Increment {
-        /// The family name.
-        family: String,
-        /// The column qualifier.
-        qualifier: Bytes,
-        /// The amount to add, which may be negative.
-        by: i64,
-    },
+    /// The request ID of this handle's conditional writes, if the caller has chosen it.
+    request_id: Option<RequestId>,
 }
 
 impl Table {
@@ -90,6 +69,7 @@ impl Table {
             region: None,
             consistency: scan::Consistency::default(),
             receipts: None,
+            request_id: None,
         }
     }
 
@@ -332,132 +312,6 @@ impl Table {
         ChunkScan::start(self.clone(), request)
     }
 
-    /// Applies `on_match` if any cell of the row matches the predicate, and `on_mismatch` otherwise. Returns whether it
-    /// matched. Without a predicate, any cell matches.
-    ///
-    /// The operation is atomic and linearizable in the table's owner. Both mutations must be for `row`, and either may
-    /// be empty. Retries work as for [`Table::read_modify_write`].
-    ///
-    /// A put with [`SERVER_TIMESTAMP`](crate::SERVER_TIMESTAMP) always becomes its column's newest value. A put with an
-    /// explicit timestamp below the newest version fails with `TIMESTAMP_NOT_NEWEST`.
-    pub async fn check_and_mutate(
-        &self,
-        row: impl AsRef<[u8]>,
-        predicate: Option<Filter>,
-        on_match: RowMutation,
-        on_mismatch: RowMutation,
-    ) -> Result<bool> {
-        let row = Bytes::copy_from_slice(row.as_ref());
-        if on_match.row() != &row || on_mismatch.row() != &row {
-            let message = "check_and_mutate can only mutate the row that it checks";
-            return Err(ClientError::new(
-                ErrorKind::InvalidArgument,
-                Reason::RequestInvalid,
-                message,
-            ));
-        }
-        let request = v1::CheckAndMutateRequest {
-            table: self.name.to_string(),
-            row: row.clone(),
-            predicate: predicate.map(|filter| filter.to_wire()),
-            on_match: on_match.to_wire(),
-            on_mismatch: on_mismatch.to_wire(),
-            request_id: Bytes::copy_from_slice(&new_request_id()),
-            epoch: 0,
-            commit_deadline_ms: 0,
-            wait_for_peer_ms: self.wait_for_peer_ms(),
-        };
-        let attempt = |target: Target| {
-            let request = request.clone();
-            async move {
-                let mut data = target.data();
-                let rpc = |commit_deadline_ms| {
-                    data.check_and_mutate(target.request(v1::CheckAndMutateRequest {
-                        epoch: target.epoch,
-                        commit_deadline_ms,
-                        ..request
-                    }))
-                };
-                let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
-                target.apply_redirect(response.redirect);
-                self.record_receipt(&target, response.peer);
-                Ok(response.matched)
-            }
-        };
-        self.shared
-            .call(self.call(Some(&row), Idempotency::RequestId), attempt)
-            .await
-    }
-
-    /// Atomically adds to a counter and returns its new value. A counter is an `int64` column, or an untyped column
-    /// that holds a decimal integer as text. A missing value counts as 0. Retries work as for
-    /// [`Table::read_modify_write`].
-    ///
-    /// # Errors
-    ///
-    /// Fails with `NOT_A_COUNTER` or `COUNTER_OVERFLOW`, and then writes nothing.
-    pub async fn increment(
-        &self,
-        row: impl AsRef<[u8]>,
-        family: &str,
-        qualifier: impl AsRef<[u8]>,
-        by: i64,
-    ) -> Result<i64> {
-        let (family, qualifier) = (family.to_owned(), Bytes::copy_from_slice(qualifier.as_ref()));
-        let rule = Rule::Increment { family, qualifier, by };
-        let written = self.read_modify_write(row, vec![rule]).await?;
-        let count = written.cells.first().and_then(|cell| cell.counter());
-        count.ok_or_else(|| tidemark_base::Error::internal("the response to an increment has no counter").into())
-    }
-
-    /// Appends to or increments cells of one row, and returns the new cells. The operation is atomic and linearizable
-    /// in the table's owner, which is the only region of a replicated table that runs it.
-    ///
-    /// # Retries
-    ///
-    /// After a lost response, the client retries with the same request ID, so the write is applied once, also
-    /// across a switchover. It returns an unknown outcome if a forced failover comes in between, because the new owner
-    /// may lack the request ID, or five minutes after the first lost response.
-    ///
-    /// A tablet retains the request IDs of its last 100,000 conditional writes, for at most ten minutes. If a request
-    /// ID is evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore
-    /// 100,000 divided by the retry deadline: 3,300 per second at 30 s. Give hot counters their own tablets, or use a
-    /// shorter deadline.
-    pub async fn read_modify_write(&self, row: impl AsRef<[u8]>, rules: Vec<Rule>) -> Result<Row> {
-        let row = Bytes::copy_from_slice(row.as_ref());
-        let request = v1::ReadModifyWriteRequest {
-            table: self.name.to_string(),
-            row: row.clone(),
-            rules: rules.into_iter().map(wire_rule).collect(),
-            request_id: Bytes::copy_from_slice(&new_request_id()),
-            epoch: 0,
-            commit_deadline_ms: 0,
-            wait_for_peer_ms: self.wait_for_peer_ms(),
-        };
-        let attempt = |target: Target| {
-            let request = request.clone();
-            async move {
-                let mut data = target.data();
-                let rpc = |commit_deadline_ms| {
-                    data.read_modify_write(target.request(v1::ReadModifyWriteRequest {
-                        epoch: target.epoch,
-                        commit_deadline_ms,
-                        ..request
-                    }))
-                };
-                let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
-                target.apply_redirect(response.redirect);
-                self.record_receipt(&target, response.peer);
-                Ok(response.row.unwrap_or_default())
-            }
-        };
-        let written = self
-            .shared
-            .call(self.call(Some(&row), Idempotency::RequestId), attempt)
-            .await?;
-        Ok(Row::from(written))
-    }
-
     pub(crate) fn call<'a>(&'a self, row: Option<&'a [u8]>, idempotency: Idempotency) -> Call<'a> {
         Call {
             table: Some(&self.name),
@@ -579,21 +433,4 @@ pub(crate) async fn write(
         table.record_receipt(target, response.peer.take());
     }
     Ok(response)
-}
-
-fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
-    use v1::read_modify_write_rule::Rule as R;
-    let (family, qualifier, rule) = match rule {
-        Rule::Append {
-            family,
-            qualifier,
-            value,
-        } => (family, qualifier, R::Append(value)),
-        Rule::Increment { family, qualifier, by } => (family, qualifier, R::Increment(by)),
-    };
-    v1::ReadModifyWriteRule {
-        family,
-        qualifier,
-        rule: Some(rule),
-    }
 }

@@ -198,7 +198,8 @@ impl BatchBuilder {
 
     /// Adds a tombstone. A row range is not a mutation of a row: see [`BatchBuilder::push_range_delete`].
     pub fn delete(&mut self, scope: Scope<'_>, timestamps: TimestampRange) -> Result<()> {
-        if timestamps.from > timestamps.to {
+        let needs_time = timestamps == TimestampRange::THROUGH_SERVER_TIME;
+        if timestamps.from > timestamps.to && !needs_time {
             return Err(Error::invalid(
                 Reason::RequestInvalid,
                 "an empty timestamp range deletes nothing",
@@ -235,6 +236,7 @@ impl BatchBuilder {
         }
         row.body.extend_from_slice(&timestamps.from.to_le_bytes());
         row.body.extend_from_slice(&timestamps.to.to_le_bytes());
+        row.server_timestamps |= needs_time;
         row.mutations += 1;
         Ok(())
     }

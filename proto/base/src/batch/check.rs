@@ -7,6 +7,7 @@ use crate::codec::Malformed;
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
+use crate::range::TimestampRange;
 use crate::row_entry::Scope;
 
 /// The last point whose cells were checked. Another with the same columns differs only in its timestamp.
@@ -16,8 +17,8 @@ pub(super) struct CheckedPoint {
     payload_bytes: usize,
 }
 
-/// Checks the rules that the grammar does not express and updates `summary`. Returns whether a put in the row uses
-/// [`SERVER_TIMESTAMP`].
+/// Checks the rules that the grammar does not express and updates `summary`. Returns whether the row uses
+/// [`SERVER_TIMESTAMP`] or [`TimestampRange::THROUGH_SERVER_TIME`].
 pub(super) fn check_row(
     row: &RowRef<'_>,
     encoded_bytes: usize,
@@ -92,7 +93,8 @@ fn check_mutations(mutations: &Mutations<'_>, summary: &mut Summary) -> Result<b
             }
             summary.timestamp_max = summary.timestamp_max.max(timestamp);
             last = Some(at);
-        } else {
+        } else if let MutationRef::Delete { timestamps, .. } = mutation {
+            server_timestamps |= timestamps == TimestampRange::THROUGH_SERVER_TIME;
             summary.ascending_puts = false;
         }
     }

@@ -86,7 +86,7 @@ pub(super) fn read_row<'a>(r: &mut Reader<'a>, dictionary: &'a Dictionary) -> Re
             Ok(RowRef::RangeDelete {
                 start,
                 end,
-                timestamps: read_timestamps(r)?,
+                timestamps: not_empty(read_timestamps(r)?)?,
             })
         }
         _ => Err(Malformed("unknown kind of row")),
@@ -163,15 +163,21 @@ fn read_delete<'a>(r: &mut Reader<'a>, dictionary: &Dictionary, op: u8) -> Resul
         (_, Some(family)) => Scope::Family { family },
         (_, None) => Scope::Row,
     };
-    let timestamps = read_timestamps(r)?;
+    let timestamps = match read_timestamps(r)? {
+        TimestampRange::THROUGH_SERVER_TIME => TimestampRange::THROUGH_SERVER_TIME,
+        other => not_empty(other)?,
+    };
     Ok(MutationRef::Delete { scope, timestamps })
 }
 
 fn read_timestamps(r: &mut Reader<'_>) -> Result<TimestampRange, Malformed> {
-    let timestamps = TimestampRange {
+    Ok(TimestampRange {
         from: r.i64()?,
         to: r.i64()?,
-    };
+    })
+}
+
+fn not_empty(timestamps: TimestampRange) -> Result<TimestampRange, Malformed> {
     if timestamps.from > timestamps.to {
         Err(Malformed("empty timestamp range"))
     } else {

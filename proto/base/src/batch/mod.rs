@@ -4,7 +4,7 @@
 //! replication, behind small headers. Each apply decodes them once.
 //!
 //! ```text
-//! batch    := 'T' 0x02 | flags u8 (bit 0: some timestamp is SERVER_TIMESTAMP; other bits zero)
+//! batch    := 'T' 0x02 | flags u8 (bit 0: the leader must assign some timestamp; other bits zero)
 //!             | rows varint (1..=65,536) | families varint (0..=64), n x u32        little endian throughout
 //!             | columns varint (0..=128), n x (family varint (index), qualifier slice)
 //!             | row{rows} | crc32c u32 over all bytes before it
@@ -84,7 +84,7 @@ pub enum MutationRef<'a> {
     Delete {
         /// What is deleted.
         scope: Scope<'a>,
-        /// The timestamps that are deleted.
+        /// The timestamps that are deleted, or [`TimestampRange::THROUGH_SERVER_TIME`].
         timestamps: TimestampRange,
     },
 }
@@ -279,7 +279,7 @@ impl PackedBatch {
         self.summary.expanded_bytes
     }
 
-    /// True if some put leaves its timestamp to the leader.
+    /// True if some put leaves its timestamp to the leader, or some delete the end of its range.
     pub fn has_server_timestamps(&self) -> bool {
         self.server_timestamps
     }
@@ -383,14 +383,9 @@ impl<'a> Iterator for Rows<'a> {
 
 fn has_server_timestamp(row: &RowRef<'_>) -> bool {
     match row {
-        RowRef::Mutation { mutations, .. } => mutations.clone().any(|m| {
-            matches!(
-                m,
-                MutationRef::Put {
-                    timestamp: SERVER_TIMESTAMP,
-                    ..
-                }
-            )
+        RowRef::Mutation { mutations, .. } => mutations.clone().any(|mutation| match mutation {
+            MutationRef::Put { timestamp, .. } => timestamp == SERVER_TIMESTAMP,
+            MutationRef::Delete { timestamps, .. } => timestamps == TimestampRange::THROUGH_SERVER_TIME,
         }),
         RowRef::RangeDelete { .. } => false,
     }

@@ -13,6 +13,7 @@ use crate::ids::{FamilyId, RegionId};
 use crate::limits;
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use strum::{Display, EnumString};
 
 /// A table's schema as its tablets hold it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +45,20 @@ pub struct TableSchema {
     pub writer: Option<Writer>,
     /// Writes are throttled while a peer lacks one that is older than this many milliseconds.
     pub throttle_rpo_ms: Option<NonZeroU64>,
+    /// The precision of the cell timestamps that the leader assigns.
+    pub precision: Precision,
+}
+
+/// The precision of the cell timestamps that a table's servers assign. Explicit timestamps are stored as they are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Display, EnumString)]
+pub enum Precision {
+    /// Each write gets a timestamp of its own.
+    #[default]
+    #[strum(serialize = "us")]
+    Microseconds,
+    /// A later put of a column in the same millisecond replaces the earlier one, as in HBase.
+    #[strum(serialize = "ms")]
+    Milliseconds,
 }
 
 /// A round in which all regions of a table copy their row entries to each other (ADR 28).
@@ -70,6 +85,7 @@ impl TableSchema {
             sync: None,
             writer: None,
             throttle_rpo_ms: None,
+            precision: Precision::default(),
         }
     }
 

@@ -38,6 +38,7 @@ fn create() -> Command {
         families: vec![family("m"), FamilySpec::new("s")],
         split_at: vec![Bytes::from_static(b"\xff\x00"), Bytes::from_static(b"\xff\xff")],
         max_future_micros: Some(1_000_000),
+        precision: None,
         if_not_exists: true,
     }
 }
@@ -59,6 +60,7 @@ fn alter() -> Command {
         }],
         drop: vec!["s".into()],
         max_future_micros: None,
+        precision: None,
         max_rpo: Default::default(),
     }
 }

@@ -5,7 +5,7 @@ use super::spec::FamilyChange;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::ColumnTypes;
-use tidemark_base::schema::{Compression, format_duration};
+use tidemark_base::schema::{Compression, Precision, format_duration};
 
 /// One effect of a merge on a table. A family that was dropped and added again has two.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub enum SchemaChange {
     MaxFuture(i64),
     /// The table's `max-rpo` changes.
     MaxRpo(Option<MaxRpo>),
+    /// The table's precision changes.
+    Precision(Precision),
 }
 
 impl SchemaChange {
@@ -124,6 +126,7 @@ impl fmt::Display for SchemaChange {
             SchemaChange::Columns(family, settings) => write!(f, "set-family {family}:{settings}"),
             SchemaChange::MaxFuture(micros) => write!(f, "max-future {}", format_duration(*micros)),
             SchemaChange::MaxRpo(limit) => write!(f, "max-rpo {}", or_none(limit.map(|limit| limit.to_string()))),
+            SchemaChange::Precision(precision) => write!(f, "precision {precision}"),
         }
     }
 }

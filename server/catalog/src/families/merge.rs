@@ -15,7 +15,7 @@ use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, TableFamilies}
 use crate::operation::family;
 use tidemark_base::column_types::name_bytes;
 use tidemark_base::limits::{ADDED_TYPES_BYTES_MAX, DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX};
-use tidemark_base::schema::Compression;
+use tidemark_base::schema::{Compression, Precision};
 use tidemark_base::value::excerpt;
 use tidemark_base::{ColumnTypes, Result};
 
@@ -68,6 +68,10 @@ impl TableFamilies {
         let given = (theirs.max_rpo, theirs.max_rpo_stamp);
         if assign((&mut ours.max_rpo, &mut ours.max_rpo_stamp), given).is_some() {
             merged.changes.push(SchemaChange::MaxRpo(theirs.max_rpo));
+        }
+        let given = (theirs.precision, theirs.precision_stamp);
+        if assign((&mut ours.precision, &mut ours.precision_stamp), given).is_some() {
+            merged.changes.push(SchemaChange::Precision(theirs.precision));
         }
         merged
     }
@@ -125,6 +129,8 @@ impl TableFamilies {
         outrank((all.max_future_micros, &mut all.max_future_stamp), rival, now);
         let rival = (other.max_rpo, other.max_rpo_stamp);
         outrank((all.max_rpo, &mut all.max_rpo_stamp), rival, now);
+        let rival = (other.precision, other.precision_stamp);
+        outrank((all.precision, &mut all.precision_stamp), rival, now);
         all
     }
 
@@ -264,6 +270,12 @@ impl From<MaxRpo> for i128 {
 }
 
 impl Setting for Compression {
+    fn rank(self) -> i128 {
+        self as i128
+    }
+}
+
+impl Setting for Precision {
     fn rank(self) -> i128 {
         self as i128
     }

@@ -28,7 +28,7 @@ use stamp::Stamp;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX, FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, FamilyId, Reason, RegionId, Result};
+use tidemark_base::{Error, FamilyId, Precision, Reason, RegionId, Result};
 
 /// A table's families, past and present, and its table-wide settings. The fields are those of [`TableRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,12 @@ pub struct TableFamilies {
     /// The stamp of `max_rpo`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub max_rpo_stamp: Stamp,
+    /// The precision of server-assigned timestamps.
+    #[serde(default, skip_serializing_if = "is_default", with = "serde_adapter")]
+    pub precision: Precision,
+    /// The stamp of `precision`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub precision_stamp: Stamp,
 }
 
 impl Default for TableFamilies {
@@ -63,6 +69,8 @@ impl Default for TableFamilies {
             max_future_stamp: Stamp::default(),
             max_rpo: None,
             max_rpo_stamp: Stamp::default(),
+            precision: Precision::default(),
+            precision_stamp: Stamp::default(),
         }
     }
 }
@@ -78,6 +86,8 @@ impl TableFamilies {
             max_future_stamp: table.max_future_stamp,
             max_rpo: table.max_rpo,
             max_rpo_stamp: table.max_rpo_stamp,
+            precision: table.precision,
+            precision_stamp: table.precision_stamp,
         }
     }
 
@@ -96,6 +106,8 @@ impl TableFamilies {
         table.max_future_stamp = self.max_future_stamp;
         table.max_rpo = self.max_rpo;
         table.max_rpo_stamp = self.max_rpo_stamp;
+        table.precision = self.precision;
+        table.precision_stamp = self.precision_stamp;
         table.revision += u64::from(schema(table) != before);
         true
     }

@@ -15,16 +15,19 @@ enum Step {
     Set(FamilyChange),
     Drop(String),
     MaxFuture(i64),
+    Precision(Precision),
     MergeFrom(usize),
 }
 
 fn alter(families: &TableFamilies, step: Step, now: Stamp) -> Result<TableFamilies> {
     let (mut add, mut set, mut drop, mut max_future_micros) = (vec![], vec![], vec![], None);
+    let mut precision = None;
     match step {
         Step::Add(spec) => add.push(spec),
         Step::Set(change) => set.push(change),
         Step::Drop(name) => drop.push(name),
         Step::MaxFuture(micros) => max_future_micros = Some(micros),
+        Step::Precision(new) => precision = Some(new),
         Step::MergeFrom(_) => unreachable!(),
     }
     let request = Request {
@@ -34,6 +37,7 @@ fn alter(families: &TableFamilies, step: Step, now: Stamp) -> Result<TableFamili
         drop: &drop,
         max_future_micros,
         max_rpo: Default::default(),
+        precision,
         now,
     };
     alter_table::altered(families.clone(), &request)
@@ -127,6 +131,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => set.prop_map(Step::Set),
         1 => name().prop_map(Step::Drop),
         1 => (0..3i64).prop_map(Step::MaxFuture),
+        1 => prop_oneof![Just(Precision::Microseconds), Just(Precision::Milliseconds)].prop_map(Step::Precision),
         3 => (0..3usize).prop_map(Step::MergeFrom),
     ]
 }

@@ -9,7 +9,7 @@ use crate::families::{MaxRpoChange, TableFamilies};
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
 use tidemark_base::column_types::default_family;
-use tidemark_base::{CopyUse, Error, ErrorKind, Reason, Result};
+use tidemark_base::{CopyUse, Error, ErrorKind, Precision, Reason, Result};
 
 /// The fields of `Command::AlterTable`.
 pub(crate) struct Request<'a> {
@@ -19,6 +19,7 @@ pub(crate) struct Request<'a> {
     pub(crate) drop: &'a [String],
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) max_rpo: MaxRpoChange,
+    pub(crate) precision: Option<Precision>,
     pub(crate) now: Stamp,
 }
 
@@ -73,6 +74,8 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     request.assign(request.max_future_micros, micros, stamp);
     let max_rpo = request.max_rpo.resolve(families.max_rpo)?;
     request.assign(max_rpo, &mut families.max_rpo, &mut families.max_rpo_stamp);
+    let (precision, stamp) = (&mut families.precision, &mut families.precision_stamp);
+    request.assign(request.precision, precision, stamp);
     Ok(families)
 }
 
@@ -106,6 +109,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.drop.is_empty()
         && request.set.iter().all(is_empty)
         && request.max_future_micros.is_none()
+        && request.precision.is_none()
         && request.max_rpo == MaxRpoChange::default()
     {
         return Err(Error::invalid(Reason::RequestInvalid, "the request changes nothing")

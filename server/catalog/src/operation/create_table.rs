@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::limits::{FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT, ROW_BYTES_MAX, TABLETS_AT_CREATE_MAX};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TableId, TabletId};
+use tidemark_base::{Error, ErrorKind, Precision, Reason, Result, RowRange, TableId, TabletId};
 
 /// The fields of `Command::CreateTable`.
 pub(crate) struct Request<'a> {
@@ -26,6 +26,7 @@ pub(crate) struct Request<'a> {
     pub(crate) families: &'a [FamilySpec],
     pub(crate) split_at: &'a [Bytes],
     pub(crate) max_future_micros: Option<i64>,
+    pub(crate) precision: Option<Precision>,
     pub(crate) if_not_exists: bool,
 }
 
@@ -60,6 +61,8 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         max_future_stamp: Stamp::default(),
         max_rpo: None,
         max_rpo_stamp: Stamp::default(),
+        precision: request.precision.unwrap_or_default(),
+        precision_stamp: Stamp::default(),
         links: BTreeMap::new(),
         regions: BTreeMap::new(),
         gaps: BTreeMap::new(),
@@ -134,7 +137,8 @@ fn existing(table: &TableRecord, request: &Request<'_>) -> Result<Outcome> {
     let same_future = request
         .max_future_micros
         .is_none_or(|micros| micros == table.max_future_micros);
-    if !same_future || !family::matches_specs(table, request.families) {
+    let same_precision = request.precision.is_none_or(|precision| precision == table.precision);
+    if !same_future || !same_precision || !family::matches_specs(table, request.families) {
         return reject(
             Reason::TableMismatch,
             format!("table {} exists with other families or settings", table.name),

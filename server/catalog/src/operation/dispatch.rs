@@ -97,6 +97,7 @@ impl CatalogState {
                 families,
                 split_at,
                 max_future_micros,
+                precision,
                 if_not_exists,
                 ..
             } => {
@@ -106,6 +107,7 @@ impl CatalogState {
                     families,
                     split_at,
                     max_future_micros: *max_future_micros,
+                    precision: *precision,
                     if_not_exists: *if_not_exists,
                 };
                 create_table::apply(self, &request)
@@ -116,6 +118,7 @@ impl CatalogState {
                 set,
                 drop,
                 max_future_micros,
+                precision,
                 max_rpo,
                 ..
             } => {
@@ -125,6 +128,7 @@ impl CatalogState {
                     set,
                     drop,
                     max_future_micros: *max_future_micros,
+                    precision: *precision,
                     max_rpo: *max_rpo,
                     now,
                 };

@@ -69,6 +69,7 @@ fn create(state: &mut CatalogState, name: &str, new: &NewTable) -> Result<()> {
         families: &[],
         split_at: &new.split_at,
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     create_table::apply(state, &request)?;

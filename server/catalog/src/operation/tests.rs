@@ -152,6 +152,7 @@ impl Create {
             families: self.families,
             split_at: self.split_at,
             max_future_micros: self.max_future_micros,
+            precision: None,
             if_not_exists: self.if_not_exists,
         }
     }
@@ -174,6 +175,7 @@ impl Alter {
             set: self.set.into_iter().map(Into::into).collect(),
             drop: self.drop.into_iter().map(str::to_owned).collect(),
             max_future_micros: self.max_future_micros,
+            precision: None,
             max_rpo: Default::default(),
         }
     }

@@ -50,6 +50,7 @@ impl Region {
             families: Vec::new(),
             split_at: (1..tablets).map(|key| key.to_be_bytes().to_vec().into()).collect(),
             max_future_micros: None,
+            precision: None,
             if_not_exists: false,
         };
         catalog.execute(create).unwrap();

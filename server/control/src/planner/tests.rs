@@ -69,6 +69,7 @@ impl Region {
             families: Vec::new(),
             split_at: (1..tablets).map(|key| vec![key].into()).collect(),
             max_future_micros: None,
+            precision: None,
             if_not_exists: false,
         };
         self.catalog.execute(create).unwrap();

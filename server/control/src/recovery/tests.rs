@@ -16,6 +16,7 @@ fn create(model: &mut CatalogModel, name: &str) {
         families: Vec::new(),
         split_at: Vec::new(),
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     model.execute(create).unwrap();

@@ -101,6 +101,24 @@ jobs:
       cpu: 500m
       memory: 512Mi
 
+# Gateways for HBase clients; see docs/guides/hbase.md.
+hbase:
+  enabled: false
+  replicas: 2
+  # For mutual TLS: a Secret with ca.crt, tls.crt and tls.key, and one with identities.toml and its token files.
+  tlsSecretName: ""
+  identitiesSecretName: ""
+  # Or plaintext, which clients before 2.6 need. Every pod that can reach the gateways then has the grants of the
+  # API token in the key `token` of this Secret.
+  insecure: false
+  tokenSecretName: ""
+  # More flags, such as [--region-addresses, "west:7311"].
+  extraArgs: []
+  resources:
+    requests:
+      cpu: "1"
+      memory: 1Gi
+
 clusterDomain: cluster.local
 podAnnotations: {}
 nodeSelector: {}

@@ -118,6 +118,7 @@ async fn metrics_reference_page_is_current() {
         families: Vec::new(),
         split_at: Vec::new(),
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     node.catalog().execute(create).await.unwrap();

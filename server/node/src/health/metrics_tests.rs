@@ -38,6 +38,7 @@ async fn node_with_a_table(dir: &Path) -> Node {
         families: Vec::new(),
         split_at: Vec::new(),
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     node.catalog().execute(create).await.unwrap();

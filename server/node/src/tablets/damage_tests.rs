@@ -100,6 +100,7 @@ impl Region {
             }],
             split_at: Vec::new(),
             max_future_micros: None,
+            precision: None,
             if_not_exists: true,
         };
         until("three nodes", async || (catalog.view().nodes.len() == 3).then_some(())).await;

@@ -236,6 +236,7 @@ mod tests {
             families: Vec::new(),
             split_at: Vec::new(),
             max_future_micros: None,
+            precision: None,
             if_not_exists: false,
         };
         node.catalog().execute(create).await.unwrap();

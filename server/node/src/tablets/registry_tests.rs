@@ -126,6 +126,7 @@ async fn node_with_two(dir: &Path) -> (Node, PairedStorage) {
         families: Vec::new(),
         split_at: vec![Bytes::from_static(b"m")],
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     node.catalog().execute(create).await.unwrap();

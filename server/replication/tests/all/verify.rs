@@ -41,6 +41,7 @@ async fn create(region: &Region, layout: Layout, splits: &[&str]) {
             .map(|row| Bytes::copy_from_slice(row.as_bytes()))
             .collect(),
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     region.catalog.execute(create).await.unwrap();

@@ -92,6 +92,7 @@ inspect! { m;
         "max_future_ms": m.max_future_ms,
         "max_rpo_ms": m.max_rpo_ms,
         "rpo_throttle": m.rpo_throttle,
+        "precision": m.precision.map(|_| m.precision().as_str_name()),
     })),
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
     v1::DropTableRequest => table(&m.name).action(json!({})),

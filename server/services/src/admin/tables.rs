@@ -87,6 +87,7 @@ impl TablesService {
             families: convert::family_specs(&request.families)?,
             split_at: request.split_at,
             max_future_micros: max_future,
+            precision: request.precision.map(convert::precision).transpose()?,
             if_not_exists: request.if_not_exists,
         };
         let table = self.execute(command).await?;
@@ -106,6 +107,7 @@ impl TablesService {
             set,
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
+            precision: request.precision.map(convert::precision).transpose()?,
             max_rpo: tidemark_catalog::MaxRpoChange {
                 ms: request.max_rpo_ms,
                 throttle: request.rpo_throttle,

@@ -17,9 +17,9 @@ pub mod table;
 mod value;
 
 pub use filter::{filter, read_filter};
-pub use mutation::{RowShape, check_range_deletes, encode_row, mutations, rmw_rule};
+pub use mutation::{RowShape, cells_hash, check_range_deletes, encode_row, mutations, rmw_rule};
 pub use table::{
-    family_changes, family_spec, family_specs, max_future_micros, node, peer, peer_record, region_id, table,
+    family_changes, family_spec, family_specs, max_future_micros, node, peer, peer_record, precision, region_id, table,
     wire_family,
 };
 pub use value::wire_cell;

@@ -4,8 +4,8 @@ use super::value::with_put_value;
 use super::{at_most, family_not_found, row_key};
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::{
-    BatchBuilder, Error, FamilyId, PackedBatch, Reason, Result, RowRange, RowRef, Scope, TableSchema, TimestampRange,
-    limits,
+    BatchBuilder, CellsHash, Error, FamilyId, PackedBatch, Reason, Result, RowRange, RowRef, Scope, TableSchema,
+    TimestampRange, limits,
 };
 use tidemark_proto::v1;
 use tidemark_tablet::{RmwChange, RmwRule};
@@ -51,9 +51,10 @@ impl<'a> RowShape<'a> {
             for key in std::iter::once(&range.start).chain(&range.end) {
                 at_most(Reason::RowTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX)?;
             }
+            let bounds = delete.timestamps.unwrap_or_default();
             return Ok(RowShape::Range {
                 range,
-                timestamps: timestamps(delete.timestamps.as_ref())?,
+                timestamps: TimestampRange::for_delete(bounds.start, bounds.end)?,
             });
         }
         row_key(&row.row)?;
@@ -81,10 +82,10 @@ pub fn check_range_deletes(batch: &PackedBatch, all_rows: bool) -> Result<()> {
     Ok(())
 }
 
-/// Converts the timestamp range of a delete. An absent range covers all timestamps.
+/// Converts the timestamp range of a delete within a row. An absent range covers all timestamps.
 fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> {
     let range = range.copied().unwrap_or_default();
-    TimestampRange::for_delete(range.start, range.end)
+    TimestampRange::for_delete_in_row(range.start, range.end)
 }
 
 /// Appends the mutations of one row to the builder. On error the builder is unchanged.
@@ -118,6 +119,14 @@ pub fn mutations(row: &[u8], list: &[v1::Mutation], schema: &TableSchema, table:
     Ok(builder.finish())
 }
 
+/// Converts the hash of the cells that a client has read.
+pub fn cells_hash(bytes: &[u8]) -> Result<CellsHash> {
+    let hash = bytes.try_into().map(u128::from_le_bytes);
+    let message = || format!("the hash of the cells has {} bytes, not 16", bytes.len());
+    hash.map(CellsHash)
+        .map_err(|_| Error::invalid(Reason::RequestInvalid, message()))
+}
+
 /// Converts one read-modify-write rule.
 pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &str) -> Result<RmwRule> {
     use v1::read_modify_write_rule::Rule;
@@ -133,6 +142,7 @@ pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &st
             RmwChange::Append(bytes.clone())
         }
         Some(Rule::Increment(by)) => RmwChange::Increment(*by),
+        Some(Rule::IncrementBinary(by)) => RmwChange::IncrementBinary(*by),
         None => {
             return Err(Error::invalid(
                 Reason::RequestInvalid,

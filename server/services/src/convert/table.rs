@@ -5,7 +5,7 @@ use super::value::{requested_columns, requested_types, wire_columns, wire_type};
 use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{Error, FamilySettings, Reason, RegionId, Result, limits};
+use tidemark_base::{Error, FamilySettings, Precision, Reason, RegionId, Result, limits};
 use tidemark_catalog::{CatalogView, FamilyChange, FamilySpec, NodeRecord, PeerRecord, TableRecord};
 use tidemark_proto::v1;
 
@@ -22,6 +22,10 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         max_future_ms: u64::try_from(record.max_future_micros / 1_000).unwrap_or(0),
         max_rpo_ms: record.max_rpo.map_or(0, |limit| limit.ms),
         rpo_throttle: record.max_rpo.is_some_and(|limit| limit.throttle),
+        precision: i32::from(match record.precision {
+            Precision::Microseconds => v1::Precision::Microseconds,
+            Precision::Milliseconds => v1::Precision::Milliseconds,
+        }),
         id: record.id.0,
         history: record.history.clone(),
         state: record.state(view.region).to_string(),
@@ -166,6 +170,18 @@ pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
 pub fn max_future_micros(ms: u64) -> Result<i64> {
     let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
     micros.ok_or_else(|| Error::invalid(Reason::SchemaInvalid, format!("max_future of {ms} ms is too long")))
+}
+
+/// Converts the precision of a table's server-assigned timestamps.
+pub fn precision(code: i32) -> Result<Precision> {
+    match v1::Precision::try_from(code) {
+        Ok(v1::Precision::Microseconds) => Ok(Precision::Microseconds),
+        Ok(v1::Precision::Milliseconds) => Ok(Precision::Milliseconds),
+        Err(_) => Err(
+            Error::invalid(Reason::SchemaInvalid, format!("unknown precision {code}"))
+                .action("use microseconds or milliseconds"),
+        ),
+    }
 }
 
 /// Encodes a node.

@@ -4,17 +4,20 @@
 //! a retry through another node is applied only once.
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::{at_most, commit_deadline, filter, mutations, request_id, rmw_rule, row_key, wire_cell};
+use crate::convert::{
+    at_most, cells_hash, commit_deadline, filter, mutations, request_id, rmw_rule, row_key, wire_cell,
+};
 use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::read::FamilyNames;
 use crate::rpc::admission::Admission;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader_of_row, forwarded_request};
+use bytes::Bytes;
 use prost::Message;
 use tidemark_base::{Error, Reason, WriteKind, limits};
 use tidemark_proto::v1;
-use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, Tablet};
+use tidemark_tablet::{CheckAndMutate, MutateIfUnchanged, OwnedCell, ReadModifyWrite, Tablet, Unchanged};
 
 /// The request ID makes retries safe, but the outcome of an earlier attempt may still be unknown.
 const POLICY: Forwarding = Forwarding {
@@ -29,6 +32,10 @@ pub async fn check_and_mutate(
     call: &Call,
     mut request: v1::CheckAndMutateRequest,
 ) -> Result<v1::CheckAndMutateResponse, Failure> {
+    if request.if_unchanged.is_some() {
+        // Boxed to keep the future of the other form small.
+        return Box::pin(mutate_if_unchanged(context, call, request)).await;
+    }
     let bytes = request.encoded_len();
     let budget = context.admission.write(bytes)?;
     // This node waits, not the one that the request is forwarded to.
@@ -91,6 +98,78 @@ pub async fn check_and_mutate(
         matched,
         redirect,
         peer,
+        written: None,
+    })
+}
+
+/// Handles a `CheckAndMutate` that has `if_unchanged`.
+async fn mutate_if_unchanged(
+    context: &ServiceContext,
+    call: &Call,
+    mut request: v1::CheckAndMutateRequest,
+) -> Result<v1::CheckAndMutateResponse, Failure> {
+    let bytes = request.encoded_len();
+    let budget = context.admission.write(bytes)?;
+    // This node waits, not the one that the request is forwarded to.
+    let wait_ms = request.wait_for_peer_ms.take();
+    row_key(&request.row)?;
+    let request_id = request_id(&request.request_id)?.unwrap_or_else(|| make_request_id(context));
+    request.request_id = request_id.to_vec().into();
+    let is_alone = request.on_match.is_empty() && request.on_mismatch.is_empty();
+    let Some(condition) = request.if_unchanged.as_ref().filter(|_| is_alone) else {
+        let message = "if_unchanged cannot be combined with on_match or on_mismatch";
+        return Err(Error::invalid(Reason::RequestInvalid, message).into());
+    };
+    let prepare = |table: &TableView| -> Result<_, Failure> {
+        let (name, schema) = (&table.name, &table.schema);
+        let operation = MutateIfUnchanged {
+            row: request.row.clone(),
+            filter: filter(request.predicate.as_ref(), schema, name)?,
+            cells_hash: cells_hash(&condition.cells_hash)?,
+            mutation: mutations(&request.row, &condition.mutations, schema, name)?,
+            request_id,
+            commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
+            epoch: request.epoch,
+        };
+        Ok((table.clone(), operation))
+    };
+    let (table, operation) = context.with_table(&request.table, prepare).await?;
+    let expanded = operation.mutation.as_ref().map_or(0, |batch| batch.expanded_bytes());
+    let budget = (budget, context.admission.write_expansion(bytes, expanded)?);
+    let wait = PeerWait::prepare_conditional(&table, wait_ms, &request.row)?;
+    let names = FamilyNames::of(&table.schema);
+    let local = |tablet: Tablet| {
+        let (operation, names, row) = (operation.clone(), &names, &request.row);
+        async move {
+            context.admission.check_disk()?;
+            let cost = Admission::write_cost(bytes, expanded);
+            context.admission.pace(&context.clock, cost).await?;
+            tablet.throttle(WriteKind::Conditional).await?;
+            context.replicator.admit_conditional(&tablet).await?;
+            Ok(match tablet.mutate_if_unchanged(operation).await? {
+                Unchanged::Changed => (false, None),
+                Unchanged::Confirmed => (true, None),
+                Unchanged::Wrote(cells) => (true, Some(wire_row(row, &cells, names))),
+            })
+        }
+    };
+    let remote = |mut client: v1::data_client::DataClient<_>, hop| {
+        let request = request.clone();
+        async move {
+            let response = client.check_and_mutate(forwarded_request(context, request, hop));
+            let response = response.await?.into_inner();
+            Ok((response.matched, response.written))
+        }
+    };
+    let ((matched, written), redirect) =
+        at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
+    drop(budget);
+    let peer = confirm(context, call, wait).await;
+    Ok(v1::CheckAndMutateResponse {
+        matched,
+        redirect,
+        peer,
+        written,
     })
 }
 
@@ -133,18 +212,13 @@ pub async fn read_modify_write(
     let wait = PeerWait::prepare_conditional(&table, wait_ms, &request.row)?;
     let names = FamilyNames::of(&table.schema);
     let local = |tablet: Tablet| {
-        let operation = operation.clone();
-        let names = &names;
+        let (operation, names, row) = (operation.clone(), &names, &request.row);
         async move {
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
             context.replicator.admit_conditional(&tablet).await?;
             let written = tablet.read_modify_write(operation).await?;
-            let cells = written.into_iter().filter_map(|cell| {
-                let family = names.settings(cell.family)?;
-                Some(wire_cell(family, &cell.qualifier, cell.timestamp, &cell.value))
-            });
-            Ok(cells.collect::<Vec<_>>())
+            Ok(wire_row(row, &written, names))
         }
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| {
@@ -154,19 +228,29 @@ pub async fn read_modify_write(
                 .read_modify_write(forwarded_request(context, request, hop))
                 .await?
                 .into_inner();
-            Ok(response.row.map(|row| row.cells).unwrap_or_default())
+            Ok(response.row.unwrap_or_default())
         }
     };
-    let (mut cells, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
+    let (row, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
     drop(budget);
     let peer = confirm(context, call, wait).await;
-    cells.sort_by(|a, b| (&a.family, &a.qualifier).cmp(&(&b.family, &b.qualifier)));
-    let key = request.row.clone();
     Ok(v1::ReadModifyWriteResponse {
-        row: Some(v1::Row { key, cells }),
+        row: Some(row),
         redirect,
         peer,
     })
+}
+
+/// Encodes the cells that were written, in the order of a read.
+fn wire_row(row: &Bytes, written: &[OwnedCell], names: &FamilyNames) -> v1::Row {
+    let cells = written.iter().filter_map(|cell| {
+        let family = names.settings(cell.family)?;
+        Some(wire_cell(family, &cell.qualifier, cell.timestamp, &cell.value))
+    });
+    let mut cells: Vec<v1::Cell> = cells.collect();
+    cells.sort_by(|a, b| (&a.family, &a.qualifier, b.timestamp).cmp(&(&b.family, &b.qualifier, a.timestamp)));
+    let key = row.clone();
+    v1::Row { key, cells }
 }
 
 fn make_request_id(context: &ServiceContext) -> [u8; limits::REQUEST_ID_BYTES] {

@@ -260,6 +260,7 @@ async fn single_row_operations_apply_once_per_request_id() {
         epoch: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
+        if_unchanged: None,
     };
     let matched = async |request: &v1::CheckAndMutateRequest| {
         node.data()

@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed as hash};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     mutations: u64,
-    /// A hash of everything but the timestamps of puts.
+    /// A hash of everything but the timestamps that a leader may have assigned.
     content: u64,
-    /// A hash of the puts with their timestamps.
+    /// A hash of the puts with their timestamps, and of the deletes through the server's time with their ends.
     timestamps: u64,
     /// The greatest timestamp of a put.
     newest: i64,
@@ -75,7 +75,14 @@ impl Fingerprint {
                     Scope::Row | Scope::RowRange { .. } => row,
                 };
                 let from = hash(&timestamps.from.to_le_bytes(), scope);
-                self.add_content(hash(&timestamps.to.to_le_bytes(), from));
+                let whole = hash(&timestamps.to.to_le_bytes(), from);
+                // An end that the leader has chosen differs between attempts, like the timestamp of a put.
+                if timestamps.may_be_resolved() {
+                    self.timestamps = self.timestamps.wrapping_add(whole);
+                    self.add_content(from);
+                } else {
+                    self.add_content(whole);
+                }
             }
         }
     }

@@ -6,6 +6,7 @@
 //! write    := batches varint, n x (failures varint, n x (row varint, error))
 //! matched  := u8
 //! cells    := varint n, n x (family u32, qualifier slice, timestamp i64, value slice)
+//! guarded  := nothing (changed) | 0x01 (applied without a mutation) | cells     mutate-if-unchanged
 //! error    := CommandError slice
 //! ```
 //! `CommandError` and the bodies of cold commands are declared in proto/tidemark/storage/v1/commands.proto. Other
@@ -18,7 +19,7 @@ use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result, limits};
 use tidemark_records::{CommandError, NumberResponse};
 
-/// A cell returned by read-modify-write: the column's new value.
+/// A cell that a conditional write has written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedCell {
     /// Family.
@@ -29,6 +30,17 @@ pub struct OwnedCell {
     pub timestamp: i64,
     /// Value.
     pub value: Bytes,
+}
+
+/// The result of a mutate-if-unchanged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unchanged {
+    /// Nothing was written, and the request ID is still unused.
+    Changed,
+    /// The first request with this ID had no mutation.
+    Confirmed,
+    /// The first request with this ID was applied. These are its puts.
+    Wrote(Vec<OwnedCell>),
 }
 
 /// The rejected rows of one batch: row index and error.
@@ -126,6 +138,15 @@ pub(crate) fn decode_cells(body: &Bytes) -> std::result::Result<Vec<OwnedCell>, 
     }
     expect_end(&r)?;
     Ok(cells)
+}
+
+/// A list of one cell is longer than its count, so the forms cannot be confused.
+pub(crate) fn decode_unchanged(body: &Bytes) -> std::result::Result<Unchanged, Malformed> {
+    match body[..] {
+        [] => Ok(Unchanged::Changed),
+        [1] => Ok(Unchanged::Confirmed),
+        _ => decode_cells(body).map(Unchanged::Wrote),
+    }
 }
 
 fn put_error(out: &mut Vec<u8>, error: &Error) {

@@ -4,7 +4,7 @@
 //! lock. So the first conditional put of an epoch into a column also deletes the timestamps above it. No such cell is
 //! visible here (INV-26), but the tombstone hides those of earlier epochs in every region, whenever they arrive (R4).
 
-use super::newest::{COLUMNS_PER_READ, StoredRow, mutations, puts};
+use super::newest::{COLUMNS_PER_READ, Placed, StoredRow, mutations, puts};
 use super::read_error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -25,11 +25,14 @@ pub(super) fn expects_late_writes(schema: &TableSchema, purge_horizon: CommitTs)
 }
 
 impl StoredRow<'_> {
-    /// Adds the tombstones that are needed to the single row of `batch`, which has its final timestamps. The puts keep
-    /// their order.
-    pub(crate) fn guard(&self, batch: &PackedBatch, epoch: u32) -> Result<PackedBatch> {
-        let mut columns = Columns::new();
+    /// Adds the tombstones that are needed to the row. The puts keep their order.
+    pub(super) fn guard(&self, placed: &Placed<'_>, epoch: u32) -> Result<PackedBatch> {
+        let (batch, mut columns) = (&placed.batch, Columns::new());
         for (family, qualifier, timestamp) in puts(batch) {
+            // The tombstone of an older version would delete the visible ones above it.
+            if placed.is_below_floor(family, qualifier, timestamp) {
+                continue;
+            }
             let greatest = columns.entry(family).or_default().entry(qualifier).or_insert(timestamp);
             *greatest = timestamp.max(*greatest);
         }

@@ -1,4 +1,4 @@
-//! Evaluates conditional writes on the leader: check-and-mutate and read-modify-write (ADR 65).
+//! Evaluates conditional writes on the leader: check-and-mutate, read-modify-write and mutate-if-unchanged (ADR 65).
 //!
 //! ```text
 //! a round:  the proposer waits until all its entries are applied, and proposes nothing else
@@ -23,14 +23,14 @@ use crate::error::{engine_error, family_not_found, request_id_reused};
 use crate::peer::quarantine::family_not_live;
 use crate::peer::write_request_id::ConditionalRequestId;
 use bytes::Bytes;
-use newest::StoredRow;
+use newest::{Placed, StoredRow};
 use read_modify_write::{NewCells, RmwRule};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::codec::put_slice;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
-use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, TableSchema};
+use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, TableSchema};
 use tidemark_engine::{CancelCheck, Engine, EngineError};
 use tidemark_runtime::mutant;
 
@@ -41,7 +41,6 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 
 /// What a client asked for.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "it is only kept behind an Arc")]
 pub(crate) enum Operation {
     /// Writes one of two single rows, depending on whether a cell passes the predicate.
     CheckAndMutate {
@@ -50,6 +49,12 @@ pub(crate) enum Operation {
         on_mismatch: Option<PackedBatch>,
     },
     ReadModifyWrite(Vec<RmwRule>),
+    /// Writes a single row, or nothing, if the cells that pass the filter have this hash (INV-110).
+    MutateIfUnchanged {
+        filter: Box<ReadFilter>,
+        cells_hash: CellsHash,
+        mutation: Option<PackedBatch>,
+    },
 }
 
 /// One attempt at a conditional write. The proposer fills in the times.
@@ -60,6 +65,8 @@ pub(crate) struct Attempt {
     /// The leader's current time, and the least server-assigned timestamp. It is later than the commit timestamp while
     /// a clock step is held back (R8). Expiry is evaluated at the later of the two.
     pub(crate) now_micros: i64,
+    /// The time at which a read evaluates expiry. The other times can be ahead of it.
+    pub(crate) clock_micros: i64,
     pub(crate) row: Bytes,
     pub(crate) operation: Arc<Operation>,
 }
@@ -74,6 +81,7 @@ impl Attempt {
                 .chain(on_mismatch)
                 .any(PackedBatch::has_server_timestamps),
             Operation::ReadModifyWrite(_) => true,
+            Operation::MutateIfUnchanged { mutation, .. } => mutation.iter().any(PackedBatch::has_server_timestamps),
         }
     }
 
@@ -97,6 +105,8 @@ impl Attempt {
                 out.push(1);
                 rules.iter().for_each(|rule| rule.put(&mut out));
             }
+            // A retry has read the row again, and may have found the first attempt's own cells.
+            Operation::MutateIfUnchanged { .. } => out.push(2),
         }
         xxhash_rust::xxh3::xxh3_64(&out)
     }
@@ -109,6 +119,8 @@ pub(crate) enum Decision {
     Write(Box<Decided>),
     /// It fails, if the command confirms that the round has read the current state.
     Fail(Error),
+    /// Its cells have changed, if the command confirms the same. Its request ID stays unused.
+    Changed,
     /// An earlier attempt with its request ID has been applied. This is the body of its response.
     Known(Result<Bytes>),
     /// It waits for the next round.
@@ -129,7 +141,7 @@ pub(crate) struct Round<'a> {
     engine: &'a dyn Engine,
     schema: &'a TableSchema,
     expects_late_writes: bool,
-    /// The rows that earlier attempts change. The new cells are known unless a check-and-mutate has changed the row.
+    /// The rows that earlier attempts change. The new cells are known if only read-modify-writes have changed it.
     changed: BTreeMap<Bytes, Option<NewCells>>,
     request_ids: BTreeSet<RequestId>,
     /// The encoded and the expanded size of the rows so far.
@@ -168,7 +180,8 @@ impl<'a> Round<'a> {
             Err(error) => return Decision::Known(Err(error)),
         }
         match self.evaluate(attempt, request, allowance) {
-            Ok((decided, cells)) => self.add(attempt, decided, cells),
+            Ok(Some((decided, cells))) => self.add(attempt, decided, cells),
+            Ok(None) => Decision::Changed,
             Err(error) => Decision::Fail(error),
         }
     }
@@ -179,13 +192,14 @@ impl<'a> Round<'a> {
         stored.map_err(response::decode_error)
     }
 
-    /// The result of an attempt, and the cells that it writes if it is a read-modify-write.
+    /// The result of an attempt, and the cells that it writes if it is a read-modify-write. `None` if it needs
+    /// unchanged cells, and they have changed.
     fn evaluate(
         &self,
         attempt: &Attempt,
         request: u64,
         allowance: Allowance<'_>,
-    ) -> Result<(Decided, Option<NewCells>)> {
+    ) -> Result<Option<(Decided, Option<NewCells>)>> {
         let stored = StoredRow {
             engine: self.engine,
             row: &attempt.row,
@@ -201,21 +215,29 @@ impl<'a> Round<'a> {
             } => {
                 let matched = stored.read((**predicate).clone())?.advance().map_err(read_error)?;
                 let chosen = if matched { on_match } else { on_mismatch };
-                let place = |batch: &PackedBatch| match batch.rows().find_map(|row| family_not_live(self.schema, &row))
-                {
-                    Some(family) => Err(family_not_found(family)),
-                    None => stored.place(batch, attempt.now_micros),
-                };
-                (Some(matched), chosen.as_ref().map(place).transpose()?, None)
+                let row = self.place(&stored, chosen.as_ref(), attempt)?;
+                row.iter().try_for_each(Placed::check_newest)?;
+                (Some(matched), row, None)
             }
             Operation::ReadModifyWrite(rules) => {
                 let (row, cells) = stored.modify(rules, self.schema, attempt.now_micros)?;
-                (None, Some(row), Some(cells))
+                (None, Some(Placed::newest(row)), Some(cells))
+            }
+            Operation::MutateIfUnchanged {
+                filter,
+                cells_hash,
+                mutation,
+            } => {
+                if self.hash_cells(&stored, filter, attempt)? != *cells_hash {
+                    return Ok(None);
+                }
+                let row = self.place(&stored, mutation.as_ref(), attempt)?;
+                (row.is_none().then_some(true), row, None)
             }
         };
         let row = match row {
             Some(row) if self.expects_late_writes => Some(stored.guard(&row, self.schema.epoch)?),
-            row => row,
+            row => row.map(|row| row.batch),
         };
         let (commit_ts, params) = (attempt.commit_ts, attempt.request_id_params);
         let request_id = ConditionalRequestId {
@@ -223,14 +245,44 @@ impl<'a> Round<'a> {
             request,
             matched,
         };
-        Ok((
-            Decided {
-                commit_ts,
-                request_id,
-                row,
-            },
-            cells,
-        ))
+        let decided = Decided {
+            commit_ts,
+            request_id,
+            row,
+        };
+        Ok(Some((decided, cells)))
+    }
+
+    fn place<'b>(
+        &self,
+        stored: &StoredRow<'_>,
+        batch: Option<&'b PackedBatch>,
+        attempt: &Attempt,
+    ) -> Result<Option<Placed<'b>>> {
+        let Some(batch) = batch else { return Ok(None) };
+        match batch.rows().find_map(|row| family_not_live(self.schema, &row)) {
+            Some(family) => Err(family_not_found(family)),
+            None => stored.place(batch, attempt.now_micros).map(Some),
+        }
+    }
+
+    /// Hashes the cells as a read would return them now. At a later time, a cell that has yet to expire for reads
+    /// would look like a change, however often the client reads again.
+    fn hash_cells(&self, stored: &StoredRow<'_>, filter: &ReadFilter, attempt: &Attempt) -> Result<CellsHash> {
+        let as_read = StoredRow {
+            read_micros: attempt.clock_micros,
+            ..*stored
+        };
+        let mut cursor = as_read.read(filter.clone())?;
+        let (mut hash, mut buffer) = (CellsHash::default(), Vec::new());
+        while cursor.advance().map_err(read_error)? {
+            let cell = cursor.cell();
+            if let Some(family) = self.schema.family(cell.family) {
+                let (value_type, value) = family.types.column(cell.qualifier).read(cell.value, &mut buffer);
+                hash.include(&family.name, cell.qualifier, cell.timestamp, value_type, value);
+            }
+        }
+        Ok(hash)
     }
 
     fn add(&mut self, attempt: &Attempt, decided: Decided, cells: Option<NewCells>) -> Decision {

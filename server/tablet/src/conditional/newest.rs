@@ -3,7 +3,7 @@
 //!
 //! A column's *floor* is the timestamp of its newest visible version that the mutation does not delete. A put with a
 //! server-assigned timestamp is raised to the floor, where it replaces that version. A put with an explicit timestamp
-//! below the floor fails the mutation.
+//! below the floor fails a check-and-mutate.
 
 use super::read_modify_write::NewCells;
 use super::{Allowance, read_error};
@@ -23,6 +23,31 @@ pub(super) const COLUMNS_PER_READ: usize = 1_000;
 
 /// A timestamp for each of a row's columns.
 type ByColumn<'a> = BTreeMap<(FamilyId, &'a [u8]), i64>;
+
+/// The single row that a conditional write is about to write, in normal form and with its final timestamps.
+pub(super) struct Placed<'a> {
+    pub(super) batch: PackedBatch,
+    floors: ByColumn<'a>,
+}
+
+impl<'a> Placed<'a> {
+    /// A row whose puts are known to be the newest versions.
+    pub(super) fn newest(batch: PackedBatch) -> Placed<'a> {
+        let floors = ByColumn::new();
+        Placed { batch, floors }
+    }
+
+    /// True if a newer version of the column stays visible.
+    pub(super) fn is_below_floor(&self, family: FamilyId, qualifier: &[u8], timestamp: i64) -> bool {
+        let floors: &ByColumn<'_> = &self.floors;
+        floors.get(&(family, qualifier)).is_some_and(|floor| timestamp < *floor)
+    }
+
+    /// Fails if a put lies below its column's floor.
+    pub(super) fn check_newest(&self) -> Result<()> {
+        check(&self.batch, &self.floors)
+    }
+}
 
 /// The stored row that a conditional write changes.
 pub(crate) struct StoredRow<'a> {
@@ -52,12 +77,11 @@ impl StoredRow<'_> {
         cursor.map_err(read_error)
     }
 
-    /// Returns the single row of `batch` in normal form and with its final timestamps. `now_micros` is the least
-    /// server-assigned timestamp.
-    pub(crate) fn place(&self, batch: &PackedBatch, now_micros: i64) -> Result<PackedBatch> {
+    /// Gives the single row of `batch` its final timestamps. `now_micros` is the least server-assigned timestamp.
+    pub(super) fn place<'b>(&self, batch: &'b PackedBatch, now_micros: i64) -> Result<Placed<'b>> {
         let floors = self.floors(batch, now_micros)?;
         let batch = normalize(&assign(self.row, batch, &floors, now_micros)?, now_micros)?;
-        check(&batch, &floors).map(|()| batch)
+        Ok(Placed { batch, floors })
     }
 
     /// The floors of the columns that `batch` writes. A floor that is not above any put may be absent.
@@ -75,7 +99,7 @@ impl StoredRow<'_> {
         let mut deletes = RowDeletes::default();
         for mutation in mutations(batch) {
             if let MutationRef::Delete { scope, timestamps } = mutation {
-                deletes.add(scope, timestamps);
+                deletes.add(scope, timestamps.resolve(now_micros));
             }
         }
         let mut floors = ByColumn::new();
@@ -170,7 +194,6 @@ fn assign(row: &[u8], batch: &PackedBatch, floors: &ByColumn<'_>, now_micros: i6
         .ok_or_else(|| Error::internal("a finished row is missing from its batch"))
 }
 
-/// Fails if a put lies below its column's floor.
 fn check(batch: &PackedBatch, floors: &ByColumn<'_>) -> Result<()> {
     for (family, qualifier, timestamp) in puts(batch) {
         if let Some(floor) = floors.get(&(family, qualifier)).filter(|floor| timestamp < **floor) {

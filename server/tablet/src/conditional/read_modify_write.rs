@@ -1,8 +1,8 @@
 //! Read-modify-write: appends to and increments columns of one row.
 //!
 //! Rules apply in order, and a missing cell counts as empty or zero. A counter is binary in an `int64` column and
-//! decimal text in an untyped one. The new cell's timestamp is the server time, or the column's latest timestamp if
-//! that is greater (INV-26). If any rule fails, nothing is written.
+//! decimal text in an untyped one, unless the rule says that it is binary. The new cell's timestamp is the server time,
+//! or the column's latest timestamp if that is greater (INV-26). If any rule fails, nothing is written.
 
 use super::newest::StoredRow;
 use super::read_error;
@@ -41,6 +41,8 @@ pub enum RmwChange {
     Append(Bytes),
     /// Adds to the counter in an `int64` or untyped column; a missing cell is zero.
     Increment(i64),
+    /// Like `Increment`, but an untyped column holds 8 big-endian bytes too, and the sum wraps around.
+    IncrementBinary(i64),
 }
 
 impl RmwRule {
@@ -55,6 +57,10 @@ impl RmwRule {
             }
             RmwChange::Increment(amount) => {
                 out.push(2);
+                out.extend_from_slice(&amount.to_le_bytes());
+            }
+            RmwChange::IncrementBinary(amount) => {
+                out.push(3);
                 out.extend_from_slice(&amount.to_le_bytes());
             }
         }
@@ -145,6 +151,7 @@ fn changed(rule: &RmwRule, family: &FamilySettings, old: Option<&[u8]>) -> Resul
     let value = match &rule.change {
         RmwChange::Append(tail) => appended(old.unwrap_or_default(), tail, column.current)?,
         RmwChange::Increment(amount) => incremented(old, *amount, column.current)?,
+        RmwChange::IncrementBinary(amount) => incremented_binary(old, *amount, column.current)?,
     };
     Ok(if column.is_plain() {
         value
@@ -182,12 +189,32 @@ fn appended(old: &[u8], tail: &[u8], value_type: ValueType) -> Result<Bytes, Err
     Ok(value.into())
 }
 
-fn incremented(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result<Bytes, Error> {
-    let failed = |reason, text: String| Error::new(ErrorKind::FailedPrecondition, reason, text);
-    if !matches!(value_type, ValueType::Int64 | ValueType::Bytes) {
-        let text = format!("a column of type {value_type} cannot hold a counter");
-        return Err(failed(Reason::NotACounter, text).action("use a column of type int64"));
+fn failed(reason: Reason, text: String) -> Error {
+    Error::new(ErrorKind::FailedPrecondition, reason, text)
+}
+
+fn check_counter_type(value_type: ValueType) -> Result<(), Error> {
+    if matches!(value_type, ValueType::Int64 | ValueType::Bytes) {
+        return Ok(());
     }
+    let text = format!("a column of type {value_type} cannot hold a counter");
+    Err(failed(Reason::NotACounter, text).action("use a column of type int64"))
+}
+
+fn not_a_counter(form: &str) -> Error {
+    failed(Reason::NotACounter, format!("the column's newest value is not {form}"))
+        .action("delete the column first, or use another column for the counter")
+}
+
+fn incremented_binary(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result<Bytes, Error> {
+    check_counter_type(value_type)?;
+    let old = old.map_or(Ok([0; 8]), <[u8; 8]>::try_from);
+    let count = i64::from_be_bytes(old.map_err(|_| not_a_counter("8 bytes long"))?);
+    Ok(Bytes::copy_from_slice(&count.wrapping_add(amount).to_be_bytes()))
+}
+
+fn incremented(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result<Bytes, Error> {
+    check_counter_type(value_type)?;
     let is_binary = value_type == ValueType::Int64;
     let count = match old {
         None => Some(0),
@@ -196,13 +223,11 @@ fn incremented(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result
         Some(old) => std::str::from_utf8(old).ok().and_then(|text| text.parse().ok()),
     };
     let count = count.ok_or_else(|| {
-        let form = if is_binary {
+        not_a_counter(if is_binary {
             "an int64"
         } else {
             "a 64-bit integer in decimal text"
-        };
-        failed(Reason::NotACounter, format!("the column's newest value is not {form}"))
-            .action("delete the column first, or use another column for the counter")
+        })
     })?;
     let sum = count.checked_add(amount).ok_or_else(|| {
         failed(

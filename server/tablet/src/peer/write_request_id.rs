@@ -29,7 +29,7 @@ pub struct ConditionalRequestId {
     pub(crate) params: RequestIdParams,
     /// The hash of the request.
     pub(crate) request: u64,
-    /// The result of a check-and-mutate; `None` for a read-modify-write.
+    /// The result of a check-and-mutate; `None` if the response consists of the cells that were written.
     pub(crate) matched: Option<bool>,
 }
 

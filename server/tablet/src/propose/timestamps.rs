@@ -1,7 +1,7 @@
 //! The leader's timestamp allocator: commit timestamps from a hybrid logical clock, and server-assigned cell
 //! timestamps (R2, R7, R8).
 //!
-//! The proposer assigns both in log order, so a write that follows a read of a value gets a greater timestamp. Requests
+//! The proposer assigns both in log order, so a write that follows a read of a value never gets a lower one. Requests
 //! are validated concurrently, so a cell timestamp assigned during validation could be lower than that of a put earlier
 //! in the log. The later put would then be hidden below the earlier one.
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Reason, Result, TableSchema, limits};
+use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Precision, Reason, Result, TableSchema, limits};
 use tidemark_runtime::{HlcClock, TimeKind};
 
 /// Assigns the timestamps of one tablet. Owned by its proposer.
@@ -95,11 +95,21 @@ impl TimestampAllocator {
         }
     }
 
-    /// The next server-assigned timestamp: the current time, but above every timestamp assigned before.
+    /// The next server-assigned timestamp: the current time, but not below any timestamp assigned before (INV-111).
+    ///
+    /// In microseconds it is above them. In milliseconds it may repeat the last one, or a thousand writes per second
+    /// would carry it away from the clock. The commit timestamp then lets the later put win.
     pub(crate) fn next_timestamp(&mut self) -> Result<i64> {
         self.shared.check_clock()?;
         let now = self.shared.clock.now_micros();
-        let next = self.timestamp_last.saturating_add(1);
+        let (now, next) = match self.shared.schema().ok_or_else(error::schema_pending)?.precision {
+            Precision::Microseconds => (now, self.timestamp_last.saturating_add(1)),
+            // Rounded up, because the last timestamp may predate a change of precision.
+            Precision::Milliseconds => (
+                now / 1_000 * 1_000,
+                self.timestamp_last.saturating_add(999) / 1_000 * 1_000,
+            ),
+        };
         // A log that is further ahead stems from a badly wrong clock. Following it would delay expiry.
         let follows = next.saturating_sub(now) <= limits::MAX_FUTURE_MICROS_DEFAULT;
         self.timestamp_last = if follows { next.max(now) } else { now.max(0) };

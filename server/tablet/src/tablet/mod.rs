@@ -16,7 +16,7 @@ mod writes;
 
 pub use late::LatePage;
 pub use sync::SalvagePage;
-pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOptions, WriteOutcome};
+pub use writes::{CheckAndMutate, MutateIfUnchanged, ReadModifyWrite, WriteOptions, WriteOutcome};
 
 use crate::apply::inherit;
 use crate::apply::machine::TabletStateMachine;

@@ -1,9 +1,9 @@
-//! Client writes on the tablet leader: batches, check-and-mutate and read-modify-write. Each is validated, queued for
+//! Client writes on the tablet leader: batches and conditional writes. Each is validated, queued for
 //! the proposer, and acknowledged once it has been applied.
 
 use super::Tablet;
 use crate::apply::idempotency::{RequestId, RequestIdParams};
-use crate::command::response::{self, OwnedCell};
+use crate::command::response::{self, OwnedCell, Unchanged};
 use crate::conditional::read_modify_write::{RmwChange, RmwRule};
 use crate::conditional::{Attempt, Operation};
 use crate::propose::expiry::ExpiryCheck;
@@ -12,7 +12,7 @@ use crate::propose::validate::{Validated, Validator};
 use crate::{error, fence};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Result, WriteKind};
+use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Result, WriteKind};
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
 
@@ -56,6 +56,25 @@ pub struct CheckAndMutate {
     /// A single mutation of `row`, applied otherwise.
     pub on_mismatch: Option<PackedBatch>,
     /// Chosen by the client; the operation takes effect once per request ID.
+    pub request_id: RequestId,
+    /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
+    pub commit_deadline_ms: Option<u64>,
+    /// The latest ownership epoch that the client has seen, or 0 (R20).
+    pub epoch: u32,
+}
+
+/// A write of one row that depends on what the client has read of it.
+#[derive(Clone, Debug)]
+pub struct MutateIfUnchanged {
+    /// The row.
+    pub row: Bytes,
+    /// The filter of the client's read.
+    pub filter: ReadFilter,
+    /// The hash of the cells that it returned.
+    pub cells_hash: CellsHash,
+    /// A single mutation of `row`. Its explicit timestamps may lie below the newest versions.
+    pub mutation: Option<PackedBatch>,
+    /// Chosen by the client; of all such operations on the row with this request ID, one takes effect.
     pub request_id: RequestId,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
@@ -152,6 +171,24 @@ impl Tablet {
         Ok(body.first().is_some_and(|matched| *matched != 0))
     }
 
+    /// Applies a mutation if the client's read would return the same cells now. Leader only. Linearizable.
+    pub async fn mutate_if_unchanged(&self, op: MutateIfUnchanged) -> Result<Unchanged> {
+        let validator = self.validator(WriteKind::Conditional, op.epoch)?;
+        validator.check_key(&op.row)?;
+        let mutation = op.mutation.map(|batch| validator.validate_row(&op.row, &batch));
+        let mutation = mutation.transpose()?;
+        let bytes = mutation.as_ref().map_or(op.row.len(), |batch| batch.bytes().len());
+        let bytes = bytes + tidemark_records::filter::encode(&op.filter).len();
+        let operation = Operation::MutateIfUnchanged {
+            filter: Box::new(op.filter),
+            cells_hash: op.cells_hash,
+            mutation,
+        };
+        let attempt = self.attempt(op.row, op.request_id, operation);
+        let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
+        response::decode_unchanged(&body).map_err(response::decode_error)
+    }
+
     /// Applies appends and increments to one row, and returns the new cells. Leader only. Linearizable, and takes
     /// effect once per request ID.
     pub async fn read_modify_write(&self, op: ReadModifyWrite) -> Result<Vec<OwnedCell>> {
@@ -160,7 +197,7 @@ impl Tablet {
         validator.validate_rules(&op.rules)?;
         let size = |rule: &RmwRule| match &rule.change {
             RmwChange::Append(value) => rule.qualifier.len() + value.len() + 32,
-            RmwChange::Increment(_) => rule.qualifier.len() + 32,
+            RmwChange::Increment(_) | RmwChange::IncrementBinary(_) => rule.qualifier.len() + 32,
         };
         let bytes = op.rules.iter().map(size).sum::<usize>() + op.row.len();
         let attempt = self.attempt(op.row, op.request_id, Operation::ReadModifyWrite(op.rules));
@@ -204,6 +241,7 @@ impl Tablet {
                 request_ids_max: self.inner.shared.settings.request_ids_max,
             },
             now_micros: 0,
+            clock_micros: 0,
             row,
             operation: Arc::new(operation),
         }

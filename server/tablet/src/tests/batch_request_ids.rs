@@ -8,7 +8,8 @@ use crate::command::operation::write::{self, ClientBatch};
 use crate::command::response::{self, Failures};
 use crate::peer::feed::FeedEntry;
 use crate::state_keys::PREFIX_BATCH_REQUEST_ID;
-use tidemark_base::{PackedBatch, Reason};
+use tidemark_base::normalize::normalize;
+use tidemark_base::{BatchBuilder, PackedBatch, Reason, Scope, TimestampRange};
 use tidemark_engine::Engine;
 
 /// One put of `value` for each one-letter row.
@@ -152,7 +153,7 @@ fn a_smaller_batch_under_a_known_request_id_is_rejected_unless_retries_may_be_pa
 #[test]
 fn a_different_batch_under_a_known_request_id_is_rejected() {
     let at = |timestamp| {
-        let mut builder = tidemark_base::BatchBuilder::new();
+        let mut builder = BatchBuilder::new();
         builder.begin_row(b"b").unwrap();
         builder.put(family("f"), b"q", timestamp, b"1").unwrap();
         builder.end_row().unwrap();
@@ -195,4 +196,27 @@ fn a_different_batch_under_a_known_request_id_is_rejected() {
         (response::decode_write(&body).unwrap(), values(&replica)),
         (vec![vec![]], "1".into())
     );
+}
+
+#[test]
+fn a_retried_delete_through_the_servers_time_is_recognized() {
+    let mut builder = BatchBuilder::new();
+    builder.begin_row(b"a").unwrap();
+    builder.delete(Scope::Row, TimestampRange::THROUGH_SERVER_TIME).unwrap();
+    builder.end_row().unwrap();
+    let delete = builder.finish().unwrap();
+    let mut replica = Replica::with(&[], &["f"]);
+    for step in [1, 3] {
+        let batch = ClientBatch {
+            first: commit_ts(step),
+            request_id: Some(request_id(1)),
+            server_timestamps: true,
+            partial: false,
+            batch: normalize(&delete, NOW + step as i64 * 1_000).unwrap(),
+        };
+        let body = replica.apply(write::encode_batches(&[batch])).unwrap();
+        assert_eq!(response::decode_write(&body).unwrap().remove(0), []);
+        assert_eq!(values(&replica), if step == 1 { "" } else { "1" });
+        replica.write(step + 1, rows("a", "1"));
+    }
 }

@@ -11,9 +11,9 @@ use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::value::{ColumnTypes, ValueType};
 use tidemark_base::{BatchBuilder, MutationRef, PackedBatch, Reason, Result, Scope, TimestampRange};
 
-const MINUTE: i64 = 60_000_000;
+pub(super) const MINUTE: i64 = 60_000_000;
 
-fn put(timestamp: i64, value: &str) -> MutationRef<'_> {
+pub(super) fn put(timestamp: i64, value: &str) -> MutationRef<'_> {
     MutationRef::Put {
         family: family("f"),
         qualifier: b"q",
@@ -22,12 +22,12 @@ fn put(timestamp: i64, value: &str) -> MutationRef<'_> {
     }
 }
 
-fn delete(scope: Scope<'_>, from: i64, to: i64) -> MutationRef<'_> {
+pub(super) fn delete(scope: Scope<'_>, from: i64, to: i64) -> MutationRef<'_> {
     let timestamps = TimestampRange { from, to };
     MutationRef::Delete { scope, timestamps }
 }
 
-fn row(mutations: &[MutationRef<'_>]) -> PackedBatch {
+pub(super) fn row(mutations: &[MutationRef<'_>]) -> PackedBatch {
     let mut builder = BatchBuilder::new();
     builder.begin_row(b"r").unwrap();
     mutations.iter().for_each(|mutation| builder.push(*mutation).unwrap());
@@ -44,7 +44,7 @@ fn conditionally(replica: &mut Replica, step: u64, request_id: u8, mutations: &[
 }
 
 /// A column with versions one, two and three minutes ahead of the clock.
-fn ahead() -> Replica {
+pub(super) fn ahead() -> Replica {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     replica.write(1, row(&[1, 2, 3].map(|minutes| put(NOW + minutes * MINUTE, "ahead"))));
     replica
@@ -182,6 +182,27 @@ fn an_untyped_counter_is_decimal_text() {
 }
 
 #[test]
+fn a_binary_counter_has_eight_bytes_and_wraps_around() {
+    let mut replica = Replica::with(&[], &["f"]);
+    for (step, amount, sum) in [(1, i64::MAX, i64::MAX), (2, 2, i64::MIN + 1), (3, i64::MAX, 0)] {
+        let value = change(&mut replica, step, "q", RmwChange::IncrementBinary(amount)).unwrap();
+        assert_eq!(value[..], sum.to_be_bytes());
+    }
+    let rule = RmwRule {
+        family: family("f"),
+        qualifier: "q".into(),
+        change: RmwChange::Increment(i64::MAX),
+    };
+    let decimal = replica.apply(modify(4, 3, "r", vec![rule]));
+    assert_eq!(decimal.unwrap_err().reason(), Reason::RequestIdReused);
+    for (step, other) in [(5, ""), (7, "1"), (9, "123456789")] {
+        replica.write(step.into(), row(&[put(NOW + MINUTE, other)]));
+        let error = change(&mut replica, step + 1, "q", RmwChange::IncrementBinary(1)).unwrap_err();
+        assert_eq!(error.reason(), Reason::NotACounter, "{other:?}");
+    }
+}
+
+#[test]
 fn rules_follow_the_columns_type() {
     let mut typed = schema(1, &[], &["f"]);
     let overrides = [
@@ -196,11 +217,13 @@ fn rules_follow_the_columns_type() {
     let mut replica = Replica::new();
     replica.set_schema(typed);
     let (add, append) = (RmwChange::Increment, |tail| RmwChange::Append(Bytes::from_static(tail)));
-    let cases: [(_, _, std::result::Result<&[u8], Reason>); 10] = [
+    let cases: [(_, _, std::result::Result<&[u8], Reason>); 12] = [
         ("int", add(i64::MAX), Ok(&i64::MAX.to_be_bytes())),
         ("int", add(1), Err(Reason::CounterOverflow)),
         ("int", add(-i64::MAX), Ok(&[0; 8])),
         ("float", add(1), Err(Reason::NotACounter)),
+        ("int", RmwChange::IncrementBinary(-1), Ok(&[0xff; 8])),
+        ("float", RmwChange::IncrementBinary(1), Err(Reason::NotACounter)),
         ("flag", add(1), Err(Reason::NotACounter)),
         ("text", add(1), Err(Reason::NotACounter)),
         ("text", append("°C".as_bytes()), Ok("°C".as_bytes())),

@@ -150,3 +150,17 @@ fn no_tombstone_is_written_unless_late_writes_can_arrive() {
         assert_eq!(tombstones(&replica), 0);
     }
 }
+
+#[test]
+fn a_put_of_an_older_version_deletes_nothing() {
+    let mut replica = linked(None, true);
+    deliver_batch(&mut replica, &message(1, put(NOW, "newer"))).unwrap();
+    let attempt = if_unchanged(0, 10, &replica.view(), Some(put(NOW - 1, "older")));
+    run(&mut replica, 10, attempt);
+    assert_eq!((replica.view().len(), tombstones(&replica)), (2, 0));
+
+    let attempt = if_unchanged(0, 11, &replica.view(), Some(put(SERVER_TIMESTAMP, "newest")));
+    run(&mut replica, 11, attempt);
+    deliver_batch(&mut replica, &message(20, put(LATE, "late"))).unwrap();
+    assert_eq!(replica.value("r", "f").as_deref(), Some("newest"));
+}

@@ -16,7 +16,7 @@ fn linked() -> Replica {
 }
 
 /// Delivers the writes in the feed of `from`, clipped to its rows as by the shipper.
-fn ship(from: &Replica, to: &mut Replica) {
+pub(super) fn ship(from: &Replica, to: &mut Replica) {
     for (seq, record) in from.content().feed {
         let record = FeedEntry::clip(&record, &from.state.range).map_or(record, |(clipped, _)| clipped);
         if let FeedEntry::Write {

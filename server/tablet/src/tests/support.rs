@@ -13,8 +13,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
-    BatchBuilder, CommitTs, FamilyId, FamilySettings, Hlc, NodeId, PackedBatch, ReadFilter, ReadSpec, RegionId, Result,
-    RowRange, TableSchema,
+    BatchBuilder, CellsHash, CommitTs, FamilyId, FamilySettings, Hlc, NodeId, PackedBatch, ReadFilter, ReadSpec,
+    RegionId, Result, RowRange, TableSchema, ValueType,
 };
 use tidemark_consensus::{ApplyError, Entry, LogPosition, Payload};
 use tidemark_engine::{Engine, Feed, MemoryEngine, RowReader};
@@ -89,11 +89,29 @@ pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mism
     }
 }
 
+/// A mutate-if-unchanged of row `r`, by a client that has read these untyped cells of all columns.
+pub fn if_unchanged(step: u64, n: u8, read: &[VisibleCell], mutation: Option<PackedBatch>) -> Attempt {
+    let mut cells_hash = CellsHash::default();
+    for (_, _, qualifier, timestamp, value) in read {
+        cells_hash.include("f", qualifier, *timestamp, ValueType::Bytes, value);
+    }
+    let operation = Operation::MutateIfUnchanged {
+        filter: Box::default(),
+        cells_hash,
+        mutation,
+    };
+    Attempt {
+        operation: Arc::new(operation),
+        ..modify(step, n, "r", Vec::new())
+    }
+}
+
 pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Attempt {
     Attempt {
         commit_ts: commit_ts(step),
         request_id_params: request_id_params(n),
         now_micros: NOW + step as i64 * 1_000,
+        clock_micros: NOW + step as i64 * 1_000,
         row: Bytes::copy_from_slice(row.as_bytes()),
         operation: Arc::new(Operation::ReadModifyWrite(rules)),
     }
@@ -120,6 +138,7 @@ impl Proposed for Attempt {
             Decision::Known(response) => response,
             Decision::Fail(error) => applied.and(Err(error)),
             Decision::Write(decided) => applied.and(response::body(&decided.response())),
+            Decision::Changed => applied.map(|()| Bytes::new()),
             Decision::Later => unreachable!("the first attempt of a round is decided"),
         }
     }

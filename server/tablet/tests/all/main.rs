@@ -7,6 +7,7 @@ mod cluster;
 mod damage;
 mod deadlines;
 mod feed_end;
+mod precision;
 mod rocks;
 mod split;
 mod support;

@@ -20,6 +20,8 @@ const INPUT_BYTES_MAX: usize = 4_096;
 /// The largest single allocation allowed: more than any such input needs, and far less than a length field can claim. A
 /// compressed ship batch needs the most, because its length prefix has two bytes.
 const REQUEST_BYTES_MAX: usize = 128 << 10;
+/// The same for HBase's filters. Compiling any regular expression with a Unicode class takes a table of fixed size.
+const FILTER_REQUEST_BYTES_MAX: usize = 1 << 20;
 
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
@@ -40,8 +42,12 @@ fn files(target: &str) -> BTreeMap<String, Vec<u8>> {
 /// Runs a decoder. A failure prints the input, so that it can be added to the corpus.
 fn reads((target, name, decode): &Decoder, input: &[u8]) -> bool {
     let (read, allocated) = memory::watch(|| catch_unwind(AssertUnwindSafe(|| decode(input))));
+    let allowed = match *target {
+        "hbase-filter" => FILTER_REQUEST_BYTES_MAX,
+        _ => REQUEST_BYTES_MAX,
+    };
     let failure = match read {
-        Ok(read) if allocated <= REQUEST_BYTES_MAX => return read,
+        Ok(read) if allocated <= allowed => return read,
         Ok(_) => format!("allocates {allocated} bytes in one request"),
         Err(_) => "panics".to_owned(),
     };

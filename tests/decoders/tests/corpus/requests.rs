@@ -182,6 +182,7 @@ fn changes_that_read() {
         predicate: filter(),
         on_match: mutations(),
         on_mismatch: mutations(),
+        if_unchanged: None,
         request_id: vec![7; 16].into(),
         epoch: 1,
         commit_deadline_ms: 0,
@@ -230,6 +231,7 @@ fn administration() {
         families: vec![family.clone()],
         split_at: vec!["k".into()],
         max_future_ms: 60_000,
+        precision: None,
         if_not_exists: true,
     };
     let alter = v1::AlterTableRequest {
@@ -245,6 +247,7 @@ fn administration() {
         max_future_ms: Some(60_000),
         max_rpo_ms: None,
         rpo_throttle: None,
+        precision: None,
     };
     let peer = v1::Peer {
         name: "west".into(),

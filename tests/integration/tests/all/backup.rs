@@ -136,6 +136,7 @@ async fn create_table(cluster: &TestCluster) -> Result<()> {
         .ttl(Duration::from_secs(30 * 86_400));
     let state = Family::new("state").max_versions(1);
     let spec = TableSpec::new(TABLE, [samples, state, Family::new("notes"), Family::new("blobs")])
+        .precision(tidemark_client::Precision::Milliseconds)
         .split_at(["d100"])
         .if_not_exists(true);
     cluster.clients[0].admin().create_table(spec).await?;
@@ -215,7 +216,7 @@ async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluste
             "{was:?} {is:?}"
         );
         ensure!(
-            (&was.split_at, was.max_future) == (&is.split_at, is.max_future),
+            (&was.split_at, was.max_future, was.precision) == (&is.split_at, is.max_future, is.precision),
             "{was:?} {is:?}"
         );
 

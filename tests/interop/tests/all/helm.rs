@@ -63,6 +63,8 @@ fn the_chart_passes_lint_and_rejects_bad_values() {
         ("tls.certManager.enabled=true", "issuerRef"),
         ("jobs.prune.enabled=true", "jobs.location"),
         ("jobs.verify.enabled=true", "jobs.tokenSecretName"),
+        ("hbase.enabled=true", "hbase.tlsSecretName"),
+        ("hbase.enabled=true,hbase.insecure=true", "hbase.tokenSecretName"),
     ] {
         let error = render(values).unwrap_err().to_string();
         assert!(error.contains(named), "{values}: {error}");
@@ -91,6 +93,31 @@ fn the_cron_jobs_have_the_names_that_the_alerts_expect_and_are_no_nodes() {
         object(&objects, "Service")["spec"]["selector"]
     );
     assert!(object(&objects, "ConfigMap")["data"]["job.sh"].is_string());
+}
+
+#[test]
+fn the_hbase_gateways_are_no_nodes_and_lack_the_key_of_one() {
+    for (values, flag) in [
+        ("hbase.tlsSecretName=t,hbase.identitiesSecretName=i", "--identities="),
+        ("hbase.insecure=true,hbase.tokenSecretName=t", "--insecure"),
+    ] {
+        let values = format!("{ALL_OPTIONS},hbase.enabled=true,{values}");
+        helm(&["lint", "--strict", CHART, "--set", &values]).unwrap();
+        let mut objects = render(&values).unwrap();
+        objects.retain(|object| object["metadata"]["name"] == "tidemark-hbase");
+        let pod = &object(&objects, "StatefulSet")["spec"]["template"];
+        assert_eq!(pod["metadata"]["labels"]["app.kubernetes.io/name"], "tidemark-hbase");
+        assert_eq!(
+            pod["metadata"]["labels"],
+            object(&objects, "Service")["spec"]["selector"]
+        );
+        assert!(pod["spec"]["containers"][0]["args"].to_string().contains(flag));
+        let from_the_nodes = &pod["spec"]["volumes"][0]["secret"]["items"];
+        assert_eq!(
+            from_the_nodes,
+            &serde_json::json!([{"key": "ca.crt", "path": "ca.crt"}])
+        );
+    }
 }
 
 #[test]

@@ -4,6 +4,8 @@
 
 mod console;
 mod haproxy;
+mod hbase;
+mod hbase_rate;
 mod helm;
 mod kafka;
 mod kafka_rate;

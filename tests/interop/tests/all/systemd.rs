@@ -77,6 +77,18 @@ fn the_unit_is_valid_and_hardened() -> Result<()> {
 }
 
 #[test]
+fn the_unit_of_the_hbase_gateway_is_valid_and_hardened() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("tidemark-hbase.service");
+    let unit = fs::read_to_string(format!("{DEPLOY}/systemd/tidemark-hbase.service"))?;
+    fs::write(&path, unit.replace("/usr/local/bin/tidemark-hbase", "/bin/true"))?;
+    let warnings = run(analyze().arg("verify").arg(&path))?;
+    ensure!(!warnings.contains("tidemark-hbase"), "{warnings}");
+    let security = ["security", "--offline=true", "--threshold=15"];
+    run(analyze().args(security).arg(&path)).map(drop)
+}
+
+#[test]
 fn the_timer_and_its_unit_are_valid() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for kind in ["service", "timer"] {

@@ -1,6 +1,6 @@
 //! `tidemark table alter`: changes a table's families, after confirming a change that deletes cells.
 
-use super::{FAMILY, families};
+use super::{FAMILY, families, precision_arg};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -8,7 +8,7 @@ use crate::syntax::family;
 use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, ValueEnum};
 use std::time::Duration;
-use tidemark_client::{Family, TableChange, TableInfo};
+use tidemark_client::{Family, Precision, TableChange, TableInfo};
 
 /// Add, change or drop column families, or change the table's settings
 #[derive(Debug, Args)]
@@ -40,6 +40,9 @@ pub(crate) struct Alter {
     /// How far a cell's timestamp may be ahead of the server's clock
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
+    /// Precision of the timestamps that the server assigns: us or ms
+    #[arg(long, value_name = "UNIT", value_parser = precision_arg)]
+    precision: Option<Precision>,
     /// The longest replication lag that the table tolerates, from 1s to 30d; none removes the limit
     #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
     max_rpo: Option<Limit>,
@@ -76,6 +79,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         .add_families(families(&alter.add_family)?)
         .drop_families(alter.drop_family)
         .max_future(alter.max_future)
+        .precision(alter.precision)
         .rpo_throttle(alter.on_max_rpo.map(|action| action == RpoAction::Throttle));
     change.max_rpo = alter.max_rpo.map(|limit| limit.0);
     let named = families(&alter.set_family)?;
@@ -164,6 +168,7 @@ mod tests {
             state: Default::default(),
             families: families(&["m:ttl=30d".into(), "v:max-versions=3".into()]).unwrap(),
             max_future: Duration::ZERO,
+            precision: Default::default(),
             max_rpo: None,
             rpo_throttle: false,
             tablets: 1,

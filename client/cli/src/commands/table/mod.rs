@@ -15,7 +15,7 @@ use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{Family, TableInfo, TableSpec};
+use tidemark_client::{Family, Precision, TableInfo, TableSpec};
 
 /// How many split points the table format shows.
 const SPLIT_POINTS_SHOWN: usize = 16;
@@ -82,6 +82,9 @@ pub(crate) struct Create {
     /// How far a cell's timestamp may be ahead of the server's clock [default: 1d]
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
+    /// Precision of the timestamps that the server assigns: us or ms [default: us]
+    #[arg(long, value_name = "UNIT", value_parser = precision_arg)]
+    precision: Option<Precision>,
     /// Succeed if the table already exists with the same families
     #[arg(long)]
     if_not_exists: bool,
@@ -195,7 +198,12 @@ fn spec(create: Create) -> Result<TableSpec> {
     Ok(TableSpec::new(create.table, families(&create.families)?)
         .split_at(split_at)
         .max_future(create.max_future)
+        .precision(create.precision)
         .if_not_exists(create.if_not_exists))
+}
+
+fn precision_arg(text: &str) -> std::result::Result<Precision, String> {
+    text.parse().map_err(|_| "use us or ms".to_owned())
 }
 
 fn families(texts: &[String]) -> Result<Vec<Family>> {
@@ -230,6 +238,7 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("tablets", table.tablets.into()),
         ("split_at", split_points(context.format, &table.split_at).into()),
         ("max_future", format_duration(table.max_future).into()),
+        ("precision", table.precision.to_string().into()),
         ("max_rpo", table.max_rpo.map(format_duration).into()),
         ("on_max_rpo", on_max_rpo.into()),
         ("revision", table.revision.into()),

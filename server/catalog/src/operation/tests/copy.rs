@@ -84,6 +84,7 @@ fn the_fence_and_schema_changes_follow_the_state() {
             set: Vec::new(),
             drop: Vec::new(),
             max_future_micros: None,
+            precision: None,
             max_rpo: Default::default(),
         };
         let refusal = fixture.run(alter).err().map(|error| error.reason());

@@ -16,6 +16,7 @@ fn linked() -> Fixture {
         families: vec![FamilySpec::new("m")],
         split_at: Vec::new(),
         max_future_micros: None,
+        precision: None,
         if_not_exists: false,
     };
     fixture.run(create).unwrap();

@@ -218,6 +218,7 @@ impl Fixture {
             set: Vec::new(),
             drop: Vec::new(),
             max_future_micros: None,
+            precision: None,
             max_rpo: crate::MaxRpoChange {
                 ms: Some(1_000),
                 throttle: Some(throttle),

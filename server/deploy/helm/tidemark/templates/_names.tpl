@@ -27,3 +27,9 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
+
+{{/* Not the labels of the nodes, or their Services and disruption budget would select the gateways. */}}
+{{- define "tidemark.hbaseSelector" -}}
+app.kubernetes.io/name: tidemark-hbase
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}

@@ -112,7 +112,8 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
         | SchemaChange::Compression(..)
         | SchemaChange::Columns(..)
         | SchemaChange::MaxFuture(_)
-        | SchemaChange::MaxRpo(_) => Ok(()),
+        | SchemaChange::MaxRpo(_)
+        | SchemaChange::Precision(_) => Ok(()),
     })
 }
 

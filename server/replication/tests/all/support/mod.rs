@@ -488,6 +488,7 @@ impl Region {
                 .map(|row| Bytes::copy_from_slice(row.as_bytes()))
                 .collect(),
             max_future_micros: None,
+            precision: None,
             if_not_exists: false,
         };
         self.catalog.execute(create).await.unwrap();
@@ -534,6 +535,7 @@ impl Region {
             set,
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
+            precision: None,
             max_rpo: Default::default(),
         }
     }

@@ -130,10 +130,11 @@ impl Proposer {
 
     fn with_times(&mut self, mut write: QueuedConditional) -> Result<QueuedConditional> {
         let attempt = &mut write.attempt;
+        attempt.clock_micros = self.shared.clock.now_micros();
         attempt.now_micros = if attempt.needs_timestamp() {
             self.timestamps.next_timestamp()?
         } else {
-            self.shared.clock.now_micros()
+            attempt.clock_micros
         };
         attempt.commit_ts = commit_ts_by(write.commit_deadline_ms, 1, &mut self.timestamps, &self.shared)?;
         attempt.request_id_params.expiry_ms = attempt
@@ -152,6 +153,7 @@ impl Proposer {
                 Decision::Later => later.push((write, responder, permit)),
                 Decision::Known(response) => reply(responder, response.map(Some)),
                 Decision::Fail(error) => responses.push((Err(error), responder, permit)),
+                Decision::Changed => responses.push((Ok(Bytes::new()), responder, permit)),
                 // Even if its caller has left meanwhile, because later attempts may depend on it.
                 Decision::Write(decided) => {
                     responses.push((response::body(&decided.response()), responder, permit));

@@ -4,7 +4,10 @@ use super::{EAST, WEST, active_passive, both_regions, eventually, expect_rows, p
 use anyhow::{Result, ensure};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use tidemark_client::{Client, Filter, Reason, RetryPolicy, Table};
+use tidemark_client::{
+    Client, Family, FamilyChange, Filter, Precision, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, Table,
+    TableChange, TimestampRange, Unchanged, ValueType,
+};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -12,6 +15,7 @@ use tokio::task::JoinHandle;
 
 const NAMES: [&str; 2] = ["east", "west"];
 /// One in each tablet.
+const UNTYPED: &str = "u";
 const COUNTERS: [&str; 2] = ["a", "z"];
 
 fn switch_to(region: &str) -> [&str; 6] {
@@ -86,6 +90,51 @@ async fn sum(table: &Table) -> Result<i64> {
     Ok(sum)
 }
 
+/// Makes one conditional write of each kind from a new client, always with the same request IDs (INV-110).
+async fn write_once(cluster: &TestCluster) -> Result<(i64, bool, Unchanged)> {
+    let options = both_regions(cluster).retry(RetryPolicy::default().deadline(TIMEOUT));
+    let table = Client::connect(options.build()?).await?.table(TABLE);
+    let [counter, lock, replacement] = [1u8, 2, 3].map(|n| table.with_request_id([n; 16].into()));
+    let count = counter.increment_binary("once", UNTYPED, "n", 5).await?;
+    let take = RowMutation::new("lock").put(UNTYPED, "owner", SERVER_TIMESTAMP, "me");
+    let was_taken = lock
+        .check_and_mutate("lock", None, RowMutation::new("lock"), take)
+        .await?;
+    let read = table.get_for_update("once", Filter::new()).await?;
+    let replace = RowMutation::new("once")
+        .delete_row(TimestampRange::THROUGH_SERVER_TIME)
+        .put(UNTYPED, "read", SERVER_TIMESTAMP, format!("{read:?}"));
+    let outcome = replacement
+        .mutate_if_unchanged(Filter::new(), read.as_ref(), replace)
+        .await?;
+    let Unchanged::Applied { wrote: true, cells } = &outcome else {
+        anyhow::bail!("{outcome:?}");
+    };
+    let row = table.get_for_update("once", Filter::new()).await?;
+    ensure!(row.as_ref().is_some_and(|row| row.cells == *cells), "{row:?}");
+    ensure!(cells[0].timestamp.as_micros() % 1_000 == 0, "{cells:?}");
+    Ok((count, was_taken, outcome))
+}
+
+/// A client that has cached a column's old type must not see a change for ever.
+async fn confirm_a_retyped_cell(cluster: &TestCluster, region: usize) -> Result<()> {
+    let admin = cluster.clients[region].admin();
+    let add = TableChange::default().add_families([Family::typed("t", ValueType::Float64)]);
+    admin.alter_table(TABLE, add).await?;
+    let table = Client::connect(both_regions(cluster).build()?).await?.table(TABLE);
+    table.put("typed", "t", "x", SERVER_TIMESTAMP, 2.0).await?;
+    let retype = FamilyChange::new("t").column_types([(b"x".to_vec(), ValueType::Int64)]);
+    admin
+        .alter_table(TABLE, TableChange::default().set_families([retype]))
+        .await?;
+    wait_for("an unchanged row", TIMEOUT, || async {
+        let read = table.get_for_update("typed", Filter::new()).await?;
+        let confirm = table.mutate_if_unchanged(Filter::new(), read.as_ref(), RowMutation::new("typed"));
+        Ok((confirm.await? != Unchanged::Changed).then_some(()))
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twenty_switchovers_under_increments_give_the_exact_sum() {
     run_test(async {
@@ -116,6 +165,17 @@ async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
         west.rejected(&put, 1, &["NOT_PRIMARY", "east"]).await?;
         west.rejected(&increment, 1, &["NOT_PRIMARY", "east"]).await?;
 
+        east.ok(&["table", "alter", TABLE, "--precision", "ms", "--add-family", UNTYPED])
+            .await?;
+        let first = write_once(&cluster).await?;
+        ensure!((first.0, first.1) == (5, false), "{first:?}");
+        ensure!(write_once(&cluster).await? == first);
+        wait_for("the precision in west", TIMEOUT, || async {
+            let table = cluster.clients[WEST].admin().get_table(TABLE).await?;
+            Ok((table.precision == Precision::Milliseconds).then_some(()))
+        })
+        .await?;
+
         let increments = Increments::start(&cluster).await?;
         eventually(&west, &["dr", "mode", TABLE, "active-active"]).await?;
         west.ok(&put).await?;
@@ -125,12 +185,14 @@ async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
         eventually(&east, &switch_to("west")).await?;
         east.ok(&put).await?;
         east.rejected(&increment, 1, &["NOT_HOME", "west"]).await?;
+        ensure!(write_once(&cluster).await? == first, "the new home wrote again");
         increments.wait_progress().await?;
 
         eventually(&east, &["dr", "mode", TABLE, "active-passive", "--yes"]).await?;
         east.rejected(&put, 1, &["NOT_PRIMARY", "west"]).await?;
         increments.wait_progress().await?;
-        increments.finish(&cluster).await
+        increments.finish(&cluster).await?;
+        confirm_a_retyped_cell(&cluster, WEST).await
     })
     .await;
 }

@@ -1,0 +1,42 @@
+//! Bounded retries. A failure counts as transient unless it says otherwise.
+
+use crate::exception::Exception;
+use crate::limits::{MIGRATION_BACKOFF_MAX, MIGRATION_BACKOFF_MIN, MIGRATION_RETRY_DEADLINE};
+use anyhow::{Error, Result, bail};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A failure that no retry can cure.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Permanent(pub(crate) String);
+
+/// The failures since the last progress.
+#[derive(Debug, Default)]
+pub(crate) struct Retry {
+    since: Option<Instant>,
+    pause: Duration,
+}
+
+impl Retry {
+    /// Waits before the next attempt, or returns the error if there should be none.
+    pub(crate) async fn back_off(&mut self, error: Error) -> Result<()> {
+        let exception = error.downcast_ref::<Exception>();
+        if error.is::<Permanent>() || exception.is_some_and(|exception| !exception.class.is_retryable()) {
+            return Err(error);
+        }
+        if self.since.get_or_insert_with(Instant::now).elapsed() > MIGRATION_RETRY_DEADLINE {
+            bail!(
+                "no progress for {}: {error:#}\nnext: check that both clusters are healthy and the table is enabled",
+                humantime::format_duration(MIGRATION_RETRY_DEADLINE)
+            );
+        }
+        self.pause = (self.pause * 2).clamp(MIGRATION_BACKOFF_MIN, MIGRATION_BACKOFF_MAX);
+        // A region that moves causes a few failures, which are not worth a message.
+        if self.pause == MIGRATION_BACKOFF_MAX {
+            eprintln!("retrying: {error:#}");
+        }
+        tokio::time::sleep(self.pause).await;
+        Ok(())
+    }
+}

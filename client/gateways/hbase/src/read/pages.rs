@@ -1,0 +1,357 @@
+//! [`Pages`]: the rows of a table in HBase's order, from a series of Tidemark scans with row limits.
+//!
+//! The limits keep a short scan from prefetching, and let the server finish a scan before the client asks for more.
+//! They grow as the scanner proceeds. Splits and failures within a page are the Tidemark client's business.
+//!
+//! The position is the last complete row and the last cell after it, so a scan can be replaced at any time: to seek,
+//! to learn a new family, or to read more versions. [`Pages::next`] may be cancelled at every `await`.
+
+use super::selection::{families, is_ordered, may_lack_versions, storable, to_filter};
+use crate::catalog::{Catalog, MappedTable};
+use crate::cell::Cell;
+use crate::exception::{Exception, Result};
+use crate::filter::{Pushdown, Skip, successor};
+use crate::limits::{
+    SCAN_FIRST_PAGE_ROWS_MAX, SCAN_PAGE_BYTES, SCAN_SEEK_BYTES, SCAN_SORT_BYTES_MAX, SCAN_STREAM_BYTES_MAX,
+};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+use tidemark_client::{ChunkScan, Row, RowChunk, RowRange, ScanRequest};
+
+/// Consecutive cells of one row. Every row ends with a piece that says so, which may be empty.
+pub(super) struct Piece {
+    pub(super) row: Bytes,
+    pub(super) cells: Vec<Cell>,
+    pub(super) ends_row: bool,
+}
+
+pub(super) struct Pages {
+    table: Arc<MappedTable>,
+    pushdown: Pushdown,
+    /// The selected families by their names in HBase, and whether Tidemark has them in that order.
+    families: Vec<Bytes>,
+    is_ordered: bool,
+    /// Why the table must be loaded again before the next page.
+    unknown_family: Option<Exception>,
+    reversed: bool,
+    rows: RowRange,
+    last_row: Option<Bytes>,
+    open_row: Option<OpenRow>,
+    page: Option<Page>,
+    pace: Pace,
+    is_exhausted: bool,
+}
+
+struct Page {
+    chunks: ChunkScan,
+    rows_left: u64,
+}
+
+/// A row of which more is expected.
+#[derive(Default)]
+struct OpenRow {
+    key: Bytes,
+    /// The last cell that was delivered.
+    last: Option<Cell>,
+    /// Its cells so far, if they must be sorted.
+    unsorted: Vec<tidemark_client::Cell>,
+    unsorted_bytes: u64,
+    /// If it is too long to sort, the families that remain to be read. Each is a separate scan.
+    families: Option<VecDeque<Bytes>>,
+    is_unwanted: bool,
+}
+
+/// Decides the size of pages, and when a seek is cheaper than reading on.
+#[derive(Default)]
+struct Pace {
+    /// Since the start or the last seek.
+    rows: u64,
+    bytes: u64,
+    has_sought: bool,
+    /// The value of `bytes` when the matcher last wanted what came next.
+    wanted_bytes: u64,
+}
+
+impl Pages {
+    /// Fails if the table lacks a selected family.
+    pub(super) fn new(table: Arc<MappedTable>, pushdown: Pushdown, rows: &RowRange, reversed: bool) -> Result<Pages> {
+        let mut pages = Pages {
+            rows: rows.intersect(&pushdown.rows),
+            table,
+            pushdown,
+            families: Vec::new(),
+            is_ordered: true,
+            unknown_family: None,
+            reversed,
+            last_row: None,
+            open_row: None,
+            page: None,
+            pace: Pace::default(),
+            is_exhausted: false,
+        };
+        pages.select_families()?;
+        Ok(pages)
+    }
+
+    /// `rows_wanted` is how many rows the caller would need if its filter accepted them all.
+    pub(super) async fn next(&mut self, catalog: &Catalog, rows_wanted: usize) -> Result<Option<Piece>> {
+        loop {
+            if self.open_row.as_ref().is_some_and(|row| row.is_unwanted) {
+                return Ok(self.end_row(Vec::new()));
+            }
+            if self.unknown_family.is_some() {
+                let table = catalog.reload(&self.table.name).await?;
+                self.replace_table(table)?;
+            }
+            if self.page.is_none() && !self.is_exhausted {
+                self.page = self.open_page(rows_wanted as u64)?;
+            }
+            let chunk = match &mut self.page {
+                Some(page) => page.chunks.try_next().await?,
+                None => return Ok(self.end_row(Vec::new())),
+            };
+            let piece = match chunk {
+                Some(chunk) => self.receive(chunk),
+                None => self.end_page(),
+            };
+            if piece.is_some() {
+                return Ok(piece);
+            }
+        }
+    }
+
+    pub(super) fn last_family(&self) -> &[u8] {
+        self.families.last().map(|name| &name[..]).unwrap_or_default()
+    }
+
+    /// Learns, after each piece, what the caller does not need. It may be delivered all the same.
+    pub(super) fn skip(&mut self, skip: Option<Skip>) {
+        let Some(skip) = skip else {
+            self.pace.wanted_bytes = self.pace.bytes;
+            return;
+        };
+        // Leaving a row gives up the rows behind it in the page, which are wanted.
+        let bytes_min = if skip == Skip::RestOfRow {
+            SCAN_PAGE_BYTES
+        } else {
+            SCAN_SEEK_BYTES
+        };
+        if self.pace.bytes - self.pace.wanted_bytes < bytes_min {
+            return;
+        }
+        self.drop_page();
+        if let Some(row) = &mut self.open_row {
+            row.is_unwanted = true;
+        }
+        if let Skip::To(row) = skip {
+            let (start, end) = if self.reversed {
+                (Bytes::new(), Some(successor(&row)))
+            } else {
+                (row, None)
+            };
+            self.rows = self.rows.intersect(&RowRange { start, end });
+            self.pace = Pace::default();
+            self.pace.has_sought = true;
+        }
+    }
+
+    /// Gives up what has been prefetched, unless a row would have to be read again.
+    pub(super) fn release(&mut self) {
+        if self.open_row.is_none() {
+            self.drop_page();
+        }
+    }
+
+    /// An estimate of what it buffers.
+    pub(super) fn memory(&self) -> usize {
+        let expected = |page: &Page| page.rows_left.saturating_mul(self.pace.row_bytes());
+        let bytes = match &self.open_row {
+            Some(row) => SCAN_STREAM_BYTES_MAX + row.unsorted_bytes,
+            None => self.page.as_ref().map_or(0, expected).min(SCAN_STREAM_BYTES_MAX),
+        };
+        bytes as usize
+    }
+
+    fn select_families(&mut self) -> Result<()> {
+        let selected = families(&self.table, &self.pushdown)?;
+        self.is_ordered = is_ordered(&selected);
+        self.families = selected.iter().map(|family| family.hbase_name.clone()).collect();
+        Ok(())
+    }
+
+    fn replace_table(&mut self, table: Arc<MappedTable>) -> Result<()> {
+        let known = mem::take(&mut self.families);
+        self.table = table;
+        self.select_families()?;
+        let error = self.unknown_family.take().filter(|_| self.families == known);
+        error.map_or(Ok(()), Err)
+    }
+
+    /// `None` if no rows remain.
+    fn open_page(&self, rows_wanted: u64) -> Result<Option<Page>> {
+        let by_family = (self.open_row.as_ref()).and_then(|row| Some((&row.key, row.families.as_ref()?.front()?)));
+        let (rows, filter, rows_left) = if let Some((key, family)) = by_family {
+            let mut pushdown = self.pushdown.clone();
+            let qualifiers = pushdown.columns.remove(family).unwrap_or_default();
+            pushdown.columns = [(family.clone(), qualifiers)].into();
+            (RowRange::row(key), to_filter(&self.table, &pushdown)?, 1)
+        } else {
+            let (start, end) = match &self.last_row {
+                Some(row) if !self.reversed => (successor(row), None),
+                row => (Bytes::new(), row.clone()),
+            };
+            let rows = storable(self.rows.intersect(&RowRange { start, end }));
+            let limit = self.pace.page_rows(rows_wanted.min(self.pushdown.rows_max));
+            (rows, to_filter(&self.table, &self.pushdown)?, limit)
+        };
+        if rows.is_empty() {
+            return Ok(None);
+        }
+        // The scan may fail over, because an HBase client would otherwise do the same by opening a new scanner.
+        let request = ScanRequest::range(rows).filter(filter).limit(rows_left);
+        let chunks = self
+            .table
+            .table
+            .scan_chunks(request.reverse(self.reversed).failover(true));
+        Ok(Some(Page { chunks, rows_left }))
+    }
+
+    fn drop_page(&mut self) {
+        self.page = None;
+        if let Some(row) = &mut self.open_row {
+            (row.unsorted, row.unsorted_bytes) = (Vec::new(), 0);
+        }
+    }
+
+    /// A page has ended before its limit, or has been one family of a row.
+    fn end_page(&mut self) -> Option<Piece> {
+        self.drop_page();
+        let Some(row) = &mut self.open_row else {
+            self.is_exhausted = true;
+            return None;
+        };
+        if let Some(families) = &mut row.families {
+            families.pop_front();
+            return if families.is_empty() {
+                self.end_row(Vec::new())
+            } else {
+                None
+            };
+        }
+        self.break_off_row()
+    }
+
+    /// The rest of the open row was deleted while the scan was interrupted. Unless part of the row has been delivered,
+    /// the next page reads what is left of it.
+    fn break_off_row(&mut self) -> Option<Piece> {
+        self.drop_page();
+        self.open_row.take_if(|row| row.last.is_none());
+        self.end_row(Vec::new())
+    }
+
+    fn receive(&mut self, chunk: RowChunk) -> Option<Piece> {
+        if self.open_row.as_ref().is_some_and(|row| row.key != chunk.row.key) {
+            return self.break_off_row();
+        }
+        let Row { key, mut cells, .. } = chunk.row;
+        let size = |cell: &tidemark_client::Cell| size_of_val(cell) + cell.qualifier.len() + cell.value.len();
+        let bytes = (key.len() + cells.iter().map(size).sum::<usize>()) as u64;
+        self.pace.bytes += bytes;
+        let row = self.open_row.get_or_insert_with(|| OpenRow {
+            key: key.clone(),
+            ..OpenRow::default()
+        });
+        let is_by_family = row.families.is_some();
+        if !self.is_ordered && !is_by_family {
+            row.unsorted.append(&mut cells);
+            row.unsorted_bytes += bytes;
+            if chunk.continues {
+                if row.unsorted_bytes > SCAN_SORT_BYTES_MAX {
+                    row.families = Some(self.families.iter().cloned().collect());
+                    self.drop_page();
+                }
+                return None;
+            }
+            cells = mem::take(&mut row.unsorted);
+        }
+        let Some(cells) = self.convert(Row::new(key.clone(), cells)) else {
+            self.drop_page();
+            return None;
+        };
+        if !chunk.continues && !is_by_family {
+            return self.end_row(cells);
+        }
+        self.open_row.as_mut()?.last = Some(cells.last()?.clone());
+        Some(Piece {
+            row: key,
+            cells,
+            ends_row: false,
+        })
+    }
+
+    /// The cells that have not been delivered yet, or `None` if the row must be read again in another way.
+    fn convert(&mut self, row: Row) -> Option<Vec<Cell>> {
+        let cells_read = row.cells.len();
+        let converted = self.table.to_cells(row);
+        let mut cells = converted.map_err(|error| self.unknown_family = Some(error)).ok()?;
+        if let Some(last) = self.open_row.as_ref().and_then(|row| row.last.as_ref()) {
+            // This also drops the older versions of a millisecond that has begun in the previous chunk.
+            cells.drain(..cells.partition_point(|cell| cell.cmp_in_row(last).is_le()));
+        }
+        if may_lack_versions(&self.pushdown, cells_read, cells.len()) {
+            self.pushdown.latest = None;
+            return None;
+        }
+        Some(cells)
+    }
+
+    fn end_row(&mut self, cells: Vec<Cell>) -> Option<Piece> {
+        let row = self.open_row.take()?.key;
+        self.last_row = Some(row.clone());
+        self.pace.rows += 1;
+        if let Some(page) = &mut self.page {
+            page.rows_left -= 1;
+            if page.rows_left == 0 {
+                self.drop_page();
+            }
+        }
+        let ends_row = true;
+        Some(Piece { row, cells, ends_row })
+    }
+}
+
+impl Pace {
+    fn row_bytes(&self) -> u64 {
+        self.bytes.checked_div(self.rows).unwrap_or(0)
+    }
+
+    /// A scan that has gone far probably goes further, and one that seeks will probably seek again.
+    fn page_rows(&self, rows_wanted: u64) -> u64 {
+        let first = SCAN_FIRST_PAGE_ROWS_MAX / if self.has_sought { 8 } else { 1 };
+        let by_size = SCAN_PAGE_BYTES.checked_div(self.row_bytes()).unwrap_or(u64::MAX);
+        let rows_max = first.max(8 * self.rows).min(by_size);
+        rows_wanted.max(2 * self.rows).min(rows_max).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_begin_as_small_as_the_request_and_grow_up_to_a_size() {
+        let after = |rows, row_bytes: u64| Pace {
+            rows,
+            bytes: rows * row_bytes,
+            ..Pace::default()
+        };
+        assert_eq!(after(0, 0).page_rows(10), 10);
+        assert_eq!(after(0, 0).page_rows(u64::MAX), SCAN_FIRST_PAGE_ROWS_MAX);
+        assert_eq!(after(10, 100).page_rows(1), 20);
+        assert_eq!(after(1 << 20, 1 << 10).page_rows(1), SCAN_PAGE_BYTES >> 10);
+        assert_eq!(after(3, 1 << 30).page_rows(100), 1);
+    }
+}

@@ -1,0 +1,81 @@
+//! Turns a [`Pushdown`] into a Tidemark filter. What exceeds Tidemark's limits is left to the matcher.
+
+use crate::catalog::{MappedFamily, MappedTable};
+use crate::exception::Result;
+use crate::filter::{Pushdown, successor};
+use bytes::Bytes;
+use tidemark_base::limits::{
+    NAME_BYTES_MAX, QUALIFIER_BYTES_MAX, READ_FILTER_BYTES_MAX, READ_RANGES_MAX, ROW_BYTES_MAX,
+};
+use tidemark_client::{Filter, RowRange, Timestamp, TimestampRange};
+
+/// The families that a read selects, in HBase's order.
+pub(super) fn families<'a>(table: &'a MappedTable, pushdown: &Pushdown) -> Result<Vec<&'a MappedFamily>> {
+    if pushdown.columns.is_empty() {
+        return Ok(table.families.iter().collect());
+    }
+    pushdown.columns.keys().map(|name| table.family(name)).collect()
+}
+
+/// Whether Tidemark returns these families in the same order. Escaping a name can move it.
+pub(super) fn is_ordered(families: &[&MappedFamily]) -> bool {
+    families.is_sorted_by(|a, b| a.name <= b.name)
+}
+
+pub(super) fn to_filter(table: &MappedTable, pushdown: &Pushdown) -> Result<Filter> {
+    // Without a list of families, a read also finds one that is newer than `table`.
+    let (mut whole, mut columns) = (Vec::new(), Vec::new());
+    let qualifiers = || pushdown.columns.values().flatten();
+    let bytes: usize = qualifiers().map(|name| name.len() + 2 * NAME_BYTES_MAX).sum();
+    let is_exact = (bytes < READ_FILTER_BYTES_MAX / 2 && qualifiers().count() <= READ_RANGES_MAX)
+        && qualifiers().all(|name| name.len() <= QUALIFIER_BYTES_MAX);
+    for (family, qualifiers) in &pushdown.columns {
+        let family = table.family(family)?.name.as_str();
+        if is_exact && !qualifiers.is_empty() {
+            columns.extend(qualifiers.iter().map(|qualifier| (family, qualifier)));
+        } else {
+            whole.push(family);
+        }
+    }
+    let mut filter = Filter::new().families(whole).timestamps(timestamps(pushdown));
+    let range = &pushdown.qualifiers;
+    let longest = range.start.len().max(range.end.as_ref().map_or(0, Bytes::len));
+    if !columns.is_empty() {
+        filter = filter.columns(columns);
+    } else if *range != RowRange::all() && !range.is_empty() && longest <= QUALIFIER_BYTES_MAX {
+        filter = filter.qualifier_range(&range.start, range.end.as_deref());
+    }
+    if let Some(versions) = pushdown.latest {
+        filter = filter.latest(versions);
+    }
+    if pushdown.is_first_cell_only && is_exact && is_ordered(&families(table, pushdown)?) {
+        filter = filter.cells_per_row(1);
+    }
+    Ok(filter)
+}
+
+/// Whether `latest` may have cut off versions that the client wants, because some of those that it has counted were
+/// in the same millisecond and so became one.
+pub(super) fn may_lack_versions(pushdown: &Pushdown, cells_read: usize, cells_kept: usize) -> bool {
+    cells_kept < cells_read && pushdown.latest.is_some_and(|versions| versions > 1)
+}
+
+/// The same rows, with bounds that Tidemark accepts. HBase allows longer keys.
+pub(super) fn storable(rows: RowRange) -> RowRange {
+    let shorten = |key: Bytes| match key.len() {
+        0..=ROW_BYTES_MAX => key,
+        _ => successor(&key[..ROW_BYTES_MAX]),
+    };
+    RowRange {
+        start: shorten(rows.start),
+        end: rows.end.map(shorten),
+    }
+}
+
+fn timestamps(pushdown: &Pushdown) -> TimestampRange {
+    let time = &pushdown.time_ms;
+    TimestampRange {
+        start: (time.start > 0).then(|| Timestamp::from_millis(time.start)),
+        end: (time.end < i64::MAX).then(|| Timestamp::from_millis(time.end)),
+    }
+}

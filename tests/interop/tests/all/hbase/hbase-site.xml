@@ -1,0 +1,19 @@
+<!-- A standalone HBase on loopback. server.rs fills in the directory and ZooKeeper's port. -->
+<configuration>
+  <property><name>hbase.rootdir</name><value>file://{dir}/root</value></property>
+  <property><name>hbase.tmp.dir</name><value>{dir}/tmp</value></property>
+  <property><name>hbase.unsafe.stream.capability.enforce</name><value>false</value></property>
+  <property><name>hbase.localcluster.assign.random.ports</name><value>true</value></property>
+  <property><name>hbase.master.info.port</name><value>-1</value></property>
+  <property><name>hbase.regionserver.info.port</name><value>-1</value></property>
+  <property><name>hbase.master.hostname</name><value>localhost</value></property>
+  <property><name>hbase.unsafe.regionserver.hostname</name><value>localhost</value></property>
+  <property><name>hbase.master.ipc.address</name><value>127.0.0.1</value></property>
+  <property><name>hbase.regionserver.ipc.address</name><value>127.0.0.1</value></property>
+  <property><name>hbase.zookeeper.quorum</name><value>127.0.0.1</value></property>
+  <property><name>hbase.zookeeper.property.clientPort</name><value>{port}</value></property>
+  <property><name>hbase.zookeeper.property.clientPortAddress</name><value>127.0.0.1</value></property>
+  <property><name>hbase.zookeeper.property.dataDir</name><value>{dir}/zookeeper</value></property>
+  <property><name>hbase.master.wait.on.regionservers.timeout</name><value>500</value></property>
+  <property><name>zookeeper.session.timeout</name><value>120000</value></property>
+</configuration>
