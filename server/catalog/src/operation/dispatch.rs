@@ -154,12 +154,7 @@ impl CatalogState {
                 plan,
                 create,
             } => {
-                let join = sync_round::Join {
-                    table,
-                    round: *round,
-                    plan,
-                    now_ms: now.ms,
-                };
+                let join = sync_round::Join::new(table, *round, plan, now.ms);
                 sync_round::join(self, &join, create.as_ref())
             }
             Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),

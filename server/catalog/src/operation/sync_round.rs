@@ -19,10 +19,21 @@ use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 
 /// The round of a `Command::JoinRound`.
 pub(crate) struct Join<'a> {
-    pub(crate) table: &'a str,
-    pub(crate) round: u64,
-    pub(crate) plan: &'a RoundPlan,
-    pub(crate) now_ms: u64,
+    table: &'a str,
+    round: u64,
+    plan: &'a RoundPlan,
+    now_ms: u64,
+}
+
+impl<'a> Join<'a> {
+    pub(crate) fn new(table: &'a str, round: u64, plan: &'a RoundPlan, now_ms: u64) -> Join<'a> {
+        Join {
+            table,
+            round,
+            plan,
+            now_ms,
+        }
+    }
 }
 
 /// Creates the table, binds the peers and replaces the links in one step, so that no client sees an empty table that
