@@ -60,6 +60,9 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-response", "cells", |b| {
         apply_response(b, |body| response::decode_cells(body).is_ok())
     }),
+    ("tablet-response", "unchanged", |b| {
+        apply_response(b, |body| response::decode_unchanged(body).is_ok())
+    }),
 ];
 
 fn owned(bytes: &[u8]) -> Bytes {
