@@ -99,8 +99,11 @@ pub(crate) const TABLE_LOAD_INTERVAL_MIN: Duration = Duration::from_millis(10);
 pub(crate) const TABLE_LOAD_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a load waits for the state table before it keeps the last known state.
 pub(crate) const STATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a standby Tidemark region is asked for a table that the preferred one lacks.
-pub(crate) const STANDBY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long another Tidemark region is asked for a table that the active one lacks. A client that waits for the
+/// location of one table cannot look up any other.
+pub(crate) const OTHER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the preferred Tidemark region is not asked again after that.
+pub(crate) const OTHER_LOOKUP_BACKOFF: Duration = Duration::from_secs(5);
 /// How long loads leave the state table alone after access was denied. Each denial is slow, and is audited.
 pub(crate) const STATE_DENIED_BACKOFF: Duration = Duration::from_secs(30);
 /// How long the sizes of regions are waited for. They are only estimates for planning jobs.

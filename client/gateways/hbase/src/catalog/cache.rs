@@ -171,7 +171,8 @@ impl<T: Send + Sync + 'static> Load<T> {
 /// Whether the result tells something about the table, as opposed to Tidemark's health.
 fn is_answer<T>(result: &Result<T>) -> bool {
     let error = result.as_ref().err();
-    error.is_none_or(|error| matches!(error.class, Class::TableNotFound | Class::AccessDenied))
+    let answers = [Class::TableNotFound, Class::AccessDenied, Class::NotServingRegion];
+    error.is_none_or(|error| answers.contains(&error.class))
 }
 
 #[cfg(test)]

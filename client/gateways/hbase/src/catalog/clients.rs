@@ -4,10 +4,13 @@
 //! share a gateway, and their tables start unreplicated. Those therefore have a client of their own, so that they
 //! cannot hold back the replicated ones.
 
-use crate::exception::Result;
-use crate::limits::STANDBY_LOOKUP_TIMEOUT;
+use crate::exception::{Class, Exception, Result};
+use crate::limits::{OTHER_LOOKUP_BACKOFF, OTHER_LOOKUP_TIMEOUT};
 use crate::names::TableName;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tidemark_client::{Admin, Client, ClientError, ClientOptions, Reason, Table, TableInfo};
+use tokio::time::{Instant, timeout};
 
 /// The index of the Tidemark region at `--address`. Tables are created there.
 pub(super) const PREFERRED: usize = 0;
@@ -18,6 +21,8 @@ pub(crate) struct Clients {
     /// For everything but the cells of unreplicated tables.
     pub(crate) main: Client,
     unreplicated: Client,
+    /// When the preferred Tidemark region last left a lookup unanswered after a failover.
+    silent_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Clients {
@@ -28,7 +33,11 @@ impl Clients {
             let client = Client::connect(options).await?;
             (client.clone(), client)
         };
-        Ok(Clients { main, unreplicated })
+        Ok(Clients {
+            main,
+            unreplicated,
+            silent_at: Arc::default(),
+        })
     }
 
     /// The index of the Tidemark region that the main client uses.
@@ -56,7 +65,7 @@ impl Clients {
     }
 
     /// The table, and the Tidemark region that has it. An application may create a table that is reported missing, so
-    /// the answer of the active Tidemark region is not enough.
+    /// the answer of the active Tidemark region is not enough. Fails with `NotServingRegion` if nobody can tell.
     pub(super) async fn find(&self, name: &TableName) -> Result<Option<(TableInfo, usize)>> {
         let (admin, name) = (self.main.admin(), name.to_tidemark()?);
         let found = lookup(&admin, &name).await?;
@@ -65,19 +74,34 @@ impl Clients {
             return Ok(Some((info, active)));
         }
         if active != PREFERRED {
-            let found = lookup(&admin.in_region_at(PREFERRED)?, &name).await?;
-            return Ok(found.map(|info| (info, PREFERRED)));
+            return Ok(self.in_preferred(&name).await?.map(|info| (info, PREFERRED)));
         }
         // The preferred one may be empty because it is being rebuilt. A standby that is down must not stop all DDL.
         for region in self.other_regions() {
             let standby = admin.in_region_at(region)?;
-            if let Ok(Ok(Some(info))) = tokio::time::timeout(STANDBY_LOOKUP_TIMEOUT, lookup(&standby, &name)).await
+            if let Ok(Ok(Some(info))) = timeout(OTHER_LOOKUP_TIMEOUT, lookup(&standby, &name)).await
                 && !info.peers.is_empty()
             {
                 return Ok(Some((info, region)));
             }
         }
         Ok(None)
+    }
+
+    async fn in_preferred(&self, name: &str) -> Result<Option<TableInfo>> {
+        let (admin, silent_at) = (self.main.admin().in_region_at(PREFERRED)?, *self.silent_at.lock());
+        if silent_at.is_none_or(|at| at.elapsed() >= OTHER_LOOKUP_BACKOFF) {
+            match timeout(OTHER_LOOKUP_TIMEOUT, lookup(&admin, name)).await {
+                Ok(found) => return found,
+                Err(_) => *self.silent_at.lock() = Some(Instant::now()),
+            }
+        }
+        let message = format!(
+            "the gateway has failed over to the Tidemark region {}, which has no table {name}, and the one at \
+             --address does not respond; wait for it, or if it is lost, give the surviving one as --address",
+            self.main.active_region()
+        );
+        Err(Exception::new(Class::NotServingRegion, message))
     }
 
     fn other_regions(&self) -> std::ops::Range<usize> {

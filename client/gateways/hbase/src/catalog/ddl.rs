@@ -59,8 +59,11 @@ impl Catalog {
             attributes,
         } = Definition::of(schema)?;
         self.namespace(&name.namespace).await?;
-        if self.clients.find(&name).await?.is_some() {
-            return Err(Exception::new(Class::TableExists, name.to_string()));
+        match self.clients.find(&name).await {
+            Ok(None) => {}
+            Ok(Some(_)) => return Err(Exception::new(Class::TableExists, name.to_string())),
+            Err(error) if error.class == Class::NotServingRegion => return Err(Exception::invalid(error.message)),
+            Err(error) => return Err(error),
         }
         // Anywhere else, the table would be lost to gateways that have not failed over.
         let (store, stored_name) = (Store::of_region(&self.clients, PREFERRED)?, name.to_tidemark()?);

@@ -91,8 +91,9 @@ impl Catalog {
             return Ok(Vec::new());
         };
         match self.rows_of(&name, Freshness::Current, span, rows_max).await {
-            // Clients retry a failed search for a row's region for minutes. They do not retry the request that follows.
-            Err(error) if error.class == Class::AccessDenied && span.reverse => {
+            // Clients retry a failed search for a row's region for minutes, under a lock that all tables share. So the
+            // request that follows reports the error.
+            Err(error) if matches!(error.class, Class::AccessDenied | Class::NotServingRegion) && span.reverse => {
                 let source = Source {
                     name: &name,
                     regions: &Bounds::of_table(&[]),

@@ -210,7 +210,7 @@ impl Store {
             Err(error) if error.reason() == Reason::TableNotFound && self.region == PREFERRED => Ok(T::default()),
             Err(error) if error.reason() == Reason::TableNotFound => Err(Exception::invalid(format!(
                 "the gateway has failed over to the Tidemark region {}, which lacks the table {STATE_TABLE}; wait for \
-                 the failback and then replicate that table, or list this region first",
+                 the failback and then replicate that table, or give this region as --address",
                 error.region()
             ))),
             result => result.map_err(explained),

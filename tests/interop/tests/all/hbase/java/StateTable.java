@@ -4,6 +4,7 @@
 import static org.apache.hadoop.hbase.util.Bytes.toBytes;
 
 import org.apache.hadoop.hbase.DoNotRetryIOException;
+import org.apache.hadoop.hbase.NotServingRegionException;
 import org.apache.hadoop.hbase.TableName;
 import org.apache.hadoop.hbase.client.Admin;
 import org.apache.hadoop.hbase.client.Connection;
@@ -35,13 +36,16 @@ final class StateTable {
             Check.fails(DoNotRetryIOException.class, "disabling without the state", () -> admin.disableTable(name));
 
             // The unreplicated table is out of reach. It must not seem to be missing, nor be created a second time.
-            System.setProperty("hbase.client.retries.number", "0");
-            System.setProperty("hbase.rpc.timeout", "2000");
-            Admin impatient = Check.connect(arguments[0]).getAdmin();
             TableName scratch = TableName.valueOf("scratch");
-            Check.that(impatient.tableExists(scratch), "the unreplicated table still exists");
             var descriptor = Check.describe("scratch", 1, "d");
-            Check.fails(Exception.class, "creating it again", () -> impatient.createTable(descriptor));
+            Check.fails(DoNotRetryIOException.class, "creating it again", () -> admin.createTable(descriptor));
+            // A lookup that failed or waited would keep the client from locating any other table.
+            later.getRegionLocator(scratch).getRegionLocation(D, true);
+            System.setProperty("hbase.client.retries.number", "1");
+            Connection impatient = Check.connect(arguments[0]);
+            Class<NotServingRegionException> offline = NotServingRegionException.class;
+            Check.fails(offline, "looking for it", () -> impatient.getAdmin().tableExists(scratch));
+            Check.fails(offline, "reading it", () -> impatient.getTable(scratch).get(new Get(D)));
         });
     }
 }
