@@ -20,13 +20,19 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the rest of a request may take to arrive, and a response to be written. Both hold memory meanwhile.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the process, or the reader of a connection, may pause before the requests in its sockets count as stale.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(3);
+/// How long a client's host may be unreachable. It is the tenth of [`CALL_TIMEOUT`] that a write keeps in reserve.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// The interval of TCP keepalive probes.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long open calls may take to finish at shutdown.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused client's bytes are discarded, so that closing the socket does not destroy the explanation.
 pub(crate) const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest interval between two warnings about refused connections.
 pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval at which scanners expire and certificates are read again.
+/// The interval at which scanners expire, certificates are read again, and stalls are looked for.
 pub(crate) const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 // Calls

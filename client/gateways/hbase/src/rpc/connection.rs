@@ -10,7 +10,7 @@ use crate::call::{Call, Reply};
 use crate::exception::{Class, Exception, Result};
 use crate::limits::{
     CALL_TIMEOUT, CALL_TIMEOUT_MAX, CONNECTION_CALLS_MAX, DECODED_BYTES_MAX, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX,
-    IDLE_TIMEOUT, LINGER_TIMEOUT, REQUEST_BYTES_MAX, RESPONSES_BYTES_MAX, TRANSFER_TIMEOUT,
+    IDLE_TIMEOUT, LINGER_TIMEOUT, REQUEST_BYTES_MAX, RESPONSES_BYTES_MAX, STALL_MAX, TRANSFER_TIMEOUT,
 };
 use crate::metrics::Metrics;
 use crate::pb;
@@ -18,6 +18,7 @@ use crate::rpc::budget::{self, Budgets, Permit};
 use crate::rpc::dispatch::{self, Handler};
 use crate::rpc::frame::{self, Frame};
 use crate::rpc::handshake::{self, Terms};
+use crate::rpc::stalls::Stalls;
 use crate::rpc::{cell_block, response};
 use futures::FutureExt;
 use std::io;
@@ -42,6 +43,8 @@ pub(super) struct Connection<H> {
     pub(super) handler: H,
     pub(super) terms: Terms,
     pub(super) budgets: Arc<Budgets>,
+    pub(super) stalls: Arc<Stalls>,
+    pub(super) accepted_at: Instant,
     pub(super) metrics: Arc<Metrics>,
     /// Cancelled once the client has left.
     pub(super) gone: CancellationToken,
@@ -78,8 +81,16 @@ impl<H: Handler> Connection<H> {
                 self.gone.cancel();
                 return Ok(());
             }
+            // INV-112: the age of this request, or of those behind it, must be known.
+            let arrived = Instant::now();
+            if self.stalls.affect(self.accepted_at) {
+                return Ok(());
+            }
             let place = queue.clone().reserve_owned().await.map_err(io::Error::other)?;
-            self.begin_call(reader, place).await?;
+            self.begin_call(reader, place, arrived).await?;
+            if arrived.elapsed() > STALL_MAX {
+                return Ok(());
+            }
         }
     }
 
@@ -87,8 +98,8 @@ impl<H: Handler> Connection<H> {
         self: &Arc<Self>,
         reader: &mut (impl AsyncRead + Unpin),
         place: mpsc::OwnedPermit<Response>,
+        arrived: Instant,
     ) -> io::Result<()> {
-        let arrived = Instant::now();
         let length = match timeout(TRANSFER_TIMEOUT, reader.read_u32()).await?? {
             PING => return Ok(()),
             length => length as usize,

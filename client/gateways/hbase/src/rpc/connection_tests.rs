@@ -34,6 +34,10 @@ struct Client {
 
 impl Client {
     fn connect() -> Client {
+        Client::connect_to(Stalls::watch())
+    }
+
+    fn connect_to(stalls: Arc<Stalls>) -> Client {
         let (socket, server) = tokio::io::duplex(64 << 10);
         let (gate, closing) = (Arc::new(Semaphore::new(0)), CancellationToken::new());
         let header = pb::ConnectionHeader {
@@ -44,6 +48,8 @@ impl Client {
             handler: Echo(gate.clone()),
             terms: handshake::decode_terms(header.encode_to_vec().into()).expect("the codec is known"),
             budgets: Arc::new(Budgets::new()),
+            stalls,
+            accepted_at: Instant::now(),
             metrics: Arc::default(),
             gone: CancellationToken::new(),
         };
@@ -114,6 +120,36 @@ async fn a_connection_with_too_many_calls_is_not_read() {
     client.gate.add_permits(1);
     client.expect(0, "").await;
     client.expect(1_000, "").await;
+}
+
+/// INV-112
+#[tokio::test(start_paused = true)]
+async fn requests_that_may_have_waited_for_a_frozen_process_are_not_run() {
+    let stalls = Stalls::watch();
+    let mut open = Client::connect_to(stalls.clone());
+    tokio::time::advance(2 * STALL_MAX).await;
+    let mut queued = Client::connect_to(stalls.clone());
+    for client in [&mut open, &mut queued] {
+        client.call(1, "Echo").await;
+        assert_eq!(client.socket.read(&mut [0]).await.unwrap(), 0);
+    }
+    tokio::time::sleep(2 * STALL_MAX).await;
+    let mut later = Client::connect_to(stalls);
+    later.call(1, "Echo").await;
+    later.expect(1, "").await;
+}
+
+/// INV-112
+#[tokio::test(start_paused = true)]
+async fn requests_behind_one_that_waited_long_for_room_are_not_run() {
+    let mut client = Client::connect();
+    for id in 0..CONNECTION_CALLS_MAX + 2 {
+        client.call(id as u32, "Wait").await;
+    }
+    tokio::time::sleep(2 * STALL_MAX).await;
+    client.gate.add_permits(CONNECTION_CALLS_MAX + 2);
+    while client.outcome().await.is_some() {}
+    assert_eq!(client.gate.available_permits(), 1);
 }
 
 #[tokio::test(start_paused = true)]

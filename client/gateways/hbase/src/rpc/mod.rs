@@ -13,3 +13,4 @@ pub(crate) mod handshake;
 pub(crate) mod registry;
 mod response;
 pub(crate) mod server;
+mod stalls;

@@ -12,6 +12,7 @@ use crate::rpc::dispatch::Dispatcher;
 use crate::rpc::handshake::{self, Opening, TLS_HANDSHAKE};
 use crate::rpc::registry::Registry;
 use crate::rpc::response::{self, NO_CALL};
+use crate::rpc::stalls::{Stalls, close_when_cut_off};
 use parking_lot::Mutex;
 use std::fmt::Display;
 use std::io;
@@ -34,6 +35,7 @@ pub(crate) struct Server {
     tls: Option<Acceptor>,
     registry: Arc<Registry>,
     budgets: Arc<Budgets>,
+    stalls: Arc<Stalls>,
     metrics: Arc<Metrics>,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -52,6 +54,7 @@ impl Server {
             tls,
             registry: Arc::new(registry),
             budgets: Arc::new(Budgets::new()),
+            stalls: Stalls::watch(),
             metrics,
             warned_at: Mutex::new(None),
         }
@@ -59,6 +62,8 @@ impl Server {
 
     /// Serves one connection.
     pub(crate) async fn serve(self: Arc<Self>, stream: TcpStream, accepted: Accepted) -> io::Result<()> {
+        let accepted_at = Instant::now();
+        close_when_cut_off(&stream)?;
         let opening = timeout(HANDSHAKE_TIMEOUT, self.open(stream, accepted.remote));
         let Some(opened) = accepted.stop.run_until_cancelled(opening).await else {
             return Ok(());
@@ -99,6 +104,8 @@ impl Server {
             handler: Dispatcher { gateway, registry },
             terms,
             budgets: self.budgets.clone(),
+            stalls: self.stalls.clone(),
+            accepted_at,
             metrics: self.metrics.clone(),
             gone: CancellationToken::new(),
         };

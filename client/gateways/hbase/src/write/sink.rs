@@ -5,7 +5,7 @@
 //!
 //! A delete here removes only what has arrived before it, so order matters. Repeating a batch is harmless, but a batch
 //! that went on after its source had given up could undo a later one. Therefore a batch stops writing before the
-//! source's timeout, and waits for the earlier batches of its regions in this gateway.
+//! source's timeout (INV-112), and waits for the earlier batches of its regions in this gateway.
 
 use super::context::Context;
 use super::mutation::Block;

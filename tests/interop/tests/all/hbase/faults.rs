@@ -6,6 +6,7 @@ use super::jvm::{Java, Program};
 use super::{create_table, tidemark};
 use crate::report;
 use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use tidemark_integration::cluster::{TABLE, TestCluster};
 
 /// The longest pause of a topology after the loss of a region.
@@ -74,6 +75,23 @@ async fn scans_survive_a_split_and_the_loss_of_their_gateway() -> Result<()> {
         .kill()
         .await?;
     scans.finish().await.map(drop)
+}
+
+/// INV-112
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_thawed_gateway_does_not_undo_a_later_write() -> Result<()> {
+    let java = Java::compile(&["client-2.6.4"], "Overwrites").await?;
+    let cluster = TestCluster::one(1, "").await?;
+    let (gateways, quorum) = two_gateways(&cluster, &[]).await?;
+    let mut writer = java.spawn(&[&quorum, TABLE])?;
+    let serving = writer.expect("served by").await?;
+    let gateway = gateways.iter().find(|gateway| gateway.rpc() == serving);
+    let gateway = gateway.with_context(|| format!("{serving} is no gateway"))?;
+    gateway.signal(Signal::STOP)?;
+    ask(&mut writer, "", "overwritten").await?;
+    gateway.signal(Signal::CONT)?;
+    writer.send(&gateway.quorum()).await?;
+    writer.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

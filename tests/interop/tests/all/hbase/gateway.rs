@@ -2,6 +2,7 @@
 
 use super::jvm::Log;
 use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use std::process::Stdio;
 use tidemark_harness::LoopbackNet;
 use tidemark_harness::ready::{http_get, wait_for};
@@ -81,6 +82,12 @@ impl Gateway {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         Ok(peak.context("no VmHWM")?.trim_end_matches("kB").trim().parse::<u64>()? / 1024)
+    }
+
+    /// Sends a signal without waiting for its effect.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        let pid = self.process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        Ok(kill_process(pid.context("tidemark-hbase has exited")?, signal)?)
     }
 
     /// Sends SIGKILL and waits for the process to exit.
