@@ -35,7 +35,7 @@ struct Rules {
 }
 
 pub(crate) async fn run(clusters: &Clusters, tables: &[TableName], options: &Options) -> Result<ExitCode> {
-    let (peers, mut is_fit) = (clusters.source.peers().await, true);
+    let (peers, mut is_fit) = (clusters.peers().await, true);
     for name in tables {
         let schema = clusters.source.schema(name).await?;
         let cuts = clusters.source.split_keys(name).await?;

@@ -91,7 +91,7 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
         return Ok(saved);
     }
     if !options.offline {
-        let findings = findings::replication(&pair.schema, &source.peers().await);
+        let findings = findings::replication(&pair.schema, &pair.clusters.peers().await);
         findings.iter().for_each(|finding| eprintln!("copy {name}: {finding}"));
         ensure!(
             !findings.iter().any(|finding| matches!(finding, Finding::Pending(_))),

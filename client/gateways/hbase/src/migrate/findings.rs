@@ -54,7 +54,7 @@ pub(crate) fn mismatches(hbase: &pb::TableSchema, tidemark: &pb::TableSchema) ->
     found
 }
 
-/// Whether HBase retains the writes that a copy misses. Nothing tells which peer is the gateway, so any may be.
+/// Whether HBase retains the writes that a copy misses. `peers` are those that lead to Tidemark.
 pub(crate) fn replication(
     schema: &pb::TableSchema,
     peers: &anyhow::Result<Vec<pb::ReplicationPeerDescription>>,
@@ -73,8 +73,8 @@ pub(crate) fn replication(
         Err(error) => {
             let cause = error.root_cause().to_string();
             let cause = cause.lines().next().unwrap_or_default();
-            let text = format!("cannot read the peers; check that the gateway is a serial, disabled one ({cause})");
-            findings.push(Finding::Note(text));
+            let text = format!("set HADOOP_USER_NAME to a user who may list the peers of HBase 2.1 or later ({cause})");
+            findings.push(Finding::Pending(text));
             return findings;
         }
     };
@@ -91,14 +91,14 @@ pub(crate) fn replication(
         )));
     }
     if !is_ready {
-        let step = "make the gateway a peer for all families, with SERIAL => true and STATE => 'DISABLED'";
+        let step = "make a running gateway a peer for all families, with SERIAL => true and STATE => 'DISABLED'";
         findings.push(Finding::Pending(step.to_owned()));
     }
     findings
 }
 
 /// Whether the peer receives every family of the table.
-fn replicates(peer: &pb::ReplicationPeer, schema: &pb::TableSchema) -> bool {
+pub(crate) fn replicates(peer: &pb::ReplicationPeer, schema: &pb::TableSchema) -> bool {
     let namespace = schema.table_name.clone().unwrap_or_default().namespace;
     schema.column_families.iter().all(|family| {
         let names = |list: &pb::TableCf| {

@@ -45,6 +45,22 @@ impl Clusters {
         })
     }
 
+    /// HBase's replication peers that lead to this Tidemark cluster.
+    pub(crate) async fn peers(&self) -> Result<Vec<pb::ReplicationPeerDescription>> {
+        let (ours, mut peers) = (gateway::cluster_id(&self.client.cluster()), Vec::new());
+        for peer in self.source.peers().await? {
+            let Ok(quorum) = peer.config.clusterkey().parse::<Quorum>() else {
+                continue;
+            };
+            match quorum.read::<pb::ClusterId>("hbaseid").await {
+                Ok(id) if id.cluster_id == ours => peers.push(peer),
+                Ok(_) => {}
+                Err(error) => eprintln!("peer {} does not count as a gateway: {error:#}", peer.id),
+            }
+        }
+        Ok(peers)
+    }
+
     /// The table's descriptor in Tidemark, if it exists.
     pub(crate) async fn descriptor(&self, name: &TableName) -> Result<Option<pb::TableSchema>> {
         match self.catalog.descriptor(name).await {

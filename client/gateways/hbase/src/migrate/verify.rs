@@ -17,12 +17,14 @@ use crate::limits::{
 };
 use crate::migrate::compare::Verdict;
 use crate::migrate::differ::{Differ, now_ms};
+use crate::migrate::findings::replicates;
 use crate::migrate::output::{conclude, escaped, place, print};
 use crate::migrate::pair::{Clusters, Pair};
 use crate::migrate::progress::{Progress, Tally};
 use crate::migrate::span::Span;
 use crate::migrate::sweep::Sweep;
 use crate::names::TableName;
+use crate::pb::replication_state::State;
 use crate::write::{self, COPYING};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -54,6 +56,9 @@ pub(crate) struct Options {
     /// Write and delete cells in Tidemark until they are the same as in HBase
     #[arg(long)]
     repair: bool,
+    /// Repair without a replication peer: nothing writes to these tables in HBase, and nothing has in Tidemark
+    #[arg(long, requires = "repair")]
+    offline: bool,
     /// Repair without asking
     #[arg(long, requires = "repair")]
     yes: bool,
@@ -127,6 +132,7 @@ impl Verification {
             pair.record(COPYING).await?.is_none(),
             "the copy of {name} is not complete\nnext: run `tidemark-hbase copy` again"
         );
+        ensure_repairable(&pair, &options).await?;
         // Resuming is not the default: rows that were equal before an interruption long ago prove nothing now.
         let progress = if options.resume {
             let saved = Sweep::saved(&pair, COMMAND).await?;
@@ -229,6 +235,9 @@ impl Verification {
                 break;
             }
             tokio::time::sleep(eighth * eighths).await;
+            if action == Action::Repair {
+                ensure_repairable(&self.sweep.pair, &self.options).await?;
+            }
             for row in take(&mut rows) {
                 let result = self.examine(&row, self.until_ms, action).await?;
                 if result.differences == 0 {
@@ -319,6 +328,24 @@ fn detached(mut cell: Cell) -> Cell {
         *part = Bytes::copy_from_slice(part);
     }
     cell
+}
+
+/// The cut-over removes the peer. After it, a repair would delete what the applications have written.
+async fn ensure_repairable(pair: &Pair, options: &Options) -> Result<()> {
+    if !options.repair || options.offline {
+        return Ok(());
+    }
+    let peers = pair.clusters.peers().await?;
+    let mut enabled = peers
+        .iter()
+        .filter(|peer| peer.state.state == i32::from(State::Enabled));
+    ensure!(
+        enabled.any(|peer| replicates(&peer.config, &pair.schema)),
+        "HBase does not replicate {} to a running gateway; after the cut-over, a repair would delete the applications' \
+         writes\nnext: before the cut-over, enable the peer, or add --offline if the copy was offline",
+        pair.name()
+    );
+    Ok(())
 }
 
 fn confirm_repair() -> Result<bool> {

@@ -41,6 +41,10 @@ async fn a_table_under_load_arrives_complete_and_differences_are_repaired() -> R
     migration.replicate().await?;
     migration.find_and_repair().await?;
     migration.park().await?;
+    migration.tell(&["remove peer"]).await?;
+    migration
+        .run("verify --repair --yes", 1, &["after the cut-over"])
+        .await?;
     migration.driver.finish().await.map(drop)
 }
 

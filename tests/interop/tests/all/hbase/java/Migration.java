@@ -73,6 +73,7 @@ public final class Migration {
             case "create" -> create();
             case "add peer" -> addPeer();
             case "enable peer" -> admin.enableReplicationPeer(PEER);
+            case "remove peer" -> admin.removeReplicationPeer(PEER);
             case "start load" -> new Thread(load).start();
             case "await load" -> {
                 long before = writes.get();
