@@ -1,6 +1,6 @@
 //! Decides whether a cell that is not the same in both clusters is a difference.
 //!
-//! Both sides are read without a time range, and the cut-off is applied here. With a time range, HBase also returns
+//! Both sides are read without an end time, and the cut-off is applied here. With an end time, HBase also returns
 //! versions beyond `VERSIONS` until a flush removes them, and neither side would show why a version is gone.
 
 use crate::catalog::MappedFamily;

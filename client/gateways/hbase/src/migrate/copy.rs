@@ -10,7 +10,7 @@ use crate::limits::{MIGRATION_PARALLEL_DEFAULT, MIGRATION_PARALLEL_MAX};
 use crate::migrate::findings::{self, Finding};
 use crate::migrate::output::{conclude, print};
 use crate::migrate::pair::{Clusters, Pair};
-use crate::migrate::progress::{Progress, Tally};
+use crate::migrate::progress::{Progress, Tally, Window};
 use crate::migrate::span::Span;
 use crate::migrate::sweep::Sweep;
 use crate::names::TableName;
@@ -99,7 +99,7 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
              next: take the pending steps above, or add --offline if the table gets no writes"
         );
     }
-    Ok(Progress::new(&source.cluster_id, None))
+    Ok(Progress::new(&source.cluster_id, Window::default()))
 }
 
 async fn copy_all(sweeps: &[Arc<Sweep>], owner: &Bytes, parallel: u8) -> Result<()> {

@@ -4,13 +4,14 @@ use crate::catalog::MappedTable;
 use crate::cell::Cell;
 use crate::migrate::compare::{Comparison, Sides, Verdict};
 use crate::migrate::pair::Pair;
+use crate::migrate::progress::Window;
 use crate::migrate::source::SourceScan;
 use crate::migrate::span::{Span, scan_order};
 use anyhow::Result;
 use futures::TryStreamExt;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
-use tidemark_client::{ChunkScan, Filter, ScanRequest, Timestamp};
+use tidemark_client::{ChunkScan, Filter, ScanRequest, Timestamp, TimestampRange};
 
 pub(crate) struct Differ<'a> {
     source: SourceScan<'a>,
@@ -29,18 +30,20 @@ pub(crate) fn now_ms() -> i64 {
 }
 
 impl<'a> Differ<'a> {
-    pub(crate) fn new(pair: &'a Pair, span: &Span, until_ms: Option<i64>) -> Result<Differ<'a>> {
+    pub(crate) fn new(pair: &'a Pair, span: &Span, window: Window) -> Result<Differ<'a>> {
         // Families are compared one by one, because escaping their names changes their order.
         let (family, range) = (pair.table.family(&span.family)?, span.to_range());
-        let request = ScanRequest::range(range.clone()).filter(Filter::new().families([&family.name]));
+        let (start, end) = (window.since_ms.map(Timestamp::from_millis), None);
+        let filter = Filter::new().families([&family.name]);
+        let request = ScanRequest::range(range.clone()).filter(filter.timestamps(TimestampRange { start, end }));
         Ok(Differ {
-            source: pair.scan_source(span.clone()),
+            source: pair.scan_source(span.clone()).since(window.since_ms),
             theirs: VecDeque::new(),
             table: &pair.table,
             target: (!range.is_empty()).then(|| pair.table.table.scan_chunks(request)),
             ours: VecDeque::new(),
             boundary: None,
-            comparison: Comparison::new(family, until_ms),
+            comparison: Comparison::new(family, window.until_ms),
         })
     }
 

@@ -68,7 +68,8 @@ pub(crate) enum Command {
     #[command(help_template = HELP_TEMPLATE, before_help = "Examples:
   tidemark-hbase verify --from zk-1:2181 readings
   tidemark-hbase verify --from zk-1:2181 --until -10m --repair readings
-  tidemark-hbase verify --from zk-1:2181 --all readings")]
+  tidemark-hbase verify --from zk-1:2181 --all readings
+  tidemark-hbase verify --from zk-1:2181 --all --since -6h readings")]
     Verify {
         #[command(flatten)]
         selection: Selection,

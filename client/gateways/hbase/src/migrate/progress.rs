@@ -8,14 +8,24 @@ pub(crate) struct Progress {
     /// The ID of the HBase cluster.
     #[prost(string, tag = "1")]
     pub(crate) source: String,
-    /// The cut-off of a `verify`, if it has one.
-    #[prost(int64, optional, tag = "2")]
-    pub(crate) until_ms: Option<i64>,
+    #[prost(message, required, tag = "2")]
+    pub(crate) window: Window,
     /// Sorted, and merged where they touch. Spans are started in order, so there are about as many as run at once.
     #[prost(message, repeated, tag = "3")]
     done: Vec<Span>,
     #[prost(message, required, tag = "4")]
     pub(crate) tally: Tally,
+}
+
+/// The timestamps at which a `verify` requires the cells to be equal. The default is all of them.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct Window {
+    /// Older cells are not read.
+    #[prost(int64, optional, tag = "1")]
+    pub(crate) since_ms: Option<i64>,
+    /// The cut-off.
+    #[prost(int64, optional, tag = "2")]
+    pub(crate) until_ms: Option<i64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -47,10 +57,10 @@ impl AddAssign for Tally {
 }
 
 impl Progress {
-    pub(crate) fn new(source: &str, until_ms: Option<i64>) -> Progress {
+    pub(crate) fn new(source: &str, window: Window) -> Progress {
         Progress {
             source: source.to_owned(),
-            until_ms,
+            window,
             ..Progress::default()
         }
     }

@@ -20,7 +20,7 @@ use crate::migrate::differ::{Differ, now_ms};
 use crate::migrate::findings::replicates;
 use crate::migrate::output::{conclude, escaped, place, print};
 use crate::migrate::pair::{Clusters, Pair};
-use crate::migrate::progress::{Progress, Tally};
+use crate::migrate::progress::{Progress, Tally, Window};
 use crate::migrate::span::Span;
 use crate::migrate::sweep::Sweep;
 use crate::names::TableName;
@@ -47,8 +47,11 @@ pub(crate) struct Options {
     /// Use no cut-off, because the writes have stopped
     #[arg(long, conflicts_with = "until")]
     all: bool,
+    /// Read only the cells with a timestamp from this time on, such as the cut-off of the last run
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_ms)]
+    since: Option<i64>,
     /// Continue an interrupted run, with its cut-off and its results so far
-    #[arg(long, conflicts_with_all = ["until", "all"])]
+    #[arg(long, conflicts_with_all = ["since", "until", "all"])]
     resume: bool,
     /// How long a row that differs is read again before it is reported
     #[arg(long, value_name = "DURATION", default_value = "16s", value_parser = humantime::parse_duration)]
@@ -71,7 +74,7 @@ pub(crate) struct Options {
 /// The verification of one table.
 struct Verification {
     sweep: Sweep,
-    until_ms: Option<i64>,
+    window: Window,
     options: Arc<Options>,
 }
 
@@ -112,10 +115,13 @@ pub(crate) async fn run(clusters: &Arc<Clusters>, tables: &[TableName], options:
     for verification in &verifications {
         verification.sweep.forget().await?;
     }
-    let success = if verifications.iter().all(|verification| verification.until_ms.is_none()) {
-        "point the applications at the gateway"
-    } else {
+    let windows = || verifications.iter().map(|verification| verification.window);
+    let success = if windows().any(|window| window.until_ms.is_some()) {
         "before the cut-over, stop the writers, let the peer catch up, and verify with --all"
+    } else if windows().any(|window| window.since_ms.is_some()) {
+        "older cells were not read; if they are verified and unchanged since, remove the peer and move the writers"
+    } else {
+        "remove the peer, and point the applications at the gateway"
     };
     let failure = if options.repair {
         "change or delete the rejected cells in HBase, check that the peer is not lagging, and verify again"
@@ -138,19 +144,17 @@ impl Verification {
             let saved = Sweep::saved(&pair, COMMAND).await?;
             saved.with_context(|| format!("{name} has no interrupted verification\nnext: run it without --resume"))?
         } else {
-            Progress::new(
-                &pair.clusters.source.cluster_id,
-                (!options.all).then_some(options.until),
-            )
+            let (since_ms, until_ms) = (options.since, (!options.all).then_some(options.until));
+            ensure!(
+                since_ms.is_none_or(|since_ms| since_ms < until_ms.unwrap_or_else(now_ms)),
+                "nothing would be compared\nnext: give --since a time in the past and before the cut-off"
+            );
+            Progress::new(&pair.clusters.source.cluster_id, Window { since_ms, until_ms })
         };
-        let until_ms = progress.until_ms;
+        let window = progress.window;
         let sweep = Sweep::new(pair, COMMAND, progress);
         sweep.save().await?;
-        Ok(Verification {
-            sweep,
-            until_ms,
-            options,
-        })
+        Ok(Verification { sweep, window, options })
     }
 
     /// Prints the result, and returns whether the table is equal.
@@ -163,13 +167,11 @@ impl Verification {
         let is_equal = tally.failed_rows == 0 && parked == 0;
         let verdict = match (is_equal, tally.recent) {
             (false, _) => "different",
+            (true, 0) if self.window.since_ms.is_some() => "equal-since",
             (true, 0) => "equal",
             (true, _) => "equal-before-cut-off",
         };
-        let until = match self.until_ms {
-            Some(until_ms) => jiff::Timestamp::from_millisecond(until_ms)?.to_string(),
-            None => "none".to_owned(),
-        };
+        let (since, until) = (time_text(self.window.since_ms)?, time_text(self.window.until_ms)?);
         let cells = format!(
             "cells={} recent={} expired={}",
             tally.cells, tally.recent, tally.expired
@@ -180,13 +182,13 @@ impl Verification {
         );
         print(
             pair.name(),
-            format_args!("{verdict} {cells} {rows} parked_rows={parked} cut_off={until}"),
+            format_args!("{verdict} {cells} {rows} parked_rows={parked} since={since} cut_off={until}"),
         )?;
         Ok(is_equal)
     }
 
     async fn verify_span(self: Arc<Self>, span: Span) -> Result<()> {
-        let mut differ = Differ::new(&self.sweep.pair, &span, self.until_ms)?;
+        let mut differ = Differ::new(&self.sweep.pair, &span, self.window)?;
         let (mut tally, mut suspects, mut since) = (Tally::default(), Vec::new(), Instant::now());
         let mut next = differ.next().await?;
         while let Some((first, _)) = &next {
@@ -239,7 +241,7 @@ impl Verification {
                 ensure_repairable(&self.sweep.pair, &self.options).await?;
             }
             for row in take(&mut rows) {
-                let result = self.examine(&row, self.until_ms, action).await?;
+                let result = self.examine(&row, self.window, action).await?;
                 if result.differences == 0 {
                     tally.repaired_rows += u64::from(is_reported);
                 } else if result.is_rejected || index + 1 == rounds.len() {
@@ -255,9 +257,9 @@ impl Verification {
         Ok(tally)
     }
 
-    async fn examine(&self, row: &Span, until_ms: Option<i64>, action: Action) -> Result<RowResult> {
+    async fn examine(&self, row: &Span, window: Window, action: Action) -> Result<RowResult> {
         let (pair, mut result) = (&self.sweep.pair, RowResult::default());
-        let (mut differ, mut repairs, mut bytes) = (Differ::new(pair, row, until_ms)?, Vec::new(), 0);
+        let (mut differ, mut repairs, mut bytes) = (Differ::new(pair, row, window)?, Vec::new(), 0);
         while let Some((sides, verdict)) = differ.next().await? {
             result.count(verdict);
             if verdict != Verdict::Different {
@@ -290,7 +292,7 @@ impl Verification {
             let mut differences = 0;
             for family in families {
                 differences += self
-                    .examine(&Span::row(family, &row), None, Action::Count)
+                    .examine(&Span::row(family, &row), Window::default(), Action::Count)
                     .await?
                     .differences;
             }
@@ -357,6 +359,11 @@ fn confirm_repair() -> Result<bool> {
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+}
+
+fn time_text(time_ms: Option<i64>) -> Result<String> {
+    let time = time_ms.map(jiff::Timestamp::from_millisecond).transpose()?;
+    Ok(time.map_or_else(|| "none".to_owned(), |time| time.to_string()))
 }
 
 fn time_ms(text: &str) -> Result<i64, &'static str> {

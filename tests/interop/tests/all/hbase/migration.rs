@@ -104,6 +104,9 @@ impl Migration {
         self.tell(&["open last region"]).await?;
         let found = ["extra row=z-extra", "differing_rows=2"];
         self.run("verify --resume --settle 0s", 1, &found).await?;
+        // The other differences are years old.
+        let recent = ["extra row=z-extra", "differing_rows=1"];
+        self.run("verify --all --since -1h --settle 0s", 1, &recent).await?;
         self.run("verify --repair", 2, &["--yes"]).await?;
         let repaired = [
             "missing row=a-quiet column=0:q0 timestamp=1700000000001",
@@ -112,6 +115,7 @@ impl Migration {
         ];
         self.run("verify --all --settle 0s --repair --yes", 0, &repaired)
             .await?;
+        self.run("verify --all --since -1h", 0, &[": equal-since "]).await?;
         self.tell(&["compare"]).await
     }
 

@@ -94,11 +94,16 @@ impl Source {
     }
 
     /// Opens a scanner on the region in which the span starts. Also returns that region's end key.
-    pub(super) async fn open(&self, table: &TableName, span: &Span) -> Result<(RegionScan, Bytes)> {
+    pub(super) async fn open(
+        &self,
+        table: &TableName,
+        span: &Span,
+        since_ms: Option<i64>,
+    ) -> Result<(RegionScan, Bytes)> {
         let regions = self.regions(table).await?;
         let region = locate(&regions, &span.start).context("hbase:meta has no region for a row")?;
         let address = region.address.as_deref().context("a region has no server")?;
-        let scan = RegionScan::new(self.connection(address).await?, region.name.clone(), span);
+        let scan = RegionScan::new(self.connection(address).await?, region.name.clone(), span, since_ms);
         Ok((scan, region.span.end.clone()))
     }
 
@@ -147,7 +152,7 @@ impl Source {
             end: format!("{table} ,,").into(),
         };
         let connection = self.connection(&address_of(&znode.server)).await?;
-        let mut scan = RegionScan::new(connection, Bytes::from_static(META_REGION), &span);
+        let mut scan = RegionScan::new(connection, Bytes::from_static(META_REGION), &span, None);
         let mut listing = Listing::default();
         while let Some(cells) = scan.next().await? {
             cells.into_iter().try_for_each(|cell| listing.push(cell))?;

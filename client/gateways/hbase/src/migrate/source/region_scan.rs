@@ -18,7 +18,7 @@ pub(crate) struct RegionScan {
 
 impl RegionScan {
     /// The server does not check that the span starts in the region, so the caller must.
-    pub(crate) fn new(connection: Connection, region_name: Bytes, span: &Span) -> RegionScan {
+    pub(crate) fn new(connection: Connection, region_name: Bytes, span: &Span, since_ms: Option<i64>) -> RegionScan {
         let family = (!span.family.is_empty()).then(|| pb::Column {
             family: span.family.clone(),
             qualifier: Vec::new(),
@@ -28,6 +28,10 @@ impl RegionScan {
             start_row: Some(span.start.clone()),
             stop_row: Some(span.end.clone()),
             max_versions: Some(i32::MAX as u32),
+            time_range: since_ms.map(|since_ms| pb::TimeRange {
+                from: Some(since_ms.cast_unsigned()),
+                to: Some(i64::MAX.cast_unsigned()),
+            }),
             cache_blocks: Some(false),
             max_result_size: Some(SOURCE_PAGE_BYTES),
             ..Default::default()

@@ -18,6 +18,7 @@ pub(crate) struct SourceScan<'a> {
     source: &'a Source,
     table: &'a TableName,
     position: Position,
+    since_ms: Option<i64>,
     /// With the end key of its region.
     open: Option<(RegionScan, Bytes)>,
 }
@@ -36,8 +37,14 @@ impl<'a> SourceScan<'a> {
             source,
             table,
             position: Position { rest, last },
+            since_ms: None,
             open: None,
         }
+    }
+
+    /// Leaves out the cells with an earlier timestamp.
+    pub(crate) fn since(self, since_ms: Option<i64>) -> Self {
+        SourceScan { since_ms, ..self }
     }
 
     /// At least one cell, or `None` at the end.
@@ -60,7 +67,7 @@ impl<'a> SourceScan<'a> {
     async fn step(&mut self, rest: &Span) -> Result<Vec<Cell>> {
         let (mut scan, region_end) = match self.open.take() {
             Some(open) => open,
-            None => self.source.open(self.table, rest).await?,
+            None => self.source.open(self.table, rest, self.since_ms).await?,
         };
         let Some(cells) = scan.next().await? else {
             self.source.release(scan);
