@@ -8,6 +8,9 @@ use crate::read::Scanners;
 use std::sync::Arc;
 use tidemark_client::Client;
 
+/// What every gateway reports as HBase's cluster ID, whichever Tidemark region it uses. It tells a gateway from HBase.
+pub(crate) const CLUSTER_ID: &str = "74696465-6d61-726b-2d68-626173650000";
+
 /// What the connections of one identity share. Identities share no cache and no scanner, since their grants differ.
 pub(crate) struct Gateway {
     /// Connected with the identity's token.
@@ -17,8 +20,6 @@ pub(crate) struct Gateway {
     pub(crate) locks: Locks,
     /// This process, as it is advertised to clients.
     pub(crate) server: pb::ServerName,
-    /// What all gateways of this Tidemark cluster report as HBase's cluster ID: a UUID.
-    pub(crate) cluster_id: String,
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -29,16 +30,9 @@ impl Gateway {
             catalog: Catalog::new(clients, server.clone()),
             scanners: Scanners::new(),
             locks: Locks::default(),
-            cluster_id: cluster_id(&client.cluster()),
             client,
             server,
             metrics,
         }
     }
-}
-
-/// Derived from the name, so that gateways agree without storing it. HBase's replication parses it as a UUID.
-pub(crate) fn cluster_id(cluster: &str) -> String {
-    let hex = format!("{:032x}", xxhash_rust::xxh3::xxh3_128(cluster.as_bytes()));
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }

@@ -2,6 +2,7 @@
 
 use crate::access::Access;
 use crate::exception::{Class, Exception, Result};
+use crate::gateway::CLUSTER_ID;
 use crate::limits::{HEALTH_INTERVAL, HEALTH_TIMEOUT};
 use std::mem::discriminant;
 use tidemark_client::ClientError;
@@ -16,12 +17,9 @@ pub(crate) enum Status {
     },
     /// It denies every identity. Clients are still served, so that they learn why.
     Denied {
-        cluster_id: String,
         problem: String,
     },
-    Ready {
-        cluster_id: String,
-    },
+    Ready,
 }
 
 /// The current status. Clones share it.
@@ -37,7 +35,7 @@ impl Health {
     /// The cluster ID, if clients should be directed to this gateway.
     pub(crate) fn cluster_id(&self) -> Result<String> {
         match &*self.0.borrow() {
-            Status::Ready { cluster_id } | Status::Denied { cluster_id, .. } => Ok(cluster_id.clone()),
+            Status::Ready | Status::Denied { .. } => Ok(CLUSTER_ID.to_owned()),
             Status::Unreachable { problem } => {
                 let problem = format!("the gateway cannot reach Tidemark: {problem}");
                 Err(Exception::new(Class::Io, problem))
@@ -48,8 +46,8 @@ impl Health {
     /// Why the gateway is not ready.
     pub(crate) fn problem(&self) -> Option<String> {
         match &*self.0.borrow() {
-            Status::Ready { .. } => None,
-            Status::Unreachable { problem } | Status::Denied { problem, .. } => Some(problem.clone()),
+            Status::Ready => None,
+            Status::Unreachable { problem } | Status::Denied { problem } => Some(problem.clone()),
         }
     }
 
@@ -93,15 +91,14 @@ async fn check(access: &Access, next: &mut usize) -> std::result::Result<Status,
                 continue;
             }
         };
-        let cluster_id = gateway.cluster_id.clone();
         match tokio::time::timeout(HEALTH_TIMEOUT, gateway.client.admin().list_tables()).await {
             Ok(Ok(_)) => {
                 *next = at;
-                return Ok(Status::Ready { cluster_id });
+                return Ok(Status::Ready);
             }
             Ok(Err(error)) if Exception::from(error.clone()).class == Class::AccessDenied => {
                 let problem = error.to_string();
-                outcome = Some(Ok(Status::Denied { cluster_id, problem }));
+                outcome = Some(Ok(Status::Denied { problem }));
             }
             Ok(Err(error)) => return unreachable(error.to_string()),
             Err(_) => return unreachable(format!("no node with a quorum has responded in {HEALTH_TIMEOUT:?}")),

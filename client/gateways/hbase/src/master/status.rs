@@ -3,7 +3,7 @@
 use crate::call::{Call, Reply};
 use crate::catalog::{Catalog, META_REGION_NAME, MappedTable, meta_region_info};
 use crate::exception::{Class, Exception, Result};
-use crate::gateway::Gateway;
+use crate::gateway::{CLUSTER_ID, Gateway};
 use crate::limits::REGION_SIZES_TIMEOUT;
 use crate::names::TableName;
 use crate::pb;
@@ -62,7 +62,7 @@ pub(super) fn is_switched_on(call: &Call) -> Result<Reply> {
 pub(super) async fn cluster(gateway: &Gateway, call: &Call) -> Result<Reply> {
     let request: pb::GetClusterStatusRequest = call.decode()?;
     let wants = |part: pb::Option| request.options.is_empty() || request.options.contains(&part.into());
-    let (version, cluster_id) = (VERSION.to_owned(), gateway.cluster_id.clone());
+    let (version, cluster_id) = (VERSION.to_owned(), CLUSTER_ID.to_owned());
     let server = || gateway.server.clone();
     let mut status = pb::ClusterStatus {
         hbase_version: wants(pb::Option::HbaseVersion).then_some(pb::HBaseVersionFileContent { version }),

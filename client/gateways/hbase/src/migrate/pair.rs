@@ -35,8 +35,8 @@ impl Clusters {
         let (source, client) = (Source::connect(quorum).await?, clients.main.clone());
         // Both use port 2181, and Tidemark would always be equal to itself.
         ensure!(
-            source.cluster_id != gateway::cluster_id(&client.cluster()),
-            "--from names a gateway of this Tidemark cluster\nnext: give the ZooKeeper quorum of HBase"
+            source.cluster_id != gateway::CLUSTER_ID,
+            "--from names a gateway\nnext: give the ZooKeeper quorum of HBase"
         );
         Ok(Clusters {
             source,
@@ -45,15 +45,15 @@ impl Clusters {
         })
     }
 
-    /// HBase's replication peers that lead to this Tidemark cluster.
+    /// HBase's replication peers that are gateways.
     pub(crate) async fn peers(&self) -> Result<Vec<pb::ReplicationPeerDescription>> {
-        let (ours, mut peers) = (gateway::cluster_id(&self.client.cluster()), Vec::new());
+        let mut peers = Vec::new();
         for peer in self.source.peers().await? {
             let Ok(quorum) = peer.config.clusterkey().parse::<Quorum>() else {
                 continue;
             };
             match quorum.read::<pb::ClusterId>("hbaseid").await {
-                Ok(id) if id.cluster_id == ours => peers.push(peer),
+                Ok(id) if id.cluster_id == gateway::CLUSTER_ID => peers.push(peer),
                 Ok(_) => {}
                 Err(error) => eprintln!("peer {} does not count as a gateway: {error:#}", peer.id),
             }

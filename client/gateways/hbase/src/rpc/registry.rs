@@ -95,8 +95,7 @@ mod tests {
         };
         let failure = registry.handle("GetMetaRegionLocations").unwrap().unwrap_err();
         assert!(failure.class.is_retryable());
-        let cluster_id = "id".to_owned();
-        registry.health.set(Status::Ready { cluster_id });
+        registry.health.set(Status::Ready);
         assert!(registry.handle("GetMetaRegionLocations").unwrap().is_ok());
         assert!(registry.handle("GetBootstrapNodes").unwrap().is_err());
         registry.gateways = vec![server(2), server(1)];

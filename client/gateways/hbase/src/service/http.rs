@@ -67,11 +67,10 @@ mod tests {
         };
         let code = |path: &str| &pages.page(&format!("GET {path} HTTP/1.1")).unwrap().0[..3];
         assert_eq!(["/readyz", "/healthz", "/"].map(code), ["503", "200", "404"]);
-        let (cluster_id, problem) = (String::new(), String::new());
-        pages.health.set(Status::Denied { cluster_id, problem });
+        let problem = String::new();
+        pages.health.set(Status::Denied { problem });
         assert_eq!(code("/readyz"), "503");
-        let cluster_id = String::new();
-        pages.health.set(Status::Ready { cluster_id });
+        pages.health.set(Status::Ready);
         assert_eq!(code("/readyz"), "200");
         pages.stop.cancel();
         assert_eq!(["/readyz", "/metrics"].map(code), ["503", "200"]);
