@@ -9,7 +9,7 @@
 use crate::limits::{MIGRATION_PARALLEL_DEFAULT, MIGRATION_PARALLEL_MAX};
 use crate::migrate::findings::{self, Finding};
 use crate::migrate::output::{conclude, print};
-use crate::migrate::pair::{Clusters, Pair};
+use crate::migrate::pair::{Clusters, OFFLINE, Pair};
 use crate::migrate::progress::{Progress, Tally, Window};
 use crate::migrate::span::Span;
 use crate::migrate::sweep::Sweep;
@@ -83,7 +83,8 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
             bail!(
                 "table {name} already has rows in Tidemark, from a finished copy, replication or an application; \
                  copying now could bring back deleted cells\nnext: run `tidemark-hbase verify`, with --repair to mend \
-                 differences; or disable the peer, run `tidemark delete {} --all-rows` and copy again",
+                 differences; or, if no application has written to Tidemark, disable the peer, run \
+                 `tidemark delete {} --all-rows` and copy again",
                 pair.table.table.name()
             );
         };
@@ -99,6 +100,7 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
              next: take the pending steps above, or add --offline if the table gets no writes"
         );
     }
+    pair.set_record(OFFLINE, options.offline.then(Bytes::new)).await?;
     Ok(Progress::new(&source.cluster_id, Window::default()))
 }
 

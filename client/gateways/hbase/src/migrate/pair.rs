@@ -16,6 +16,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_client::Client;
 
+/// The key of the record that exists from an offline copy until a verification allows the cut-over.
+pub(crate) const OFFLINE: &str = "offline";
+
 pub(crate) struct Clusters {
     pub(crate) source: Source,
     pub(crate) client: Client,

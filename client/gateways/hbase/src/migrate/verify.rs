@@ -19,7 +19,7 @@ use crate::migrate::compare::Verdict;
 use crate::migrate::differ::{Differ, now_ms};
 use crate::migrate::findings::replicates;
 use crate::migrate::output::{conclude, escaped, place, print};
-use crate::migrate::pair::{Clusters, Pair};
+use crate::migrate::pair::{Clusters, OFFLINE, Pair};
 use crate::migrate::progress::{Progress, Tally, Window};
 use crate::migrate::span::Span;
 use crate::migrate::sweep::Sweep;
@@ -59,9 +59,6 @@ pub(crate) struct Options {
     /// Write and delete cells in Tidemark until they are the same as in HBase
     #[arg(long)]
     repair: bool,
-    /// Repair without a replication peer: nothing writes to these tables in HBase, and nothing has in Tidemark
-    #[arg(long, requires = "repair")]
-    offline: bool,
     /// Repair without asking
     #[arg(long, requires = "repair")]
     yes: bool,
@@ -165,6 +162,9 @@ impl Verification {
         self.sweep.run(&families, self.options.parallel, work).await?;
         let (parked, tally) = (self.review_parked(&families).await?, self.sweep.tally());
         let is_equal = tally.failed_rows == 0 && parked == 0;
+        if is_equal && self.window.until_ms.is_none() {
+            pair.set_record(OFFLINE, None).await?;
+        }
         let verdict = match (is_equal, tally.recent) {
             (false, _) => "different",
             (true, 0) if self.window.since_ms.is_some() => "equal-since",
@@ -334,7 +334,7 @@ fn detached(mut cell: Cell) -> Cell {
 
 /// The cut-over removes the peer. After it, a repair would delete what the applications have written.
 async fn ensure_repairable(pair: &Pair, options: &Options) -> Result<()> {
-    if !options.repair || options.offline {
+    if !options.repair || pair.record(OFFLINE).await?.is_some() {
         return Ok(());
     }
     let peers = pair.clusters.peers().await?;
@@ -344,7 +344,7 @@ async fn ensure_repairable(pair: &Pair, options: &Options) -> Result<()> {
     ensure!(
         enabled.any(|peer| replicates(&peer.config, &pair.schema)),
         "HBase does not replicate {} to a running gateway; after the cut-over, a repair would delete the applications' \
-         writes\nnext: before the cut-over, enable the peer, or add --offline if the copy was offline",
+         writes\nnext: before the cut-over, enable the peer",
         pair.name()
     );
     Ok(())
