@@ -15,6 +15,7 @@ use crate::pb::{self, mutation_proto::MutationType};
 use crate::read::Found;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap};
+use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
 use tidemark_client::{Filter, Rule};
 
 /// Its mutations are checked, and have its row.
@@ -190,7 +191,7 @@ impl<'a> RowWrite<'a> {
         {
             return Ok(None);
         }
-        let mut resolved = Vec::new();
+        let (mut resolved, mut bytes) = (Vec::new(), 0);
         for mutation in &self.mutations {
             // A Delete that names a column twice removes its two newest versions.
             let mut deleted: HashMap<_, usize> = HashMap::new();
@@ -202,6 +203,12 @@ impl<'a> RowWrite<'a> {
                     let count = deleted.entry(column(cell)).or_default();
                     next.timestamp_ms = versions.get(*count).map_or(LATEST_TIMESTAMP, |old| old.timestamp_ms);
                     *count += 1;
+                }
+                // Each append copies the stored value, so a small request can ask for gigabytes.
+                bytes += next.value.len();
+                if bytes > ROW_MUTATION_BYTES_MAX {
+                    let message = format!("the row's new values exceed the limit of {ROW_MUTATION_BYTES_MAX} bytes");
+                    return Err(Exception::invalid(message));
                 }
                 resolved.push(next);
             }

@@ -25,6 +25,15 @@ fn returned(write: &RowWrite<'_>, applied: &[Cell], resolved: Option<&[Cell]>) -
 }
 
 #[test]
+fn appends_cannot_multiply_a_stored_value_beyond_the_limit_of_a_row() {
+    let mut stored = [put("f:a", 1, "")];
+    stored[0].value = vec![0; 4 << 20].into();
+    let appends = |count| write(&vec![proto(Append, &[put("f:a", NOW, "x")]); count], None).unwrap();
+    assert!(appends(3).resolve(&stored).is_ok());
+    assert!(appends(5).resolve(&stored).is_err());
+}
+
+#[test]
 fn only_plain_increments_and_appends_become_rules() {
     let rules = |proto| {
         write(&[proto], None)
