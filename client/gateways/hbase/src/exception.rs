@@ -1,7 +1,7 @@
 //! Errors as the Java exceptions that HBase clients act on.
 //!
 //! A client instantiates the class by name, and decides from its type whether to retry and whether to look up the
-//! region again. Every class here must therefore exist in every supported client.
+//! region again. A class must therefore exist in the client that gets it.
 
 use std::fmt::{self, Display};
 use tidemark_client::{ClientError, ErrorKind, Reason};
@@ -27,6 +27,8 @@ pub(crate) enum Class {
     NotServingRegion,
     OutOfOrderScannerNext,
     RegionTooBusy,
+    /// Makes a client from 1.2 on send an action of a batch again, without counting a retry.
+    ResultTooLarge,
     RowTooBig,
     TableExists,
     TableNotDisabled,
@@ -60,6 +62,7 @@ impl Class {
             Class::NotServingRegion => "org.apache.hadoop.hbase.NotServingRegionException",
             Class::OutOfOrderScannerNext => "org.apache.hadoop.hbase.exceptions.OutOfOrderScannerNextException",
             Class::RegionTooBusy => "org.apache.hadoop.hbase.RegionTooBusyException",
+            Class::ResultTooLarge => "org.apache.hadoop.hbase.MultiActionResultTooLarge",
             Class::RowTooBig => "org.apache.hadoop.hbase.regionserver.RowTooBigException",
             Class::TableExists => "org.apache.hadoop.hbase.TableExistsException",
             Class::TableNotDisabled => "org.apache.hadoop.hbase.TableNotDisabledException",
@@ -72,7 +75,10 @@ impl Class {
 
     /// Whether the client should send the request again.
     pub(crate) fn is_retryable(self) -> bool {
-        matches!(self, Class::Io | Class::NotServingRegion | Class::RegionTooBusy)
+        matches!(
+            self,
+            Class::Io | Class::NotServingRegion | Class::RegionTooBusy | Class::ResultTooLarge
+        )
     }
 }
 

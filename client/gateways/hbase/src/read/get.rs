@@ -212,7 +212,7 @@ async fn point_read<'a>(
 
 fn sent_back() -> Exception {
     Exception::new(
-        Class::RegionTooBusy,
+        Class::ResultTooLarge,
         "the results of the batch are too large for one response",
     )
 }

@@ -58,6 +58,11 @@ pub(crate) async fn multi(gateway: &Gateway, call: &Call) -> Result<Reply> {
     for stage in plan.stages() {
         outcomes.extend(multi.run(&plan.steps, &stage).await);
     }
+    for error in outcomes.iter_mut().filter_map(|(_, outcome)| outcome.as_mut().err()) {
+        if error.class == Class::ResultTooLarge && call.caller.version < (1, 2) {
+            error.class = Class::RegionTooBusy;
+        }
+    }
     outcomes.sort_by_key(|(step, _)| *step);
     Ok(plan.reply(&call.caller, outcomes.into_iter().map(|(_, outcome)| outcome).collect()))
 }
@@ -153,7 +158,7 @@ impl Multi<'_> {
             return Ok(());
         }
         let message = format!("the results of the batch exceed {MULTI_RESULT_BYTES_MAX} bytes");
-        Err(Exception::new(Class::RegionTooBusy, message))
+        Err(Exception::new(Class::ResultTooLarge, message))
     }
 
     fn count(&self, outcome: Outcome) -> Outcome {
