@@ -1,5 +1,6 @@
 //! The state that a handler works with.
 
+use crate::bulkheads::Bulkheads;
 use crate::catalog::{Catalog, Clients};
 use crate::locks::Locks;
 use crate::metrics::Metrics;
@@ -17,6 +18,7 @@ pub(crate) struct Gateway {
     pub(crate) client: Client,
     pub(crate) catalog: Catalog,
     pub(crate) scanners: Scanners,
+    pub(crate) bulkheads: Bulkheads,
     pub(crate) locks: Locks,
     /// This process, as it is advertised to clients.
     pub(crate) server: pb::ServerName,
@@ -29,6 +31,7 @@ impl Gateway {
         Gateway {
             catalog: Catalog::new(clients, server.clone()),
             scanners: Scanners::new(),
+            bulkheads: Bulkheads::default(),
             locks: Locks::default(),
             client,
             server,

@@ -16,6 +16,7 @@
 //! | `listener`, `health` | The accept loop, and whether Tidemark can be used |
 //! | `access`, `gateway` | Which token a connection uses, and the state that the connections of one token share |
 //! | `rpc` | Frames, cell blocks, connections, dispatch and the client registry |
+//! | `bulkheads` | Each table's share of the calls |
 //! | `zookeeper` | The read-only znodes through which older clients and replication find the gateway |
 //! | `call`, `cell`, `exception`, `pb` | Requests, cells and errors as HBase sees them, and the messages of proto/ |
 //! | `names`, `catalog` | Tables as HBase tables: names, families, regions and `hbase:meta` |
@@ -29,6 +30,7 @@
 
 mod access;
 mod arguments;
+mod bulkheads;
 mod call;
 mod catalog;
 mod cell;

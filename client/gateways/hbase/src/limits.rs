@@ -49,11 +49,17 @@ pub(crate) const DECODED_BYTES_MAX: usize = 1 << 30;
 pub(crate) const RESPONSES_BYTES_MAX: usize = 1 << 30;
 /// An amount up to this does not count towards the three limits above, so that it never waits behind a large one.
 /// The limits on calls and connections bound these amounts.
-pub(crate) const SMALL_BYTES: usize = 16 << 10;
+pub(crate) const SMALL_BYTES: usize = 4 << 10;
 /// Calls that run at once, on all connections.
-pub(crate) const CALLS_MAX: usize = 1_024;
+pub(crate) const CALLS_MAX: usize = 2_048;
 /// Calls of one connection, from the request until the response is written. All threads of a client share it.
-pub(crate) const CONNECTION_CALLS_MAX: usize = 128;
+pub(crate) const CONNECTION_CALLS_MAX: usize = 512;
+/// Calls of one kind to one table, by one identity. A region server has 30 handlers for everything.
+pub(crate) const BULKHEAD_CALLS_MAX: usize = 48;
+/// How long a further call waits for one of those to end. It covers an election.
+pub(crate) const BULKHEAD_WAIT: Duration = Duration::from_millis(1_500);
+/// How long further calls are refused at once after that.
+pub(crate) const BULKHEAD_REFUSAL: Duration = Duration::from_secs(5);
 /// The stack of a worker thread. An unoptimized build copies the handlers' futures so often that it overflows tokio's
 /// 2 MiB. Only the pages that are used take memory.
 pub(crate) const STACK_BYTES: usize = 16 << 20;

@@ -7,6 +7,7 @@ use super::results::{Found, Quota, Results, to_result, with_cells};
 use super::scanner::Scanner;
 use super::selection::{may_lack_versions, to_filter};
 use super::source::Span;
+use crate::bulkheads::CallKind;
 use crate::call::{Call, Reply};
 use crate::catalog::{Catalog, Target};
 use crate::cell::Cell;
@@ -48,6 +49,7 @@ struct Group<'a> {
 pub(crate) async fn get(gateway: &Gateway, call: &Call) -> Result<Reply> {
     let request: pb::GetRequest = call.decode()?;
     let target = gateway.catalog.target(&request.region).await?;
+    let _place = gateway.bulkheads.enter_for(&target, CallKind::Get).await?;
     let mut answers = get_many(gateway, &target, slice::from_ref(&request.get)).await;
     let (found, mut block) = (answers.pop().unwrap_or_else(|| Err(sent_back()))?, Vec::new());
     let result = Some(if call.caller.version < FIRST_WITH_CELL_BLOCK {

@@ -6,6 +6,7 @@ use super::results::{Quota, Results, with_cells};
 use super::scanner::Scanner;
 use super::scanners::{Open, new_id};
 use super::source::Span;
+use crate::bulkheads::CallKind;
 use crate::call::{Call, Reply};
 use crate::catalog::{Catalog, Target};
 use crate::exception::{Class, Exception, Result};
@@ -25,7 +26,7 @@ pub(crate) async fn scan(gateway: &Gateway, call: &Call) -> Result<Reply> {
     let request: pb::ScanRequest = call.decode()?;
     let Some(id) = request.scanner_id else {
         let (id, mut open) = (new_id(), open(&gateway.catalog, call, &request).await?);
-        let (reply, stays_open) = respond(&gateway.catalog, call, &request, id, &mut open).await?;
+        let (reply, stays_open) = respond(gateway, call, &request, id, &mut open).await?;
         if stays_open {
             gateway.scanners.insert(id, open)?;
         }
@@ -40,9 +41,7 @@ pub(crate) async fn scan(gateway: &Gateway, call: &Call) -> Result<Reply> {
         lease.renew(open);
         return Ok(Reply::of(&pb::ScanResponse::default()));
     }
-    // The table may have been disabled or dropped.
-    gateway.catalog.target(&open.region).await.map_err(reopen)?;
-    let response = respond(&gateway.catalog, call, &request, id, &mut open).await;
+    let response = respond(gateway, call, &request, id, &mut open).await;
     let (reply, stays_open) = response.map_err(reopen)?;
     if stays_open {
         lease.renew(open);
@@ -83,12 +82,15 @@ async fn open(catalog: &Catalog, call: &Call, request: &pb::ScanRequest) -> Resu
 
 /// The response, and whether the scanner is still needed.
 async fn respond(
-    catalog: &Catalog,
+    gateway: &Gateway,
     call: &Call,
     request: &pb::ScanRequest,
     id: u64,
     open: &mut Open,
 ) -> Result<(Reply, bool)> {
+    // The table may have been disabled or dropped.
+    let (catalog, target) = (&gateway.catalog, gateway.catalog.target(&open.region).await?);
+    let _place = gateway.bulkheads.enter_for(&target, CallKind::Scan).await?;
     // The small scans of old clients close at once and continue after the last row, so they would lose part of a row.
     let is_resumable = request.client_handles_partials() && !request.close_scanner();
     let mut results = Results::new(Quota {

@@ -4,6 +4,7 @@ use super::context::Context;
 use super::plan::{Destination, Plan, Step};
 use super::row_write::{Outcome, RowWrite};
 use super::{exact, plain};
+use crate::bulkheads::CallKind;
 use crate::call::{Call, Reply};
 use crate::catalog::{MappedTable, Target};
 use crate::cell::Cell;
@@ -53,6 +54,14 @@ pub(crate) async fn multi(gateway: &Gateway, call: &Call) -> Result<Reply> {
         }
         plan = Plan::new(&request, &call.cells, &multi.destinations())?;
     }
+    let kinds = plan.steps.iter().map(|step| match step {
+        Step::Get { .. } => CallKind::Get,
+        Step::Write { write, .. } => write.kind(),
+    });
+    let _place = match multi.tables.first().zip(kinds.max()) {
+        Some((table, kind)) => Some(gateway.bulkheads.enter(&table.name, kind).await?),
+        None => None,
+    };
     // From here on the call must not fail as a whole, or the client would repeat the actions that have succeeded.
     let mut outcomes = Vec::with_capacity(plan.steps.len());
     for stage in plan.stages() {

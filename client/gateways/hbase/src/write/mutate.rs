@@ -36,6 +36,7 @@ pub(crate) async fn mutate(gateway: &Gateway, call: &Call) -> Result<Reply> {
         }
         write => write?,
     };
+    let _place = gateway.bulkheads.enter(&table.name, write.kind()).await?;
     let outcome = if write.is_plain() {
         plain::apply(context, table, &[&write])
             .await

@@ -6,6 +6,7 @@
 use super::condition::{Condition, Predicate, Test};
 use super::encode::find_family;
 use super::mutation::{Mutation, TimeRange, versions};
+use crate::bulkheads::CallKind;
 use crate::catalog::MappedFamily;
 use crate::cell::{Cell, CellKind, LATEST_TIMESTAMP};
 use crate::exception::{Exception, Result};
@@ -89,6 +90,14 @@ impl<'a> RowWrite<'a> {
     /// Whether its effect does not depend on the row.
     pub(super) fn is_plain(&self) -> bool {
         self.condition.is_none() && !self.mutations_read()
+    }
+
+    pub(super) fn kind(&self) -> CallKind {
+        if self.is_plain() {
+            CallKind::Write
+        } else {
+            CallKind::ConditionalWrite
+        }
     }
 
     /// The ID under which Tidemark applies the write once, through whichever gateways the client sends it.

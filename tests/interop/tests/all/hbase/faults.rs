@@ -77,6 +77,21 @@ async fn scans_survive_a_split_and_the_loss_of_their_gateway() -> Result<()> {
     scans.finish().await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn puts_overtake_the_increments_that_wait_for_a_failover() -> Result<()> {
+    let java = Java::compile(&["client-2.6.4"], "Backlog").await?;
+    let mut cluster = replicated(1, "active-active").await?;
+    let gateway = Gateway::start(&cluster, &[]).await?;
+    let mut writer = java.spawn(&[&gateway.quorum(), TABLE])?;
+    writer.expect("running").await?;
+    cluster.world.regions[0].kill_all()?;
+    let pause: u64 = ask(&mut writer, "", "pause").await?.parse()?;
+    ensure!(pause <= PAUSE_MS_MAX, "the put waited for {pause} ms");
+    cluster.cli(1)?.ok(&["dr", "failover", TABLE, "--yes"]).await?;
+    writer.finish().await?;
+    report(&format!("  the put waited for {pause} ms"))
+}
+
 /// INV-112
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thawed_gateway_does_not_undo_a_later_write() -> Result<()> {
