@@ -74,8 +74,11 @@ final class Rates {
             compare(stores, "row per reading: samples written/s", writes(store -> store.loader.writer()));
             compare(stores, "row per device: samples written/s", writes(Rates::deviceWriter));
             for (Store store : stores) {
-                store.loader.settle();
-                store.connection.getAdmin().flush(TableName.valueOf("devices"));
+                // Closing a region flushes it. HBase 2.6.4 can hang in a flush, or never report a major compaction.
+                for (String name : List.of("bench", "devices")) {
+                    store.connection.getAdmin().disableTable(TableName.valueOf(name));
+                    store.connection.getAdmin().enableTable(TableName.valueOf(name));
+                }
             }
             compare(stores, "row per reading: gets/s", reads("bench", 1000, METRICS,
                     (table, device, millis) -> table.get(new Get(Bytes.add(device, toBytes(millis)))).size()));
