@@ -7,7 +7,8 @@ use clap::{Args, Parser};
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
-use tidemark_client::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy, TlsFiles};
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, RetryPolicy, TlsFiles};
+use tidemark_serving::{Endpoints, ensure_paths};
 
 const HELP_TEMPLATE: &str = "{about}
 
@@ -80,36 +81,8 @@ pub(crate) struct Serving {
 #[derive(Args)]
 #[command(about = None, long_about = None)]
 pub(crate) struct Connection {
-    /// Comma-separated addresses (host:port) of any nodes of the Tidemark region
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEMARK_ADDRESS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7311"
-    )]
-    address: Vec<String>,
-    /// Comma-separated addresses of another Tidemark region, for failover; can be repeated
-    #[arg(long, global = true, env = "TIDEMARK_REGION_ADDRESSES")]
-    region_addresses: Vec<String>,
-    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
-    #[arg(long, global = true)]
-    load_balanced: bool,
-    /// Name of the cluster that the servers must belong to
-    #[arg(long, global = true, env = "TIDEMARK_CLUSTER", value_name = "NAME")]
-    cluster: Option<String>,
-    /// Name of the Tidemark region at --address and, after commas, of those at --region-addresses
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEMARK_EXPECT_REGION",
-        value_name = "NAME",
-        value_delimiter = ','
-    )]
-    expect_region: Vec<String>,
-    /// CA certificate that Tidemark's certificates are signed with; turns on TLS to Tidemark
-    #[arg(long, global = true, env = "TIDEMARK_CA", value_name = "FILE")]
-    ca: Option<PathBuf>,
+    #[command(flatten)]
+    endpoints: Endpoints,
     /// Client certificate to authenticate with
     #[arg(long, global = true, env = "TIDEMARK_CERT", value_name = "FILE")]
     cert: Option<PathBuf>,
@@ -163,35 +136,16 @@ impl Connection {
     }
 
     fn builder(&self) -> Result<ClientOptionsBuilder> {
-        ensure_paths([&self.ca, &self.cert, &self.key, &self.token_file])?;
-        let mut options = ClientOptions::builder()
-            .load_balanced(self.load_balanced)
-            .retry(RetryPolicy::default().deadline(RETRY_DEADLINE));
-        let mut names = self.expect_region.iter().cloned();
-        options = options.endpoints(RegionEndpoints::new(names.next(), &self.address));
-        for addresses in self.region_addresses.iter().filter(|list| !list.is_empty()) {
-            options = options.endpoints(RegionEndpoints::new(names.next(), addresses.split(',')));
-        }
-        ensure!(
-            names.next().is_none(),
-            "--expect-region names too many regions; give one name for --address, and one per --region-addresses"
-        );
-        if let Some(cluster) = &self.cluster {
-            options = options.cluster(cluster);
-        }
-        let (cert, key) = (self.cert.clone(), self.key.clone());
-        match self.ca.clone() {
-            Some(ca) => Ok(options.tls(TlsFiles { ca, cert, key })),
-            None if cert.is_none() && key.is_none() => Ok(options),
-            None => bail!("--cert and --key need --ca"),
-        }
+        ensure_paths(&[&self.token_file])?;
+        let options = self.endpoints.builder(self.cert.clone(), self.key.clone())?;
+        Ok(options.retry(RetryPolicy::default().deadline(RETRY_DEADLINE)))
     }
 }
 
 impl Serving {
     /// The files for TLS with HBase's clients.
     pub(crate) fn tls_files(&self) -> Result<Option<TlsFiles>> {
-        ensure_paths([&self.tls_ca, &self.tls_cert, &self.tls_key, &self.identities])?;
+        ensure_paths(&[&self.tls_ca, &self.tls_cert, &self.tls_key, &self.identities])?;
         let (cert, key) = (self.tls_cert.clone(), self.tls_key.clone());
         Ok(self.tls_ca.clone().map(|ca| TlsFiles { ca, cert, key }))
     }
@@ -226,15 +180,6 @@ impl fmt::Display for Address {
 
 fn token_variable() -> Option<String> {
     std::env::var("TIDEMARK_TOKEN").ok().filter(|token| !token.is_empty())
-}
-
-fn ensure_paths(paths: [&Option<PathBuf>; 4]) -> Result<()> {
-    let mut paths = paths.into_iter().flatten();
-    ensure!(
-        !paths.any(|path| tidemark_tls::is_file_contents(path)),
-        "the contents of a key or certificate were given in place of its path; give the file's path"
-    );
-    Ok(())
 }
 
 fn znode(text: &str) -> Result<String, &'static str> {

@@ -12,8 +12,8 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `arguments`, `service` | The command line; start-up, shutdown and the HTTP pages |
-//! | `listener`, `health` | The accept loop, and whether Tidemark can be used |
+//! | `arguments`, `service` | The command line; start-up and shutdown |
+//! | `health` | Whether Tidemark can be used |
 //! | `access`, `gateway` | Which token a connection uses, and the state that the connections of one token share |
 //! | `rpc` | Frames, cell blocks, connections, dispatch and the client registry |
 //! | `bulkheads` | Each table's share of the calls |
@@ -41,7 +41,6 @@ mod filter;
 mod gateway;
 mod health;
 mod limits;
-mod listener;
 mod locks;
 mod master;
 mod metrics;

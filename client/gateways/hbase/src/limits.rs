@@ -6,14 +6,6 @@ use std::time::Duration;
 
 /// Connections to the RPC listeners, and separately to the ZooKeeper listener. A client process opens up to four.
 pub(crate) const CONNECTIONS_MAX: usize = 4_096;
-/// Connections to the metrics listener.
-pub(crate) const HTTP_CONNECTIONS_MAX: usize = 64;
-/// The request line and headers of a request to the metrics listener.
-pub(crate) const HTTP_REQUEST_BYTES_MAX: u64 = 16 << 10;
-/// Connections that wait to be accepted. A burst overflows tokio's default, and each dropped one loses a second.
-pub(crate) const ACCEPT_QUEUE: u32 = 4_096;
-/// The pause after a connection could not be accepted, which usually means that there are too many open files.
-pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The time from accepting a connection to the end of its handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may stay silent. HBase's clients close an idle one after two minutes.
@@ -26,8 +18,6 @@ pub(crate) const STALL_MAX: Duration = Duration::from_secs(3);
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// The interval of TCP keepalive probes.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long open calls may take to finish at shutdown.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused client's bytes are discarded, so that closing the socket does not destroy the explanation.
 pub(crate) const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest interval between two warnings about refused connections.

@@ -1,14 +1,12 @@
 //! Runs a command, or serves until the process is stopped.
 
-mod http;
 mod sockets;
 
 use crate::access::{self, Access, Identity, Policy};
 use crate::arguments::{Arguments, Connection, Serving};
 use crate::catalog::Clients;
 use crate::health::Health;
-use crate::limits::{CONNECTIONS_MAX, HTTP_CONNECTIONS_MAX, STACK_BYTES, UPKEEP_INTERVAL};
-use crate::listener::Listener;
+use crate::limits::{CONNECTIONS_MAX, STACK_BYTES, UPKEEP_INTERVAL};
 use crate::metrics::Metrics;
 use crate::rpc::registry::Registry;
 use crate::{migrate, rpc, zookeeper};
@@ -16,9 +14,9 @@ use anyhow::{Result, bail, ensure};
 use sockets::Sockets;
 use std::process::ExitCode;
 use std::sync::Arc;
+use tidemark_serving::{HTTP_CONNECTIONS_MAX, Listener, Pages, stop_on_signal};
 use tidemark_tls::{Protocol, Tls};
 use tokio::runtime::Builder;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// Runs the command, or else serves until SIGTERM or SIGINT. Blocks, and must not be called within a Tokio runtime.
@@ -61,13 +59,15 @@ async fn serve(serving: &Serving, connection: &Connection) -> Result<()> {
         name,
         sockets,
         connections_max,
-        metrics: metrics.clone(),
+        open: metrics.connections.get_or_create(&[("listener", name)]).clone(),
+        refused: metrics.refused_connections.clone(),
     };
 
     // It responds until the process ends, so that a probe sees the shutdown.
-    let pages = Arc::new(http::Pages {
-        metrics: metrics.clone(),
-        health: health.clone(),
+    let (shown_metrics, shown_health) = (metrics.clone(), health.clone());
+    let pages = Arc::new(Pages {
+        metrics: Box::new(move || shown_metrics.encode()),
+        problem: Box::new(move || shown_health.problem()),
         stop: stop.clone(),
     });
     let http = listener("metrics", sockets.metrics, HTTP_CONNECTIONS_MAX);
@@ -131,24 +131,4 @@ async fn upkeep(access: Arc<Access>, tls: Option<Tls>) {
         }
         was_unusable = reloaded.is_err();
     }
-}
-
-fn stop_on_signal() -> Result<CancellationToken> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let stop = CancellationToken::new();
-    let trigger = stop.clone();
-    tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            if trigger.is_cancelled() {
-                std::process::exit(1);
-            }
-            tracing::info!("stopping; a second signal ends the process without finishing the open calls");
-            trigger.cancel();
-        }
-    });
-    Ok(stop)
 }

@@ -1,7 +1,7 @@
 //! Binds the ports, and decides which address clients are sent to.
 
 use crate::arguments::{Address, Serving};
-use crate::{listener, pb};
+use crate::pb;
 use anyhow::{Context, Result, ensure};
 use std::net::IpAddr;
 use tokio::net::TcpListener;
@@ -70,7 +70,7 @@ async fn bind_all(flag: &str, addresses: &[Address], may_expose: bool) -> Result
             "{flag} is {address}, which other machines can reach, and TLS is off; give --tls-ca, --tls-cert and \
              --identities, bind loopback, or pass --insecure if the network is trusted"
         );
-        let socket = listener::bind(resolved).with_context(failed)?;
+        let socket = tidemark_serving::bind(resolved).with_context(failed)?;
         tracing::info!(listener = %flag, address = %socket.local_addr()?, "listening");
         sockets.push(socket);
     }

@@ -11,13 +11,13 @@ use crate::health::Health;
 use crate::limits::{
     HANDSHAKE_TIMEOUT, ZOOKEEPER_REQUEST_BYTES_MAX, ZOOKEEPER_SESSION_TIMEOUT_MAX, ZOOKEEPER_SESSION_TIMEOUT_MIN,
 };
-use crate::listener::Accepted;
 use crate::names::TableName;
 use crate::pb;
 use crate::pb::table_state::State;
 use crate::rpc::frame;
 use std::io;
 use std::sync::Arc;
+use tidemark_serving::Accepted;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

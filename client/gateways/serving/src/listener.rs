@@ -4,8 +4,8 @@
 //! connections cannot keep clients out. If all have been admitted, the new one is closed.
 
 use crate::limits::{ACCEPT_BACKOFF, ACCEPT_QUEUE, DRAIN_TIMEOUT};
-use crate::metrics::Metrics;
 use futures::{StreamExt, stream};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -16,31 +16,37 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 /// What a protocol knows about its connection.
-pub(crate) struct Accepted {
-    pub(crate) remote: SocketAddr,
+pub struct Accepted {
+    /// The address of the client.
+    pub remote: SocketAddr,
     /// Cancelled when the protocol should finish its requests and close.
-    pub(crate) stop: CancellationToken,
+    pub stop: CancellationToken,
     is_protected: Arc<AtomicBool>,
 }
 
 impl Accepted {
     /// Exempts the connection from eviction.
-    pub(crate) fn protect(&self) {
+    pub fn protect(&self) {
         self.is_protected.store(true, Ordering::Relaxed);
     }
 }
 
 /// Sockets that share a protocol and a cap.
-pub(crate) struct Listener {
-    /// The value of the label `listener`.
-    pub(crate) name: &'static str,
-    pub(crate) sockets: Vec<TcpListener>,
-    pub(crate) connections_max: usize,
-    pub(crate) metrics: Arc<Metrics>,
+pub struct Listener {
+    /// Its name in the log.
+    pub name: &'static str,
+    /// Made by [`bind`].
+    pub sockets: Vec<TcpListener>,
+    /// The cap.
+    pub connections_max: usize,
+    /// The open connections.
+    pub open: Gauge,
+    /// The connections that were refused or evicted at the cap.
+    pub refused: Counter,
 }
 
 /// Like `TcpListener::bind`, with a longer queue of connections to accept.
-pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -52,17 +58,16 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 impl Listener {
     /// Runs `protocol` on each connection until `stop` is cancelled, and then gives them a while to finish.
-    pub(crate) async fn serve<F>(self, stop: CancellationToken, protocol: impl Fn(TcpStream, Accepted) -> F)
+    pub async fn serve<F>(self, stop: CancellationToken, protocol: impl Fn(TcpStream, Accepted) -> F)
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
-        let (listener, metrics) = (self.name, self.metrics);
-        let gauge = metrics.connections.get_or_create(&[("listener", listener)]).clone();
+        let listener = self.name;
         let accept = |socket: TcpListener| stream::poll_fn(move |context| socket.poll_accept(context).map(Some));
         let mut incoming = stream::select_all(self.sockets.into_iter().map(accept));
         let (mut tasks, mut evictable, mut is_failing) = (JoinSet::new(), Evictable::default(), false);
         loop {
-            gauge.set(tasks.len() as i64);
+            self.open.set(tasks.len() as i64);
             let next = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -79,7 +84,7 @@ impl Listener {
                 continue;
             };
             if tasks.len() >= self.connections_max {
-                metrics.refused_connections.inc();
+                self.refused.inc();
                 if !evictable.evict() {
                     continue;
                 }
@@ -160,7 +165,8 @@ mod tests {
             name: "test",
             sockets: vec![socket],
             connections_max: 2,
-            metrics: Arc::default(),
+            open: Gauge::default(),
+            refused: Counter::default(),
         };
         tokio::spawn(listener.serve(CancellationToken::new(), echo));
         let mut sockets = Vec::new();

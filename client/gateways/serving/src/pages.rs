@@ -1,8 +1,6 @@
 //! `/metrics`, `/healthz` and `/readyz`, one request per connection.
 
-use crate::health::Health;
-use crate::limits::{HANDSHAKE_TIMEOUT, HTTP_REQUEST_BYTES_MAX};
-use crate::metrics::Metrics;
+use crate::limits::{HTTP_REQUEST_BYTES_MAX, HTTP_TIMEOUT};
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -13,15 +11,19 @@ const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 const TEXT_TYPE: &str = "text/plain; charset=utf-8";
 
 /// What the pages show.
-pub(super) struct Pages {
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) health: Health,
-    pub(super) stop: CancellationToken,
+pub struct Pages {
+    /// The text for Prometheus.
+    pub metrics: Box<dyn Fn() -> Result<String, std::fmt::Error> + Send + Sync>,
+    /// Why the process is not ready.
+    pub problem: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// A process that is stopping is not ready either.
+    pub stop: CancellationToken,
 }
 
 impl Pages {
-    pub(super) async fn serve(self: Arc<Self>, socket: TcpStream) -> io::Result<()> {
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, self.respond(socket)).await?
+    /// Answers one request.
+    pub async fn serve(self: Arc<Self>, socket: TcpStream) -> io::Result<()> {
+        tokio::time::timeout(HTTP_TIMEOUT, self.respond(socket)).await?
     }
 
     async fn respond(&self, mut socket: TcpStream) -> io::Result<()> {
@@ -40,8 +42,8 @@ impl Pages {
     fn page(&self, request: &str) -> io::Result<(&'static str, &'static str, String)> {
         let path = request.strip_prefix("GET ").and_then(|it| it.split([' ', '?']).next());
         let stopping = self.stop.is_cancelled().then(|| "stopping".to_owned());
-        Ok(match (path, stopping.or_else(|| self.health.problem())) {
-            (Some("/metrics"), _) => ("200 OK", METRICS_TYPE, self.metrics.encode().map_err(io::Error::other)?),
+        Ok(match (path, stopping.or_else(&self.problem)) {
+            (Some("/metrics"), _) => ("200 OK", METRICS_TYPE, (self.metrics)().map_err(io::Error::other)?),
             (Some("/healthz"), _) | (Some("/readyz"), None) => ("200 OK", TEXT_TYPE, "ok\n".to_owned()),
             (Some("/readyz"), Some(problem)) => ("503 Service Unavailable", TEXT_TYPE, problem + "\n"),
             _ => (
@@ -56,23 +58,20 @@ impl Pages {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::Status;
 
     #[test]
-    fn the_gateway_is_ready_only_while_it_can_use_tidemark_and_is_not_stopping() {
-        let pages = Pages {
-            metrics: Arc::default(),
-            health: Health::new(),
+    fn a_gateway_is_ready_only_while_it_has_no_problem_and_is_not_stopping() {
+        let mut pages = Pages {
+            metrics: Box::new(|| Ok(String::new())),
+            problem: Box::new(|| Some("no quorum".to_owned())),
             stop: CancellationToken::new(),
         };
-        let code = |path: &str| &pages.page(&format!("GET {path} HTTP/1.1")).unwrap().0[..3];
-        assert_eq!(["/readyz", "/healthz", "/"].map(code), ["503", "200", "404"]);
-        let problem = String::new();
-        pages.health.set(Status::Denied { problem });
-        assert_eq!(code("/readyz"), "503");
-        pages.health.set(Status::Ready);
-        assert_eq!(code("/readyz"), "200");
+        let paths = ["/readyz", "/healthz", "/metrics", "/"];
+        let codes = |pages: &Pages| paths.map(|path| &pages.page(&format!("GET {path} HTTP/1.1")).unwrap().0[..3]);
+        assert_eq!(codes(&pages), ["503", "200", "200", "404"]);
+        pages.problem = Box::new(|| None);
+        assert_eq!(codes(&pages)[0], "200");
         pages.stop.cancel();
-        assert_eq!(["/readyz", "/metrics"].map(code), ["503", "200"]);
+        assert_eq!(codes(&pages), ["503", "200", "200", "404"]);
     }
 }

@@ -1,0 +1,22 @@
+//! What `tidemark-hbase` and `tidemark-sql` both need in order to serve clients (ADR 74).
+//!
+//! **Must not depend on:** server crates, or the protocol on a connection.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `endpoints` | The flags that say where Tidemark is |
+//! | `listener` | The accept loop |
+//! | `pages` | `/metrics`, `/healthz` and `/readyz` |
+//! | `process` | The log, and signals |
+
+mod endpoints;
+mod limits;
+mod listener;
+mod pages;
+mod process;
+
+pub use endpoints::{Endpoints, ensure_paths};
+pub use limits::HTTP_CONNECTIONS_MAX;
+pub use listener::{Accepted, Listener, bind};
+pub use pages::Pages;
+pub use process::{log_to_stderr, stop_on_signal};
