@@ -41,6 +41,7 @@ pub(crate) async fn for_each(
 fn filter(table: &TableView, command: &Command, conditions: &[Condition]) -> Result<v1::Filter> {
     let families = families(table, command)?;
     let (mut columns, mut whole) = (named(&families, command)?, whole_families(&families, command));
+    whole.extend(command.records_of.clone());
     if conditions.len() > 1 {
         let error = Error::invalid(Reason::FilterInvalid, "a scan with a limit takes only one condition");
         return Err(error.action("omit the limit, and stop reading early"));

@@ -84,6 +84,9 @@ trait Collector: Send {
     /// Empties the buffer.
     fn clear(&mut self);
 
+    /// Adds cells of a column that is not needed, whose timestamps make records all the same.
+    fn add_unread(&mut self, _timestamps: &[i64]) {}
+
     /// The size of the buffered cells, if it keeps only some of those that it is given.
     fn kept_bytes(&self) -> Option<usize> {
         None
@@ -138,6 +141,8 @@ pub struct PageBuilder {
     extent: Extent,
     /// The type of the selected column and the cost of each of its cells, if it is needed.
     column: Option<(ColumnType, usize)>,
+    /// True if only the timestamps of the selected column are needed.
+    is_unread: bool,
     /// The index of its family in the selection, and its qualifier.
     column_name: (usize, Vec<u8>),
     /// The bytes of the finished rows, before filtering.
@@ -174,6 +179,7 @@ impl PageBuilder {
             row: Vec::new(),
             extent: Extent::EMPTY,
             column: None,
+            is_unread: false,
             column_name: (0, Vec::new()),
             work_bytes: 0,
             has_declined: Cell::new(false),
@@ -272,6 +278,14 @@ impl PageBuilder {
         !self.is_measuring()
     }
 
+    fn add_unread(&mut self, timestamps: &[i64]) {
+        if let (true, Some(first), Some(last)) = (self.is_unread, timestamps.first(), timestamps.last())
+            && self.admit(size_of_val(timestamps), *first, *last)
+        {
+            self.collector.add_unread(timestamps);
+        }
+    }
+
     /// The error for a value that was written before its column's type was changed.
     #[cold]
     fn other_type(&self, column: ValueType, own: ValueType, timestamp: i64) -> Error {
@@ -307,7 +321,7 @@ impl Accumulator for PageBuilder {
             self.finish_row();
             row.clone_into(&mut self.row);
         }
-        self.column = None;
+        (self.column, self.is_unread) = (None, false);
         let index = self.selection.families.iter().position(|known| known.id == family);
         let Some(family) = index.filter(|_| self.end.is_none()) else {
             return Decoding::Skip;
@@ -319,6 +333,7 @@ impl Accumulator for PageBuilder {
         let value_type = self.collector.select(family, qualifier);
         let column = self.selection.families[family].types.column(qualifier);
         self.column = value_type.map(|_| (column, cell_bytes));
+        self.is_unread = value_type.is_none() && self.selection.recorded.contains(&family);
         self.column_name.0 = family;
         qualifier.clone_into(&mut self.column_name.1);
         match value_type {
@@ -335,7 +350,7 @@ impl Accumulator for PageBuilder {
 
     fn add_stored(&mut self, timestamp: i64, value: &[u8]) {
         let Some((column, cell_bytes)) = self.column else {
-            return;
+            return self.add_unread(&[timestamp]);
         };
         let mut buffer = Vec::new();
         let (value_type, value) = column.read(value, &mut buffer);
@@ -351,6 +366,7 @@ impl Accumulator for PageBuilder {
     }
 
     fn add_decoded(&mut self, timestamps: &[i64], values: Values<'_>) {
+        self.add_unread(timestamps);
         if let (Some((_, cell_bytes)), Some(first), Some(last)) = (self.column, timestamps.first(), timestamps.last())
             && self.admit(cell_bytes * timestamps.len(), *first, *last)
         {

@@ -112,7 +112,8 @@ fn not_a_number(stored: &[u8]) -> Error {
 pub struct Request {
     /// The columns. In the wide form, they are the fields, in this order.
     pub columns: Vec<Column>,
-    /// In the long form, the families to read whole, in addition to `columns`.
+    /// In the long form, the families to read whole, in addition to `columns`. In the wide form, each of their
+    /// cells makes a record, even if its column is not returned.
     pub families: Vec<String>,
     /// The shape of the records.
     pub form: Form,
@@ -149,6 +150,8 @@ pub struct Selection {
     pub(super) families: Vec<FamilySettings>,
     /// The named columns, ordered by family and qualifier.
     pub(super) sources: Vec<Source>,
+    /// In the wide form, the indexes of the families whose every cell makes a record.
+    pub(super) recorded: Vec<usize>,
     /// Each with the index of its source, if it has a column.
     pub(super) conditions: Vec<(Option<usize>, Condition)>,
     row_regex: Option<String>,
@@ -172,7 +175,7 @@ impl Selection {
             .iter()
             .try_for_each(|c| c.check_alignment(table, &request))?;
 
-        let is_whole = |family: &String| form == Form::Long && request.families.contains(family);
+        let is_whole = |family: &String| request.families.contains(family);
         let is_read = |family: &&FamilySettings| {
             is_whole(&family.name) || columns.iter().any(|column| column.family == family.name)
         };
@@ -186,7 +189,8 @@ impl Selection {
             field: (at < request.columns.len()).then_some(at),
         };
         let mut sources: Vec<Source> = columns.iter().enumerate().map(source).collect();
-        sources.retain(|source| !is_whole(&families[source.family].name));
+        sources.retain(|source| form == Form::Wide || !is_whole(&families[source.family].name));
+        let recorded = (0..families.len()).filter(|at| form == Form::Wide && is_whole(&families[*at].name));
         // The sort is stable, so a column that is both returned and compared keeps its field.
         sources.sort_by(|a, b| a.key().cmp(&b.key()));
         sources.dedup_by(|a, b| a.key() == b.key());
@@ -207,6 +211,7 @@ impl Selection {
             conditions: conditions.collect(),
             row_regex: request.row_regex.clone(),
             latest: request.latest,
+            recorded: recorded.collect(),
             families,
             sources,
         })
@@ -237,7 +242,7 @@ impl Selection {
         let column = |source: &Source| (self.families[source.family].id, source.qualifier.clone());
         let filter = ReadFilter {
             families: Some(self.family_ids()),
-            qualifier: if self.sources.is_empty() {
+            qualifier: if self.sources.is_empty() || !self.recorded.is_empty() {
                 QualifierFilter::Any
             } else {
                 QualifierFilter::Columns(self.sources.iter().map(column).collect())
@@ -257,7 +262,7 @@ impl Selection {
 
     /// A condition with which the engine can skip blocks. Its filter applies to every column that it reads.
     fn engine_filter(&self) -> ValueFilter {
-        let applies_to_all = self.form == Form::Long || self.sources.len() == 1;
+        let applies_to_all = self.form == Form::Long || (self.sources.len() == 1 && self.recorded.is_empty());
         let first = self.conditions.first().map(|(_, condition)| condition);
         let usable = first.filter(|_| applies_to_all);
         usable.map_or(ValueFilter::Any, |condition| condition.filter.clone())

@@ -22,6 +22,8 @@ pub(super) struct Wide {
     row_bytes: usize,
     /// The cells of each source.
     columns: Vec<Vec<Sample>>,
+    /// The timestamps of the cells that make a record but are not read.
+    unread: Vec<i64>,
     words: Words,
     current: usize,
     /// The timestamps and sizes of the row's records.
@@ -35,6 +37,7 @@ impl Wide {
             columns: vec![Vec::new(); selection.sources.len()],
             selection,
             row_bytes,
+            unread: Vec::new(),
             words: Words::default(),
             current: 0,
             records: Vec::new(),
@@ -44,12 +47,13 @@ impl Wide {
 
     /// Finds the timestamps at which a returned column has a cell and all conditions hold.
     fn find_records(&mut self) -> Result<()> {
-        self.records.clear();
+        self.records.clone_from(&self.unread);
         let mut previous: &[Sample] = &[];
         for (source, cells) in self.selection.sources.iter().zip(&self.columns) {
             // The columns of a row usually have the same timestamps.
             let is_repeat = cells.len() == previous.len() && cells.iter().zip(previous).all(|(a, b)| a.0 == b.0);
-            if source.field.is_some() && !cells.is_empty() && !is_repeat {
+            let counts = source.field.is_some() || self.selection.recorded.contains(&source.family);
+            if counts && !cells.is_empty() && !is_repeat {
                 self.records.extend(cells.iter().map(|cell| cell.0));
                 previous = cells;
             }
@@ -153,6 +157,13 @@ impl Collector for Wide {
         Ok(())
     }
 
+    fn add_unread(&mut self, timestamps: &[i64]) {
+        // The columns of a block usually have the same timestamps.
+        if !self.unread.ends_with(timestamps) {
+            self.unread.extend_from_slice(timestamps);
+        }
+    }
+
     fn write(&mut self, row: &[u8], out: &mut Output) -> Result<Option<Position>> {
         for cells in &mut self.columns {
             cells.sort_by_key(|cell| cell.0);
@@ -184,6 +195,7 @@ impl Collector for Wide {
 
     fn clear(&mut self) {
         self.columns.iter_mut().for_each(Vec::clear);
+        self.unread.clear();
         self.words.clear();
     }
 }

@@ -80,6 +80,9 @@ pub struct Command {
     /// Whole families, in addition to `columns`. Without either, all visible families are read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub families: Option<Vec<String>>,
+    /// In the wide form, a family of which every cell makes a record, whichever columns are selected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub records_of: Option<String>,
     /// Conditions that must all hold.
     #[serde(rename = "where", default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
@@ -217,6 +220,9 @@ impl Command {
             return Err(
                 invalid("an aggregate has no limit or reverse").action("select rows with prefix, start and end")
             );
+        }
+        if command.records_of.is_some() && (command.aggregate.is_some() || command.form != Form::Wide) {
+            return Err(invalid("\"records_of\" is only for a scan in the wide form").action("omit it"));
         }
         if command.limit == Some(0) {
             return Err(invalid("the limit is 0").action("give at least 1, or omit it"));

@@ -57,9 +57,11 @@ fn selection(table: &TableView, command: &Command) -> Result<Selection> {
             filter: condition.filter(),
         });
     }
+    let mut whole = whole_families(&families, command);
+    whole.extend(command.records_of.clone());
     let request = Request {
         columns: named(&families, command)?,
-        families: whole_families(&families, command),
+        families: whole,
         form: command.form,
         row_type: command.row_type,
         timestamps: TimestampRange::for_read(command.since.map(|time| time.0), command.until.map(|time| time.0))?,

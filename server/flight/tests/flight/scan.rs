@@ -51,6 +51,28 @@ async fn every_node_returns_a_row_that_is_longer_than_a_page_and_resumes_within_
 }
 
 #[tokio::test]
+async fn the_records_of_a_family_do_not_depend_on_the_columns() -> Result<()> {
+    let cluster = Cluster::start(WorldOptions::one(1)).await?;
+    cluster.create("t", &[]).await?;
+    let cell = |(row, column, tick)| RowMutation::new(row).put("m", column, Timestamp::from_micros(tick), 1.5);
+    let rows = [("a", "hum", 1), ("b", "temp", 2), ("b", "hum", 2), ("b", "hum", 3)].map(cell);
+    cluster.client.table("t").mutate_rows(&rows).await.into_result()?;
+    for (columns, limit, expected) in [
+        (
+            json!(["temp"]),
+            9,
+            json!([["a", 1, null], ["b", 2, 1.5], ["b", 3, null]]),
+        ),
+        (json!([]), 9, json!([["a", 1], ["b", 2], ["b", 3]])),
+        (json!(["temp"]), 1, json!([["a", 1, null]])),
+    ] {
+        let ticket = json!({"table": "t", "columns": columns, "records_of": "m", "limit": limit});
+        assert_eq!(json!(get(&mut cluster.flight(0)?, &ticket).await?), expected);
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn conditions_keep_whole_records_or_single_cells() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &[]).await?;
