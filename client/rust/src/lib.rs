@@ -137,6 +137,8 @@ pub use table::backup::{BackupMark, BackupPage, BackupPageOptions, BackupPositio
 pub use table::conditional::{Rule, Unchanged};
 pub use table::count::Count;
 pub use table::digest::Digest;
+#[cfg(feature = "flight")]
+pub use table::flight::FlightBatch;
 pub use table::mutate_rows::RowResults;
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};

@@ -23,6 +23,8 @@ pub enum Protocol {
     Http1,
     /// gRPC.
     Http2,
+    /// The SQL gateway.
+    Postgres,
 }
 
 impl Protocol {
@@ -30,6 +32,7 @@ impl Protocol {
         match self {
             Protocol::Http1 => vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()],
             Protocol::Http2 => vec![b"h2".to_vec()],
+            Protocol::Postgres => vec![b"postgresql".to_vec()],
         }
     }
 }

@@ -7,6 +7,8 @@ mod canary;
 pub(crate) mod conditional;
 pub(crate) mod count;
 pub(crate) mod digest;
+#[cfg(feature = "flight")]
+pub(crate) mod flight;
 mod grouping;
 pub(crate) mod mutate_rows;
 pub(crate) mod peer_wait;

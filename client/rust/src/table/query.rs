@@ -21,7 +21,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// A request whose response is a stream that ends with a message marked as complete.
 pub(super) trait QueryRequest {
-    /// The default value is the keepalive.
     type Message: Default + PartialEq;
 
     fn send(
@@ -31,6 +30,15 @@ pub(super) trait QueryRequest {
 
     /// Changes the request so that it continues after `message`. Returns true if the response is complete.
     fn advance(&mut self, message: &Self::Message) -> bool;
+
+    fn is_keepalive(&self, message: &Self::Message) -> bool {
+        *message == Self::Message::default()
+    }
+
+    /// The last message, for a protocol in which only the status OK says that the response is complete.
+    fn at_success() -> Option<Self::Message> {
+        None
+    }
 }
 
 /// The state of a query across retries.
@@ -91,15 +99,19 @@ impl<R: QueryRequest> Query<R> {
                 (route, target, None)
             }
         };
-        let opening = self.request.send(&target);
+        let (request, opening) = (&self.request, self.request.send(&target));
         let rpc = async move {
             let mut stream = match stream {
                 Some(stream) => stream,
                 None => within(timeout, opening).await?.into_inner(),
             };
             loop {
-                let message = within(timeout, stream.message()).await?.ok_or_else(truncated)?;
-                if message != R::Message::default() {
+                let Some(message) = within(timeout, stream.message()).await? else {
+                    // A stream that was reset can end without an error, but it has no trailers.
+                    let last = within(timeout, stream.trailers()).await?.and(R::at_success());
+                    return Ok((stream, last.ok_or_else(truncated)?));
+                };
+                if !request.is_keepalive(&message) {
                     return Ok((stream, message));
                 }
             }

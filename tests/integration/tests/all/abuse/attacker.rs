@@ -71,7 +71,7 @@ impl Victim {
     pub async fn connect(&self, protocol: Protocol) -> Result<Box<dyn Socket>> {
         let address = match protocol {
             Protocol::Http1 => &self.admin,
-            Protocol::Http2 => &self.grpc,
+            _ => &self.grpc,
         };
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
