@@ -31,7 +31,11 @@ NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
-INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase)
+INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase sql)
+# tidemark-sql is a workspace of its own.
+SQL_MANIFEST=client/gateways/sql/Cargo.toml
+SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
+JDBC_VERSION=42.7.8
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -53,9 +57,9 @@ Use
   demo [--seconds N] [--csv DIR] [--seed S] [--json FILE] [--keep] [--dir DIR]
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
-  install [--prefix DIR] [--kafka] [--hbase]
+  install [--prefix DIR] [--kafka] [--hbase] [--sql]
            build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka,
-           and --hbase tidemark-hbase
+           --hbase tidemark-hbase, and --sql tidemark-sql, which needs Rust 1.94
 
 Develop
   check [CRATE]
@@ -68,7 +72,7 @@ Develop
 Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
-           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase
+           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -259,9 +263,11 @@ install_linters() {
     cargo clippy --version >/dev/null 2>&1 || rustup component add clippy >&2
 }
 
+format() { cargo fmt --all "$@" && cargo fmt --manifest-path "$SQL_MANIFEST" "$@"; }
+
 check_formatting() {
     install_linters
-    cargo fmt --all --check || die "the code is not formatted; run ./x fmt"
+    format --check || die "the code is not formatted; run ./x fmt"
 }
 
 # Builds the binaries of the given crates. A leading --release selects that profile.
@@ -272,6 +278,13 @@ build_crates() {
     done
     say "building $*"
     cargo build "${arguments[@]}"
+}
+
+# Builds tidemark-sql, and puts it next to the other binaries. Argument: debug or release.
+build_sql() {
+    say "building tidemark-sql; the first time, DataFusion takes about as long as the server"
+    cargo build "${SQL_BUILD[@]}" --profile "${1/debug/dev}"
+    ln -f "$TARGET/sql/$1/tidemark-sql" "$TARGET/$1/tidemark-sql"
 }
 
 build_tests() {
@@ -328,7 +341,8 @@ run_install() {
             --prefix) prefix="${2:?--prefix needs a directory}" && shift ;;
             --kafka) crates+=(kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
             --hbase) crates+=(hbase) binaries+=(tidemark-hbase) ;;
-            *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase]" ;;
+            --sql) binaries+=(tidemark-sql) ;;
+            *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase] [--sql]" ;;
         esac
         shift
     done
@@ -337,6 +351,7 @@ run_install() {
     announce release/tidemarkd 20
     setup "${packages[@]}"
     build_crates --release "${crates[@]}"
+    if [[ "${binaries[*]}" == *tidemark-sql* ]]; then build_sql release; fi
     # Copies RocksDB and its dependencies, so that the installation works without the clone and the download cache.
     if [[ -n "${ROCKSDB_LIB_DIR:-}" && "$ROCKSDB_LIB_DIR" != /usr/lib* ]]; then
         libraries="$(mktemp -d)"
@@ -359,6 +374,10 @@ run_check() {
     (($# <= 1)) || die "usage: ./x check [CRATE]"
     local package="${1:+tidemark-${1#tidemark-}}"
     setup_with_kafka
+    if [[ $package == tidemark-sql ]]; then
+        check_formatting
+        exec cargo clippy "${SQL_BUILD[@]}" -- --deny warnings
+    fi
     [[ -z "$package" ]] || grep -qxF "name = \"$package\"" Cargo.lock ||
         die "no crate '$1'; choose one of: $(sed -n 's/^name = "tidemark-\(.*\)"/\1/p' Cargo.lock | xargs)"
     say "formatting"
@@ -496,6 +515,13 @@ install_kafka_broker() {
     cp "$pom" "$dir/pom.xml"
 }
 
+install_jdbc_driver() {
+    install_java
+    export TIDEMARK_TEST_JDBC="$CACHE/jdbc/postgresql-$JDBC_VERSION.jar"
+    [[ -e $TIDEMARK_TEST_JDBC ]] || mvn --batch-mode --quiet dependency:copy -DoutputDirectory="$CACHE/jdbc" \
+        -Dartifact="org.postgresql:postgresql:$JDBC_VERSION" >&2 || die "Maven could not download the JDBC driver"
+}
+
 # Each test downloads the jars that it needs.
 prepare_hbase() {
     install_java
@@ -523,7 +549,7 @@ run_pytest() {
         "$TIDEMARK_TEST_PYTHON" -m pytest --durations 5 "$@")
 }
 
-# Each NAME but `python` and `spark` is a module of tests/interop.
+# Each NAME but `python`, `spark` and `sql` is a module of tests/interop.
 run_interop() {
     local name names=("$@") packages=() failed=() needs_python=
     (($#)) || names=("${INTEROP_CHECKS[@]}")
@@ -542,6 +568,7 @@ run_interop() {
             kafka) install_kafka_broker ;;
             pipeline) needs_python=1 && install_kafka_broker ;;
             hbase) prepare_hbase ;;
+            sql) needs_python=1 && packages+=(postgresql-client) && install_jdbc_driver ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
         esac
     done
@@ -569,6 +596,7 @@ check_interop() {
             (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) &&
                 run_pytest tests --ignore tests/test_spark.py -k "$test"
             ;;
+        sql) build_sql debug && run_pytest ../gateways/sql/tests -k "$test" ;;
         spark) run_pytest tests/test_spark.py -k "$test" ;;
         *)
             cargo nextest run "${TEST_BUILD[@]}" --features interop --test interop --config-file tests/nextest.toml \
@@ -632,6 +660,7 @@ run_compare() {
     if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then install_java; fi
     setup util-linux
     build_crates --release node cli compare
+    if [[ "$*" == *tidemark-sql* ]]; then build_sql release; fi
     say "comparing; keep other load off this machine"
     exec "$TARGET/release/tidemark-compare" --packages "$TARGET/compare" "$@"
 }
@@ -714,7 +743,7 @@ case "$command" in
     install) run_install "$@" ;;
     check) run_check "$@" ;;
     test) run_tests ;;
-    fmt) find_cargo; install_linters; cargo fmt --all ;;
+    fmt) find_cargo; install_linters; format ;;
     docs) setup_with_kafka; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests -- reference_page_is_current generated_code ;;
     interop) run_interop "$@" ;;
     soak) run_soak "$@" ;;

@@ -4,7 +4,7 @@ FROM rust:1-trixie AS build
 WORKDIR /source
 COPY . .
 # Links RocksDB statically, so that the image needs only the binaries.
-RUN ROCKSDB_COMPILE=1 CARGO_INCREMENTAL=0 ./x install --prefix /opt/tidemark --hbase
+RUN ROCKSDB_COMPILE=1 CARGO_INCREMENTAL=0 ./x install --prefix /opt/tidemark --hbase --sql
 
 FROM debian:trixie-slim
 # The Helm chart's scripts need curl and jq.

@@ -43,7 +43,7 @@ const CONFINEMENTS: &[Confinement] = &[
     Confinement {
         library: "arrow",
         // `integration` builds the most expensive Flight requests.
-        crates: &["arrow", "flight", "parquet", "integration"],
+        crates: &["arrow", "flight", "parquet", "sql", "integration"],
     },
     Confinement {
         library: "parquet",

@@ -25,10 +25,12 @@ pub fn reasons(repository: &Repository) -> Vec<Violation> {
     violations
 }
 
-/// Members write `name.workspace = true` or `{ workspace = true, … }`, never a version of their own.
+/// Members write `name.workspace = true` or `{ workspace = true, … }`, never a version of their own. A separate
+/// workspace cannot.
 pub fn versions(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for file in repository.files().filter(|file| file.path.ends_with("/Cargo.toml")) {
+    let manifests = repository.files().filter(|file| file.path.ends_with("/Cargo.toml"));
+    for file in manifests.filter(|file| !file.text.contains("\n[workspace]\n")) {
         let mut inside = false;
         for (at, line) in file.text.lines().enumerate() {
             if line.starts_with('[') {

@@ -119,6 +119,19 @@ hbase:
       cpu: "1"
       memory: 1Gi
 
+# Gateways for PostgreSQL clients; see docs/guides/sql.md.
+sql:
+  enabled: false
+  replicas: 2
+  # A Secret with tls.crt and tls.key.
+  tlsSecretName: ""
+  # More flags, such as [--region-addresses, "west:7311"].
+  extraArgs: []
+  resources:
+    requests:
+      cpu: "1"
+      memory: 4Gi
+
 clusterDomain: cluster.local
 podAnnotations: {}
 nodeSelector: {}

@@ -63,6 +63,7 @@ fn the_chart_passes_lint_and_rejects_bad_values() {
         ("tls.certManager.enabled=true", "issuerRef"),
         ("jobs.prune.enabled=true", "jobs.location"),
         ("jobs.verify.enabled=true", "jobs.tokenSecretName"),
+        ("sql.enabled=true", "sql.tlsSecretName"),
         ("hbase.enabled=true", "hbase.tlsSecretName"),
         ("hbase.enabled=true,hbase.insecure=true", "hbase.tokenSecretName"),
     ] {
@@ -96,17 +97,29 @@ fn the_cron_jobs_have_the_names_that_the_alerts_expect_and_are_no_nodes() {
 }
 
 #[test]
-fn the_hbase_gateways_are_no_nodes_and_lack_the_key_of_one() {
-    for (values, flag) in [
-        ("hbase.tlsSecretName=t,hbase.identitiesSecretName=i", "--identities="),
-        ("hbase.insecure=true,hbase.tokenSecretName=t", "--insecure"),
+fn the_gateways_are_no_nodes_and_lack_the_key_of_one() {
+    for (name, kind, values, flag) in [
+        ("sql", "Deployment", "sql.tlsSecretName=t", "--tls-cert="),
+        (
+            "hbase",
+            "StatefulSet",
+            "hbase.tlsSecretName=t,hbase.identitiesSecretName=i",
+            "--identities=",
+        ),
+        (
+            "hbase",
+            "StatefulSet",
+            "hbase.insecure=true,hbase.tokenSecretName=t",
+            "--insecure",
+        ),
     ] {
-        let values = format!("{ALL_OPTIONS},hbase.enabled=true,{values}");
+        let values = format!("{ALL_OPTIONS},{name}.enabled=true,{values}");
+        let name = format!("tidemark-{name}");
         helm(&["lint", "--strict", CHART, "--set", &values]).unwrap();
         let mut objects = render(&values).unwrap();
-        objects.retain(|object| object["metadata"]["name"] == "tidemark-hbase");
-        let pod = &object(&objects, "StatefulSet")["spec"]["template"];
-        assert_eq!(pod["metadata"]["labels"]["app.kubernetes.io/name"], "tidemark-hbase");
+        objects.retain(|object| object["metadata"]["name"] == name);
+        let pod = &object(&objects, kind)["spec"]["template"];
+        assert_eq!(pod["metadata"]["labels"]["app.kubernetes.io/name"], name);
         assert_eq!(
             pod["metadata"]["labels"],
             object(&objects, "Service")["spec"]["selector"]

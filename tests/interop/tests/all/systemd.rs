@@ -77,13 +77,19 @@ fn the_unit_is_valid_and_hardened() -> Result<()> {
 }
 
 #[test]
-fn the_unit_of_the_hbase_gateway_is_valid_and_hardened() -> Result<()> {
+fn the_units_of_the_gateways_are_valid_and_hardened() -> Result<()> {
+    ["tidemark-hbase", "tidemark-sql"]
+        .into_iter()
+        .try_for_each(check_gateway)
+}
+
+fn check_gateway(name: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let path = dir.path().join("tidemark-hbase.service");
-    let unit = fs::read_to_string(format!("{DEPLOY}/systemd/tidemark-hbase.service"))?;
-    fs::write(&path, unit.replace("/usr/local/bin/tidemark-hbase", "/bin/true"))?;
+    let path = dir.path().join(format!("{name}.service"));
+    let unit = fs::read_to_string(format!("{DEPLOY}/systemd/{name}.service"))?;
+    fs::write(&path, unit.replace(&format!("/usr/local/bin/{name}"), "/bin/true"))?;
     let warnings = run(analyze().arg("verify").arg(&path))?;
-    ensure!(!warnings.contains("tidemark-hbase"), "{warnings}");
+    ensure!(!warnings.contains(name), "{warnings}");
     let security = ["security", "--offline=true", "--threshold=15"];
     run(analyze().args(security).arg(&path)).map(drop)
 }

@@ -33,3 +33,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 app.kubernetes.io/name: tidemark-hbase
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
+
+{{- define "tidemark.sqlSelector" -}}
+app.kubernetes.io/name: tidemark-sql
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}

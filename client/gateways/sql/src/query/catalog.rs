@@ -1,0 +1,212 @@
+//! The tables of one caller, and the columns that its connection has found in their families.
+//!
+//! A family does not declare its columns, and listing them all takes a pass over it. So a connection starts with a
+//! sample, looks up each other name that a statement uses, and for a `*` searches the rows that the statement selects.
+
+use super::Settings;
+use crate::error::{Error, LIST_RELATIONS, Result, code};
+use crate::limits::{COLUMNS_MAX, OTHER_REGION_TIMEOUT, SAMPLE_ROWS, SAMPLE_TIMEOUT, TABLE_TTL};
+use crate::scan::{Column, Form, Relation, Selection, Source};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use futures::stream::FuturesUnordered;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+use tidemark_client::{Admin, AggregateRequest, Client, Family, Filter, Permission, Privilege, ScanRequest, TableInfo};
+
+pub(super) struct Catalog {
+    client: Client,
+    /// A client fails over only where all of its tables are, so each table has its own.
+    clients: HashMap<String, Client>,
+    families: HashMap<String, (Instant, Vec<Family>)>,
+    /// The qualifiers, by table and family.
+    columns: HashMap<(String, String), BTreeSet<Bytes>>,
+}
+
+impl Catalog {
+    pub(super) fn new(client: Client) -> Catalog {
+        let (clients, families, columns) = Default::default();
+        Catalog {
+            client,
+            clients,
+            families,
+            columns,
+        }
+    }
+
+    /// The tables and names of the relations that the caller may read.
+    pub(super) async fn list(&mut self) -> Result<Vec<(String, String)>> {
+        let (admin, regions) = (self.client.admin(), self.client.options().regions().len());
+        let mut tables = readable(&admin).await?;
+        // A region that is being rebuilt lacks the tables that queries find in the others.
+        for region in 1..regions {
+            let others = tokio::time::timeout(OTHER_REGION_TIMEOUT, readable(&admin.in_region_at(region)?)).await;
+            let mut others = others.ok().and_then(Result::ok).unwrap_or_default();
+            others.retain(|other| !other.peers.is_empty() && tables.iter().all(|table| table.name != other.name));
+            tables.extend(others);
+        }
+        let mut names = Vec::new();
+        for table in tables {
+            for family in table.families.iter().filter(|family| !family.name.starts_with('_')) {
+                names.extend(Form::ALL.map(|form| (table.name.clone(), family.name.clone() + form.suffix())));
+            }
+            self.families.insert(table.name, (Instant::now(), table.families));
+        }
+        Ok(names)
+    }
+
+    /// With `resamples`, it looks at the first rows again.
+    pub(super) async fn relation(
+        &mut self,
+        table: &str,
+        name: &str,
+        settings: &Settings,
+        resamples: bool,
+    ) -> Result<Relation> {
+        let (source, form) = self.source(table, name).await?;
+        if form != Form::Cells && (!self.columns.contains_key(&key(&source)) || (resamples && form == Form::Readings)) {
+            let sample = qualifiers(&source, ScanRequest::all(), Filter::new(), SAMPLE_ROWS);
+            // The statement itself reports why the family cannot be read.
+            let sample = tokio::time::timeout(SAMPLE_TIMEOUT, sample)
+                .await
+                .ok()
+                .and_then(Result::ok);
+            self.add(&source, sample.unwrap_or_default());
+        }
+        let found = self.columns.get(&key(&source)).into_iter().flatten();
+        let all: BTreeSet<&Bytes> = source.types.declared().into_keys().chain(found).collect();
+        let columns = all
+            .into_iter()
+            .map(|qualifier| Column::new(&source, qualifier.clone()))
+            .collect();
+        Ok(Relation::new(
+            Arc::new(source),
+            form,
+            columns,
+            settings.zone(),
+            settings.pushes_down(),
+        ))
+    }
+
+    /// Looks for a column in these families, and returns whether one of them has gained it.
+    pub(super) async fn look_up(&mut self, name: &str, sources: &[Arc<Source>]) -> Result<bool> {
+        let mut searches = FuturesUnordered::new();
+        for source in sources {
+            let is_new = |qualifier: &Bytes| {
+                self.columns
+                    .get(&key(source))
+                    .is_none_or(|known| !known.contains(qualifier))
+            };
+            if let Some(qualifier) = Column::qualifier_of(source, name).filter(is_new) {
+                let found = qualifiers(source, ScanRequest::all(), Filter::new().qualifiers([qualifier]), 1);
+                searches.push(async move { found.await.map(|found| (source, found)) });
+            }
+        }
+        while let Some((source, found)) = searches.try_next().await? {
+            if self.add(source, found) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Finds every column of a selection, or of its first rows. Returns whether any is new.
+    pub(super) async fn search(&mut self, source: &Source, selection: &Selection, rows: Option<usize>) -> Result<bool> {
+        let mut found = BTreeSet::new();
+        for part in selection.parts() {
+            if let Some(rows) = rows {
+                found.extend(qualifiers(source, part.scan(), part.filter(), rows.max(1) as u64).await?);
+                continue;
+            }
+            let scan = part.scan().filter(part.filter().families([&source.family]).latest(1));
+            let mut groups = source.table.aggregate(AggregateRequest::of(scan));
+            while let Some(group) = groups.try_next().await?.filter(|_| found.len() <= COLUMNS_MAX) {
+                found.insert(group.qualifier);
+            }
+        }
+        if found.len() > COLUMNS_MAX {
+            let error = Error::new(
+                code::TOO_MANY_COLUMNS,
+                format!("* would have more than {COLUMNS_MAX} columns"),
+            );
+            return Err(error.hint(&format!("name the columns, or use {}_cells", source.family)));
+        }
+        Ok(self.add(source, found))
+    }
+
+    fn add(&mut self, source: &Source, found: BTreeSet<Bytes>) -> bool {
+        let known = self.columns.entry(key(source)).or_default();
+        let before = known.len();
+        known.extend(found.iter().map(|qualifier| Bytes::copy_from_slice(qualifier)));
+        known.len() > before
+    }
+
+    async fn source(&mut self, table: &str, name: &str) -> Result<(Source, Form)> {
+        let client = self.client_for(table).await?;
+        let find = |families: &[Family]| {
+            Form::ALL.into_iter().find_map(|form| {
+                let family = families
+                    .iter()
+                    .find(|family| Some(&*family.name) == name.strip_suffix(form.suffix()))?;
+                let (table, family, types) = (client.table(table), family.name.clone(), family.types.clone());
+                Some((Source { table, family, types }, form))
+            })
+        };
+        let cached = self.families.get(table).filter(|(at, _)| at.elapsed() < TABLE_TTL);
+        if let Some(found) = cached.and_then(|(_, families)| find(families)) {
+            return Ok(found);
+        }
+        // This takes the client to a region that has the table.
+        let located = client.table(table).column_types().await;
+        located.inspect_err(|_| drop(self.clients.remove(table)))?;
+        let families = client.admin().get_table(table).await?.families;
+        let found = find(&families);
+        self.families.insert(table.to_owned(), (Instant::now(), families));
+        let missing = || Error::new(code::UNDEFINED_TABLE, format!("table {table} has no family {name}"));
+        found.ok_or_else(|| missing().hint(LIST_RELATIONS))
+    }
+
+    async fn client_for(&mut self, table: &str) -> Result<Client> {
+        let options = self.client.options();
+        if options.regions().len() > 1 && !self.clients.contains_key(table) {
+            self.clients
+                .insert(table.to_owned(), Client::connect(options.clone()).await?);
+        }
+        Ok(self.clients.get(table).unwrap_or(&self.client).clone())
+    }
+}
+
+async fn readable(admin: &Admin) -> Result<Vec<TableInfo>> {
+    let (caller, mut tables) = tokio::try_join!(admin.who_am_i(), admin.list_tables())?;
+    let allows = |held: &Privilege, table: &str| {
+        matches!(held.permission, Permission::Read | Permission::Admin)
+            && held.table.as_ref().is_none_or(|it| it == table)
+    };
+    tables.retain(|table| !caller.is_enforced || caller.privileges.iter().any(|held| allows(held, &table.name)));
+    Ok(tables)
+}
+
+fn key(source: &Source) -> (String, String) {
+    (source.table.name().to_owned(), source.family.clone())
+}
+
+/// The qualifiers in the first rows of a scan. It stops when there are too many.
+async fn qualifiers(source: &Source, scan: ScanRequest, filter: Filter, rows: u64) -> Result<BTreeSet<Bytes>> {
+    let filter = filter.families([&source.family]).latest(1).strip_values();
+    let (mut chunks, mut found) = (
+        source.table.scan_chunks(scan.filter(filter).limit(rows)),
+        BTreeSet::new(),
+    );
+    while let Some(chunk) = chunks.try_next().await?.filter(|_| found.len() <= COLUMNS_MAX) {
+        found.extend(
+            chunk
+                .row
+                .cells
+                .into_iter()
+                .map(|cell| cell.qualifier)
+                .take(COLUMNS_MAX + 1),
+        );
+    }
+    Ok(found)
+}

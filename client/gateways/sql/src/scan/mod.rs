@@ -1,0 +1,227 @@
+//! A family as a relation, and the requests that read it.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `selection` | Which filters the nodes can apply |
+//! | `exec` | The operator, and what `EXPLAIN` shows of it |
+//! | `records` | Readings, latest values and cells, from Flight |
+//! | `groups` | Partial aggregates, from `Data.Aggregate` |
+
+mod exec;
+mod groups;
+mod records;
+mod selection;
+
+pub use groups::{Groups, Statistic};
+pub use selection::{Selection, is_timestamp};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
+use datafusion::catalog::{Session, TableProvider};
+use datafusion::datasource::source_as_provider;
+use datafusion::error::Result;
+use datafusion::logical_expr::{Expr, LogicalPlan, TableProviderFilterPushDown, TableScan, TableType};
+use datafusion::physical_plan::ExecutionPlan;
+use exec::{Read, TidemarkScan};
+use std::sync::Arc;
+use tidemark_base::escape::{escape, unescape};
+use tidemark_client::{ColumnTypes, Table, ValueType};
+
+pub const ROW: &str = "row";
+pub const TIMESTAMP: &str = "timestamp";
+const QUALIFIER: &str = "qualifier";
+
+/// A family.
+#[derive(Debug)]
+pub struct Source {
+    pub table: Table,
+    pub family: String,
+    pub types: ColumnTypes,
+}
+
+/// What a record is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// A row at a time at which any column of the family has a cell.
+    Readings,
+    /// A row, with the newest version of each column.
+    Latest,
+    Cells,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Column {
+    /// Its name in SQL.
+    pub name: String,
+    qualifier: Bytes,
+    pub value_type: ValueType,
+}
+
+/// A form of a family, with what the optimizer's rules have pushed into it.
+#[derive(Clone, Debug)]
+pub struct Relation {
+    pub source: Arc<Source>,
+    pub form: Form,
+    columns: Arc<[Column]>,
+    schema: SchemaRef,
+    pub pushes_down: bool,
+    /// Only the rows whose keys this plan returns. They are distinct and ascend.
+    pub keys: Option<LogicalPlan>,
+    /// Only this many of each column's newest versions.
+    pub newest: Option<usize>,
+    /// Partial aggregates instead of records.
+    pub groups: Option<Groups>,
+}
+
+impl Form {
+    pub const ALL: [Form; 3] = [Form::Readings, Form::Latest, Form::Cells];
+
+    /// What follows the family in the name of the relation.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Form::Readings => "",
+            Form::Latest => "_latest",
+            Form::Cells => "_cells",
+        }
+    }
+}
+
+impl Column {
+    pub fn new(source: &Source, qualifier: Bytes) -> Column {
+        let mut name = escape(&qualifier);
+        if ["", ROW, TIMESTAMP].contains(&&*name) || name.contains(':') {
+            name = format!("{}:{name}", source.family);
+        }
+        let value_type = source.types.of(&qualifier);
+        Column {
+            name,
+            qualifier,
+            value_type,
+        }
+    }
+
+    /// The qualifier that would have this name.
+    pub fn qualifier_of(source: &Source, name: &str) -> Option<Bytes> {
+        let qualifier = unescape(name.split_once(':').map_or(name, |(_, rest)| rest)).ok()?;
+        let column = Column::new(source, qualifier.into());
+        (column.name == name).then_some(column.qualifier)
+    }
+}
+
+impl Relation {
+    pub fn new(source: Arc<Source>, form: Form, mut columns: Vec<Column>, zone: &str, pushes_down: bool) -> Relation {
+        let mut fields = fields(form, &columns, zone);
+        if form == Form::Cells {
+            fields.retain(|field| field.name() != "family");
+            columns.clear();
+        }
+        let (schema, columns) = (Arc::new(Schema::new(fields)), columns.into());
+        Relation {
+            source,
+            form,
+            columns,
+            schema,
+            pushes_down,
+            keys: None,
+            newest: None,
+            groups: None,
+        }
+    }
+
+    /// The relation that a plan scans, if it is one of Tidemark's.
+    pub fn of(scan: &TableScan) -> Option<Relation> {
+        source_as_provider(&scan.source)
+            .ok()?
+            .downcast_ref::<Relation>()
+            .cloned()
+    }
+
+    pub fn column(&self, name: &str) -> Option<&Column> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+
+    /// The relation of the groups: `row`, `timestamp` as the start of the bucket, and a field per statistic.
+    pub fn grouped(self, groups: Groups) -> Relation {
+        let keys = self.schema.fields()[..2].iter().map(|field| field.as_ref().clone());
+        let fields: Vec<Field> = keys.chain(groups.fields(self.schema.field(1).data_type())).collect();
+        let (schema, groups) = (Arc::new(Schema::new(fields)), Some(groups));
+        Relation { schema, groups, ..self }
+    }
+}
+
+#[async_trait]
+impl TableProvider for Relation {
+    fn schema(&self) -> SchemaRef {
+        self.schema.clone()
+    }
+
+    fn table_type(&self) -> TableType {
+        TableType::Base
+    }
+
+    fn supports_filters_pushdown(&self, filters: &[&Expr]) -> Result<Vec<TableProviderFilterPushDown>> {
+        Ok(filters
+            .iter()
+            .map(|filter| Selection::all().add(self, filter))
+            .collect())
+    }
+
+    async fn scan(
+        &self,
+        state: &dyn Session,
+        projection: Option<&Vec<usize>>,
+        filters: &[Expr],
+        limit: Option<usize>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let keys = match &self.keys {
+            Some(keys) => Some(state.create_physical_plan(keys).await?),
+            None => None,
+        };
+        let read = Read {
+            relation: self.clone(),
+            schema: datafusion::common::project_schema(&self.schema, projection)?,
+            selection: Selection::of(self, filters),
+            limit: limit.filter(|limit| self.pushes_down && *limit > 0),
+        };
+        Ok(Arc::new(TidemarkScan::new(read, keys)))
+    }
+}
+
+/// The fields of Flight's wide or long form.
+fn fields(form: Form, columns: &[Column], zone: &str) -> Vec<Field> {
+    let text = |name| Field::new(name, DataType::Utf8, false);
+    let time = Field::new(
+        TIMESTAMP,
+        DataType::Timestamp(TimeUnit::Microsecond, Some(zone.into())),
+        false,
+    );
+    if form != Form::Cells {
+        let values = columns
+            .iter()
+            .map(|column| Field::new(&column.name, data_type(column.value_type), true));
+        return [text(ROW), time].into_iter().chain(values).collect();
+    }
+    let types = [
+        ValueType::Float64,
+        ValueType::Int64,
+        ValueType::Bool,
+        ValueType::String,
+        ValueType::Bytes,
+    ];
+    let values = types.map(|value_type| Field::new(format!("value_{value_type}"), data_type(value_type), true));
+    [text(ROW), text("family"), text(QUALIFIER), time]
+        .into_iter()
+        .chain(values)
+        .collect()
+}
+
+fn data_type(value_type: ValueType) -> DataType {
+    match value_type {
+        ValueType::Float64 => DataType::Float64,
+        ValueType::Int64 => DataType::Int64,
+        ValueType::Bool => DataType::Boolean,
+        ValueType::String => DataType::Utf8,
+        ValueType::Bytes => DataType::Binary,
+    }
+}

@@ -1,0 +1,107 @@
+"""Hostile statements fail alone, and a fault gives the full result or an error."""
+
+import psycopg
+import pyarrow as pa
+import pytest
+from conftest import FAMILIES, NOW, Gateway, cli, wait_for
+from psycopg import errors
+
+import tidemark
+
+ENDLESS = "SELECT max(value % 7) FROM generate_series(1, 1000000000000)"
+#: More than the buffers between a node and the client hold.
+NOTES = 1500
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "COPY (SELECT 1) TO '{new}'",
+        "EXPLAIN ANALYZE COPY (SELECT 1) TO '{new}'",
+        "CREATE EXTERNAL TABLE t STORED AS CSV LOCATION '{old}'",
+        "SELECT * FROM '{old}'",
+        "SELECT 1 AS a INTO t",
+        "DELETE FROM telemetry.m",
+        "WITH t AS (SELECT 1) DELETE FROM telemetry.m",
+        "SET datafusion.runtime.memory_limit = '1T'",
+        "BEGIN ISOLATION LEVEL SERIALIZABLE",
+    ],
+)
+def test_only_queries_run(connection, tmp_path, statement):
+    old, new = tmp_path / "old.csv", tmp_path / "new.csv"
+    old.write_text("a\n1\n")
+    with pytest.raises(psycopg.Error):
+        connection.execute(statement.format(old=old, new=new))
+    assert not new.exists() and connection.execute("SELECT 1").fetchone() == (1,)
+
+
+def test_a_costly_statement_fails_alone(node):
+    with Gateway(node, "--query-memory", "16MiB") as gateway, gateway.connect() as bystander:
+        with pytest.raises(errors.OutOfMemory):
+            bystander.execute("SELECT value FROM generate_series(1, 100000000) ORDER BY value % 1000")
+        with pytest.raises(errors.OutOfMemory, match="process ended"):
+            gateway.connect().execute("SELECT length(repeat('x', 2000000000))")
+        with pytest.raises(errors.QueryCanceled, match="closing its connection"):
+            hasty = gateway.connect(options="-c statement_timeout=2s")
+            hasty.execute("SELECT levenshtein(repeat('a', 1000000), repeat('b', 1000000))")
+        assert bystander.execute("SELECT count(*) > 0 FROM telemetry.m").fetchone() == (True,)
+
+
+def test_a_client_cannot_raise_the_limits(node):
+    with Gateway(node, "--query-timeout", "1s", "--max-connections", 1) as gateway:
+        with gateway.connect(options="-c statement_timeout=1h") as only:
+            with pytest.raises(errors.QueryCanceled, match="after 1s"):
+                only.execute(ENDLESS)
+            with pytest.raises(psycopg.OperationalError, match="1 connections"):
+                gateway.connect()
+
+
+def test_a_scan_survives_a_split_and_a_kill_or_fails_and_can_be_cancelled(start_node):
+    node, rows = start_node(), [f"r{number:04}" for number in range(NOTES)]
+    cli(node, "table", "create", "t", "--family", "m:type=string")
+    notes = pa.table({"row": rows, "timestamp": [NOW] * NOTES, "note": ["x" * 65536] * NOTES})
+    tidemark.connect(node.address).table("t").write(notes)
+
+    def is_scanning():
+        return "DoGet" in cli(node, "request", "list")
+
+    def scan(fault):
+        with gateway.connect() as connection:
+            records = connection.cursor().stream("SELECT row, note FROM t.m")
+            first = next(records)[0]
+            assert is_scanning()
+            fault(connection)
+            try:
+                return [first, *(row for row, _ in records)]
+            except errors.QueryCanceled:
+                wait_for("the node to stop", lambda: not is_scanning())
+                return connection.execute("SELECT 'cancelled'").fetchone()
+
+    with Gateway(node) as gateway:
+        assert scan(lambda _: cli(node, "table", "split", "t", "--at", "r0010", "r1400")) == rows
+        assert scan(lambda connection: connection.cancel_safe()) == ("cancelled",)
+        assert scan(lambda _: node.restart()) == rows
+        with pytest.raises(errors.SystemError):
+            scan(lambda _: node.kill())
+
+
+def test_queries_follow_a_failover_beside_an_unreplicated_table(start_node):
+    east, west = start_node("--region", "east"), start_node("--region", "west", "--region-id", 2)
+    cli(east, "peer", "add", "west", "--addresses", west.address)
+    cli(west, "peer", "add", "east", "--addresses", east.address)
+    for table in "t", "scratch":
+        cli(east, "table", "create", table, *FAMILIES)
+    cli(east, "replication", "enable", "t", "--peer", "west")
+    cli(east, "put", "t", "a", "m:v=1", "--wait-for-peer")
+    query = "SELECT sum(v), (SELECT count(*) FROM t.m_latest) FROM t.m"
+    with Gateway(east, "--region-addresses", west.address) as gateway, gateway.connect() as earlier:
+        assert earlier.execute(query).fetchone() == (1, 1)
+        earlier.execute("SELECT * FROM scratch.m")
+        east.kill()
+        cli(west, "put", "t", "b", "m:v=2")
+        with gateway.connect() as later:
+            assert earlier.execute(query).fetchone() == later.execute(query).fetchone() == (3, 2)
+        start_node("--region", "east", address=east.address)
+        with gateway.connect() as rebuilt:
+            listed = rebuilt.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'm'").fetchall()
+            assert listed == [("t",)] and rebuilt.execute(query).fetchone() == (3, 2)

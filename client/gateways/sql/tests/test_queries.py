@@ -1,0 +1,89 @@
+"""The guide, the dashboard, what is pushed down, and how columns are found."""
+
+import json
+import re
+from datetime import timedelta
+
+import pytest
+from conftest import NOW, REPOSITORY, ask_duck, cli, comparable, scans
+from psycopg import errors
+
+
+def test_the_questions_of_the_guide_agree_with_duckdb(connection, duck):
+    block = (REPOSITORY / "docs/guides/sql.md").read_text().split("```sql\n")[1].split("```")[0]
+    questions = block.split("\n\n")
+    assert len(questions) == 9
+    for question in questions:
+        assert connection.execute(question).fetchall(), question
+        fixed = question.replace("now()", f"'{NOW}'::timestamptz")
+        theirs = fixed.replace("last_value(temp", "last(temp").replace(") IGNORE NULLS", " IGNORE NULLS)")
+        # DataFusion interpolates a percentile with a weight of six digits.
+        digits = 7 if "percentile" in question else 10
+        assert comparable(connection.execute(fixed), digits) == comparable(ask_duck(duck, theirs), digits), question
+
+
+def expand(query):
+    """Grafana's variables and macros."""
+    values = {"$table": "telemetry", "$metric": "temperature"}
+    for name, value in {**values, "${site:sqlstring}": "'oslo','bergen'", "${device:sqlstring}": "'device-17'"}.items():
+        query = query.replace(name, value)
+    query = re.sub(r"\$__timeGroupAlias\((.*?), .*?\)", r'floor(extract(epoch from \1)/600)*600 AS "time"', query)
+    times = f"'{NOW - timedelta(days=1):%FT%T}.123Z' AND '{NOW:%FT%T}.123Z'"
+    return re.sub(r"\$__timeFilter\((.*?)\)", rf"\1 BETWEEN {times}", query).replace("now()", f"'{NOW}'::timestamptz")
+
+
+def test_the_dashboard_agrees_with_duckdb_and_its_charts_transfer_groups(connection, duck):
+    dashboard = json.loads((REPOSITORY / "server/deploy/grafana/fleet.json").read_text())
+    queries = [it["query"] for it in dashboard["templating"]["list"] if it["type"] == "query"]
+    for query in map(expand, queries + [panel["targets"][0]["rawSql"] for panel in dashboard["panels"]]):
+        assert comparable(connection.execute(query)) == comparable(ask_duck(duck, query)) != [], query
+        if "floor" in query:
+            assert re.search(r"(rows=1, since|since.*rows_from).*aggregate=.*every=10m", scans(connection, query))
+    assert connection.execute("SELECT current_setting('server_version_num')::int/100").fetchone() == (1600,)
+    assert not connection.execute("SELECT extversion FROM pg_extension WHERE extname = 'timescaledb'").fetchall()
+
+
+@pytest.mark.parametrize(
+    "query, shown",
+    [
+        ("SELECT date_bin('1 hour', timestamp), avg(temperature) FROM m GROUP BY 1", "every=1h"),
+        ("SELECT row, count(*), max(timestamp) FROM m WHERE energy > 5 GROUP BY 1", "where=energy > 5, by_row"),
+        ("SELECT humidity FROM m WHERE row = 'device-17'", "rows=1, columns=[humidity]"),
+        ("SELECT humidity FROM m WHERE row LIKE 'pump%' AND humidity > 50", "start='pump', end='pumq'"),
+        ("SELECT energy FROM m WHERE timestamp > now() - interval '3 hours'", "since="),
+        ("SELECT row FROM m_latest LIMIT 3", "latest=1, limit=3"),
+    ],
+)
+def test_the_nodes_send_only_the_answer(connection, query, shown):
+    connection.execute("SET search_path = telemetry")
+    plan, count = scans(connection, query), connection.execute(query).rowcount
+    assert shown in plan and re.search(rf"output_rows={count}\b", plan), (count, plan)
+
+
+def test_new_columns_and_families_appear_at_once(node, connection):
+    cli(node, "table", "create", "grown", "--family", "m:type=float64")
+    lines = "".join(f"{NOW:%FT%TZ},d{number},1\n" for number in range(300))
+    cli(node, "import", "-", "--table", "grown", "--format", "csv", input="time,row,t\n" + lines)
+    assert connection.execute("SELECT count(t) FROM grown.m").fetchone() == (300,)
+    cli(node, "put", "grown", "z", "m:T=2", "m:row=3", "m:other=4")
+    assert connection.execute("SELECT count(*) FROM grown.m").fetchone() == (301,)
+    assert connection.execute('SELECT t, "T", "m:row" FROM grown.m WHERE t IS NULL').fetchall() == [(None, 2, 3)]
+    assert "other" in [field.name for field in connection.execute("SELECT * FROM grown.m").description]
+    with pytest.raises(errors.UndefinedColumn):
+        connection.execute("SELECT missing FROM grown.m")
+    cli(node, "table", "alter", "grown", "--add-family", "n:type=int64")
+    for row in "ab":
+        cli(node, "put", "grown", row, f"n:large={2**63 - 1}")
+    for pushdown in "on", "off":
+        connection.execute(f"SET tidemark.pushdown = {pushdown}")
+        assert connection.execute("SELECT max(large) FROM grown.n").fetchone() == (2**63 - 1,)
+        for overflow in "sum(large)", "sum(large) OVER (ORDER BY row)", "large + 1", "large * 2":
+            connection.execute(f"SELECT {overflow.replace('large', 'large / 4')} FROM grown.n")
+            with pytest.raises(errors.DataException):
+                connection.execute(f"SELECT {overflow} FROM grown.n")
+
+
+def test_tags_are_unescaped(connection):
+    key = r"heat\ pump,a\=b=c\,d,site=oslo"
+    query = "SELECT measurement(%(key)s), tag(%(key)s, 'a=b'), tag(%(key)s, 'site'), tag(%(key)s, 'a')"
+    assert connection.execute(query, {"key": key}).fetchone() == ("heat pump", "c,d", "oslo", None)
