@@ -10,6 +10,7 @@ mod questdb_queries;
 mod rocks;
 mod tidemark;
 mod tidemark_queries;
+mod tidemark_sql;
 mod victoria_metrics;
 mod victoria_metrics_queries;
 
@@ -27,6 +28,7 @@ use std::path::PathBuf;
 pub const NAMES: &[&str] = &[
     "tidemark",
     "tidemark-single",
+    "tidemark-sql",
     "tidemark-cells",
     "rocksdb-cells",
     "rocksdb-points",
@@ -157,6 +159,7 @@ pub fn start(name: &str, env: &StoreEnv) -> Result<Box<dyn Store>> {
     Ok(match name {
         "tidemark" => Box::new(tidemark::start(env, Layout::Series, 3)?),
         "tidemark-single" => Box::new(tidemark::start(env, Layout::Series, 1)?),
+        "tidemark-sql" => Box::new(tidemark::start(env, Layout::Series, 1)?.through_sql()?),
         "tidemark-cells" => Box::new(tidemark::start(env, Layout::Cells, 3)?),
         "rocksdb-cells" => Box::new(rocks::start(env, rocks::Record::Cell)?),
         "rocksdb-points" => Box::new(rocks::start(env, rocks::Record::Point)?),

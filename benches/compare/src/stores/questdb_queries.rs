@@ -19,12 +19,12 @@ impl Reader for SqlReader {
     }
 }
 
-fn sql(query: &Query) -> Result<String> {
-    let metrics = &CPU_METRICS[..query.metrics];
+/// The terms of the `WHERE` clause. `device` is the column of the hosts.
+pub(super) fn conditions(query: &Query, device: &str) -> Result<Vec<String>> {
     let mut conditions = Vec::new();
     if let Some(hosts) = &query.hosts {
         let names: Vec<String> = hosts.iter().map(|host| format!("'{}'", fleet::row(*host))).collect();
-        conditions.push(format!("device IN ({})", names.join(", ")));
+        conditions.push(format!("{device} IN ({})", names.join(", ")));
     }
     if query.kind != Kind::Latest {
         let start = Timestamp::from_microsecond(query.window.start)?;
@@ -32,8 +32,13 @@ fn sql(query: &Query) -> Result<String> {
         conditions.push(format!("timestamp >= '{start}' AND timestamp < '{end}'"));
     }
     if let Kind::Above(threshold) = query.kind {
-        conditions.push(format!("{} > {threshold:?}", metrics[0]));
+        conditions.push(format!("{} > {threshold:?}", CPU_METRICS[0]));
     }
+    Ok(conditions)
+}
+
+fn sql(query: &Query) -> Result<String> {
+    let (metrics, conditions) = (&CPU_METRICS[..query.metrics], conditions(query, "device")?);
     let from = if conditions.is_empty() {
         "FROM m".to_owned()
     } else {

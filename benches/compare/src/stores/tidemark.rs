@@ -1,6 +1,7 @@
 //! Runs Tidemark: one region on loopback.
 
 use super::tidemark_queries::TableReader;
+use super::tidemark_sql::GatewayReader;
 use super::{Store, StoreEnv, StoreInfo};
 use crate::dataset::Dataset;
 use crate::http_client::responds_ok;
@@ -34,6 +35,8 @@ pub(super) struct Tidemark {
     version: String,
     /// The restarted servers.
     restarted: Vec<Process>,
+    /// The program that answers the queries, in place of the Rust client.
+    gateway: Option<PathBuf>,
     table: Table,
     dataset: Dataset,
     runtime: Handle,
@@ -69,11 +72,19 @@ pub(super) fn start(env: &StoreEnv, layout: Layout, nodes: u64) -> Result<Tidema
             binary,
             version,
             restarted: Vec::new(),
+            gateway: None,
             table,
             dataset: env.dataset.clone(),
             runtime: env.runtime.clone(),
         })
     })
+}
+
+impl Tidemark {
+    pub(super) fn through_sql(mut self) -> Result<Tidemark> {
+        self.gateway = Some(tidemark_harness::world::binary("tidemark-sql").context("name it with --store")?);
+        Ok(self)
+    }
 }
 
 impl Store for Tidemark {
@@ -105,6 +116,15 @@ impl Store for Tidemark {
     }
 
     fn reader(&self) -> Result<Option<Box<dyn Reader>>> {
+        if let Some(program) = &self.gateway {
+            let region = &self.world.regions[0];
+            let log = region.nodes[0].dir().join("sql.log");
+            return Ok(Some(Box::new(GatewayReader::start(
+                program,
+                &region.addresses(),
+                &log,
+            )?)));
+        }
         Ok(Some(Box::new(TableReader {
             table: self.table.clone(),
             runtime: self.runtime.clone(),
