@@ -96,7 +96,12 @@ impl From<ClientError> for Error {
             (ErrorKind::InvalidArgument, _) => (code::DATA_EXCEPTION, error.action()),
             _ => (code::SYSTEM_ERROR, error.action()),
         };
-        Error::new(code, error.message()).hint(hint)
+        // Flight repeats the next step in the message.
+        Error::new(
+            code,
+            error.message().trim_end_matches(error.action()).trim_end_matches("; "),
+        )
+        .hint(hint)
     }
 }
 

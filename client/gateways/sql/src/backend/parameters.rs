@@ -125,9 +125,8 @@ fn typed(expr: Expr, of_type: &Type) -> Expr {
     match *of_type {
         Type::INT2 | Type::INT4 | Type::INT8 | Type::OID => cast(expr, "bigint"),
         Type::FLOAT4 | Type::FLOAT8 | Type::NUMERIC => cast(expr, "float8"),
-        Type::BOOL | Type::DATE | Type::TIME | Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::INTERVAL => {
-            cast(expr, of_type.name())
-        }
+        Type::BOOL | Type::DATE | Type::TIME | Type::INTERVAL => cast(expr, of_type.name()),
+        Type::TIMESTAMP | Type::TIMESTAMPTZ => cast(expr, &format!("{of_type}(6)")),
         Type::TEXT | Type::VARCHAR => cast(expr, "text"),
         _ => expr,
     }

@@ -116,7 +116,7 @@ impl Prepared {
                 code::FEATURE_NOT_SUPPORTED,
                 "the columns of the prepared statement have changed",
             );
-            return Err(error.hint("prepare it again, or name the columns instead of *"));
+            return Err(error.hint("prepare it again, or connect again"));
         }
         Ok(())
     }

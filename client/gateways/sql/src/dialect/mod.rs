@@ -34,7 +34,7 @@ struct Nodes;
 pub fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let rule = |all| Arc::new(ApplyFunctionRewrites::new(vec![Arc::new(Expressions(all))]));
     let mut rules = Analyzer::new().rules;
-    rules.insert(0, rule(&[times::add_to_date, times::compare_with_date]));
+    rules.insert(0, rule(&[times::add, times::extract, times::compare_with_date]));
     rules.push(rule(&[
         overflow::check_arithmetic,
         round_to_integer,
@@ -60,6 +60,12 @@ impl FunctionRewrite for Expressions {
     fn rewrite(&self, expr: Expr, schema: &DFSchema, _: &ConfigOptions) -> Result<Transformed<Expr>> {
         if matches!(expr, Expr::SimilarTo(_)) {
             return not_impl_err!("SIMILAR TO is not supported; use LIKE or ~");
+        }
+        if let Expr::ScalarFunction(function) = &expr
+            && let ("to_char", [_, format]) = (function.name(), &function.args[..])
+            && times::text(format).is_some_and(|format| !format.contains('%'))
+        {
+            return not_impl_err!("to_char takes a format such as '%Y-%m-%d %H:%M'");
         }
         let corrected = self.0.iter().find_map(|correct| correct(&expr, schema));
         Ok(corrected.map_or(Transformed::no(expr), Transformed::yes))

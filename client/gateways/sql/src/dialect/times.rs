@@ -4,10 +4,11 @@ use datafusion::arrow::datatypes::DataType::{self, Timestamp};
 use datafusion::arrow::datatypes::TimeUnit;
 use datafusion::common::{DFSchema, not_impl_err, plan_err};
 use datafusion::error::Result;
+use datafusion::functions::core::expr_fn::greatest;
 use datafusion::functions::datetime::expr_fn::{date_part, to_local_time};
 use datafusion::logical_expr::{
     BinaryExpr, ColumnarValue, Expr, ExprSchemable, Operator, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility, cast, lit,
+    Volatility, binary_expr, cast, lit,
 };
 
 const LOCAL: DataType = Timestamp(TimeUnit::Microsecond, None);
@@ -25,8 +26,8 @@ pub fn timezone_function(zone: &str) -> ScalarUDF {
     Timezone { zoned, signature }.into()
 }
 
-/// A date and an interval make a time. DataFusion would drop the hours.
-pub(super) fn add_to_date(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
+/// A date and an interval make a time; DataFusion would drop the hours. And it would subtract local times as UTC.
+pub(super) fn add(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
     let Expr::BinaryExpr(
         sum @ BinaryExpr {
             op: Operator::Plus | Operator::Minus,
@@ -36,21 +37,48 @@ pub(super) fn add_to_date(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
     else {
         return None;
     };
-    let mut sum = sum.clone();
-    let date = match (sum.left.get_type(schema).ok()?, sum.right.get_type(schema).ok()?) {
-        (DataType::Date32, DataType::Interval(_) | DataType::Duration(_)) => &mut *sum.left,
-        (DataType::Interval(_) | DataType::Duration(_), DataType::Date32) => &mut *sum.right,
-        _ => return None,
+    let convert = |own: &Expr, other: &Expr| match (own.get_type(schema).ok()?, other.get_type(schema).ok()?) {
+        (DataType::Date32, DataType::Interval(_) | DataType::Duration(_)) => Some(cast(own.clone(), LOCAL)),
+        (DataType::Date32 | Timestamp(_, None), zoned @ Timestamp(_, Some(_))) => {
+            Some(cast(cast(own.clone(), LOCAL), zoned))
+        }
+        _ => None,
     };
-    *date = cast(date.clone(), LOCAL);
-    Some(Expr::BinaryExpr(sum))
+    match convert(&sum.left, &sum.right) {
+        Some(left) => Some(binary_expr(left, sum.op, *sum.right.clone())),
+        None => Some(binary_expr(*sum.left.clone(), sum.op, convert(&sum.right, &sum.left)?)),
+    }
+}
+
+/// Seconds have their fraction, and the parts of a difference are not its totals.
+pub(super) fn extract(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
+    let Expr::ScalarFunction(function) = expr else {
+        return None;
+    };
+    let ("date_part", [unit, value]) = (function.name(), &function.args[..]) else {
+        return None;
+    };
+    let is_difference = matches!(value.get_type(schema).ok()?, DataType::Duration(_));
+    Some(
+        match (text(unit)?.to_lowercase().trim_end_matches('s'), is_difference) {
+            ("hour", true) => expr.clone() % lit(24),
+            ("minute", true) => expr.clone() % lit(60),
+            ("second", true) => date_part(lit("epoch"), value.clone()) % lit(60.0),
+            ("second", false) => date_part(lit("microsecond"), value.clone()) / lit(1e6),
+            _ => return None,
+        },
+    )
 }
 
 /// Converts the date to a time, and not the time to a local one, which could not be pushed down.
 pub(super) fn compare_with_date(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
     map_comparison(expr, schema, |operand, own, all| {
         let zoned = all.iter().find(|it| matches!(it, Timestamp(_, Some(_))))?;
-        (*own == DataType::Date32).then(|| cast(cast(operand.clone(), LOCAL), zoned.clone()))
+        match own {
+            DataType::Date32 => Some(cast(cast(operand.clone(), LOCAL), zoned.clone())),
+            // DataFusion would choose nanoseconds, which end in 2262.
+            _ => text(operand).map(|_| cast(operand.clone(), zoned.clone())),
+        }
     })
 }
 
@@ -67,11 +95,14 @@ pub(super) fn convert(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
     let converted = match expr {
         Expr::Cast(it) => match (type_of(&it.expr)?, it.field.data_type()) {
             (Timestamp(_, Some(_)), Timestamp(_, None)) => to_local_time(vec![*it.expr.clone()]),
-            // Arrow needs the seconds.
-            (_, Timestamp(..)) => lit(format!(
-                "{}:00",
-                text(&it.expr).filter(|it| it.len() == "2026-01-31 12:00".len())?
-            )),
+            // The function keeps the optimizer from removing the cast in a comparison.
+            (Timestamp(_, None), Timestamp(_, Some(_))) if it.expr.any_column_refs() => greatest(vec![expr.clone()]),
+            // Arrow needs the time of day and its seconds.
+            (_, Timestamp(..)) => match text(&it.expr)?.split_once([' ', 'T'])? {
+                (date, offset) if offset.starts_with(['+', '-']) => lit(format!("{date} 00:00:00{offset}")),
+                (date, time) if time.len() == "12:00".len() => lit(format!("{date} {time}:00")),
+                _ => return None,
+            },
             _ => return None,
         },
         Expr::ScalarFunction(function) => match (function.name(), &function.args[..]) {
@@ -145,7 +176,7 @@ fn zoned(zone: &str) -> DataType {
     Timestamp(TimeUnit::Microsecond, Some(zone.into()))
 }
 
-fn text(expr: &Expr) -> Option<&str> {
+pub(super) fn text(expr: &Expr) -> Option<&str> {
     expr.as_literal()?.try_as_str()?
 }
 
