@@ -37,8 +37,9 @@ impl Client {
     pub async fn connect(options: ClientOptions) -> Result<Client> {
         let shared = Arc::new(Shared::new(options)?);
         if shared.regions.len() > 1 {
-            for region in 0..shared.regions.len() {
-                tokio::spawn(crate::failover::probe::run(Arc::downgrade(&shared), region));
+            // The probers count the references, so all of theirs exist before the first starts.
+            for (region, shared) in vec![shared.clone(); shared.regions.len()].into_iter().enumerate() {
+                tokio::spawn(crate::failover::probe::run(shared, region));
             }
             tokio::spawn(crate::failover::failback::run(Arc::downgrade(&shared)));
         }
@@ -76,5 +77,20 @@ impl Client {
     /// The options that the client was created with.
     pub fn options(&self) -> &ClientOptions {
         &self.shared.options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_of_two_regions_leaves_no_task_behind() {
+        let options = ClientOptions::builder().unnamed_region(["127.0.0.1:1"]);
+        let options = options.unnamed_region(["127.0.0.1:2"]).build().unwrap();
+        assert!(Client::connect(options).await.is_err());
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 0);
     }
 }

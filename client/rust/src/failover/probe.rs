@@ -13,7 +13,7 @@ use crate::rpc::shared::Shared;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::Reason;
 use tidemark_proto::v1;
@@ -73,9 +73,9 @@ pub(crate) async fn wait_for_region(shared: &Shared) -> Result<()> {
 }
 
 /// Probes one region until the client is dropped.
-pub(crate) async fn run(client: Weak<Shared>, region: usize) {
-    // Holding `shared` across the waits keeps a dropped client alive, but only briefly.
-    while let Some(shared) = client.upgrade() {
+pub(crate) async fn run(shared: Arc<Shared>, region: usize) {
+    // Each region's prober has one reference. Weak ones would not do: one prober's wait keeps the others going.
+    while Arc::strong_count(&shared) > shared.regions.len() {
         let started = Instant::now();
         let report = match first_contact(&shared, region, started).await {
             Ok(()) => probe(&shared, region, Instant::now()).await,
