@@ -28,7 +28,7 @@ pub fn check_sums(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
         let mut wide = function.clone().unalias();
         let arguments = match &mut wide {
             Expr::AggregateFunction(sum) if sum.func.name() == "sum" => &mut sum.params.args[..],
-            Expr::WindowFunction(sum) if sum.fun.name() == "sum" && !sum.params.distinct => &mut sum.params.args[..],
+            Expr::WindowFunction(sum) if sum.fun.name() == "sum" => &mut sum.params.args[..],
             _ => &mut [],
         };
         match arguments {
