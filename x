@@ -619,6 +619,7 @@ run_soak() {
         failed+=(regions)
     say "simulation: $third min and at least 40 seeds, from seed $seed"
     "$TARGET/debug/tidemark-simulate" --seed "$seed" --seeds 40 --minutes "$third" || failed+=(simulation)
+    "$TARGET/debug/tidemark-simulate" --seed $((1000000 + seed % 999000)) --seeds 40 || failed+=(witness-simulation)
     local faults=(--profile mix)
     if [[ $EUID -ne 0 ]]; then
         say "SKIPPED: network, disk and clock faults need root; injecting process kills only"

@@ -34,6 +34,8 @@ pub struct CreateOptions {
     pub parallel: usize,
     /// Back up an incomplete copy of the table too, and mark the backup as partial.
     pub allow_incomplete: bool,
+    /// Back up the table as it was at this time. Such a backup is full, is no base for others, and cannot be resumed.
+    pub as_of: Option<tidemark_client::Timestamp>,
 }
 
 /// The result of [`create`].
@@ -68,7 +70,11 @@ pub async fn create(
     };
     let Coverage { gap, lag } = Coverage::check(&admin, &info, &source.region, options.allow_incomplete).await?;
     let backups = list_at(store, Some(name), Some(&source.history), now_ms()).await?;
-    let (previous, mut notes) = (previous_backup(&backups, &source), Vec::new());
+    let (previous, mut notes) = (
+        previous_backup(&backups, &source).filter(|_| options.as_of.is_none()),
+        Vec::new(),
+    );
+    let is_resumable = gap.is_none() && options.as_of.is_none();
     let chain_max = if gap.is_some() { 1 } else { options.chain_max };
     let base = choose_base(previous, chain_max, &mut notes);
     let of_history = backups
@@ -80,7 +86,7 @@ pub async fn create(
         sequence: of_history.map(|backup| backup.sequence).max().unwrap_or(0) + 1,
         chain: chain.cloned().collect(),
         previous: previous.map(|manifest| manifest.id.clone()),
-        parts: if gap.is_some() { Vec::new() } else { tablets(&info) },
+        parts: if is_resumable { tablets(&info) } else { Vec::new() },
         released: false,
         source,
     };
@@ -88,10 +94,10 @@ pub async fn create(
     if !interrupted.ids.is_empty() {
         lease.parts = interrupted.parts;
     }
-    let parts = if gap.is_some() {
-        tablets(&info)
-    } else {
+    let parts = if is_resumable {
         lease.parts.clone()
+    } else {
+        tablets(&info)
     };
     let job = Job {
         id: BackupId::new(name, now_ms()),
@@ -99,6 +105,7 @@ pub async fn create(
         meter: Meter::new(parts.len(), progress),
         totals: RefCell::default(),
         interrupted: interrupted.ids,
+        as_of: options.as_of,
         lease,
         admin,
         info,
@@ -137,12 +144,16 @@ fn tablets(info: &TableInfo) -> Vec<PartRows> {
     bounds.map(|(start, end)| PartRows(RowRange { start, end })).collect()
 }
 
-/// The newest backup of the same history and region that has a manifest.
+/// The newest backup of the same history and region that has a manifest, and is not as of a time.
 pub(crate) fn previous_backup<'a>(backups: &'a [Backup], source: &Source) -> Option<&'a Backup> {
     let wanted = Some((source.history.as_str(), source.region.as_str()));
-    backups
-        .iter()
-        .rfind(|backup| backup.manifest.is_some() && origin(backup) == wanted)
+    backups.iter().rfind(|backup| {
+        backup
+            .manifest
+            .as_ref()
+            .is_some_and(|found| found.as_of_micros.is_none())
+            && origin(backup) == wanted
+    })
 }
 
 /// The previous backup, if it can be extended.
@@ -198,6 +209,7 @@ struct Job<'a> {
     lease: Lease,
     /// The backups that it may resume, newest first.
     interrupted: Vec<BackupId>,
+    as_of: Option<tidemark_client::Timestamp>,
     admin: Admin,
     table: Table,
     info: TableInfo,
@@ -276,6 +288,7 @@ impl Job<'_> {
                 line: continued.map_or(*sequence, |previous| previous.line),
                 chain: if totals.needs_base { chain.clone() } else { Vec::new() },
                 partial: gap.or(at_end.gap),
+                as_of_micros: self.as_of.map(|time| time.as_micros()),
                 finished_ms: now_ms(),
                 cells: totals.cells,
                 bytes: totals.bytes,
@@ -351,7 +364,8 @@ impl Job<'_> {
             Some((rows, None)) => of_previous(&rows, true),
             None => of_previous(rest, self.base.is_none()),
         };
-        let options = BackupPageOptions::default().since(since).full(full);
+        let mut options = BackupPageOptions::default().since(since).full(full);
+        options.as_of = self.as_of;
         (rows, options)
     }
 

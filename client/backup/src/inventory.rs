@@ -225,6 +225,16 @@ pub fn select<'a>(
         return found.ok_or_else(|| BackupError::rejected(format!("{url} has no backup {id}"), list));
     }
     let is_partial = |backup: &Backup| backup.manifest.as_ref().is_some_and(|found| found.partial.is_some());
+    // A backup as of an earlier time is chosen only if there is no other kind.
+    let rank = |backup: &Backup| {
+        (
+            is_partial(backup),
+            backup
+                .manifest
+                .as_ref()
+                .is_some_and(|found| found.as_of_micros.is_some()),
+        )
+    };
     let mut choices: Vec<&Backup> = Vec::new();
     for backup in backups {
         // A backup of an unknown source may be any region's newest, so it is not skipped.
@@ -235,7 +245,7 @@ pub fn select<'a>(
             continue;
         }
         match choices.iter_mut().find(|choice| origin(choice) == origin(backup)) {
-            Some(choice) if is_partial(backup) && !is_partial(choice) => {}
+            Some(choice) if rank(backup) > rank(choice) => {}
             Some(choice) => *choice = backup,
             None => choices.push(backup),
         }

@@ -46,6 +46,9 @@ pub struct Manifest {
     /// Why the region's copy of the table was incomplete, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<String>,
+    /// The time as of which the table was read, if one was given. Such a backup is a line of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub as_of_micros: Option<i64>,
     /// When the backup ended, in milliseconds since the Unix epoch.
     pub finished_ms: i64,
     /// The cells in this backup's own files.

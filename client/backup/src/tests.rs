@@ -94,6 +94,7 @@ fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
         millisecond_precision: false,
         families: families.map(|(id, family)| StoredFamily::new(*id, family)).collect(),
         parts: Vec::new(),
+        as_of_micros: None,
     }
 }
 

@@ -20,7 +20,7 @@ Data      get, scan, count, aggregate        Read rows, or statistics of them
           put, delete, increment, check-put  Change rows
           import, export                     Load or save files: CSV, JSON, Parquet
 Tables    table, digest                      Create, alter and split tables; hash one
-          backup                             Back up and restore
+          backup, undo                       Back up and restore; undo deletes
 Regions   peer, replication                  Connect regions, and replicate tables
           dr                                 Switch over, fail over, run a drill
           review                             Review rows that replication has set aside
@@ -61,6 +61,7 @@ Examples:
     Count(count::Count),
     Aggregate(aggregate::Aggregate),
     Delete(delete::Delete),
+    Undo(crate::commands::undo::Undo),
     Increment(increment::Increment),
     CheckPut(check_put::CheckPut),
     Import(Box<import::Import>),

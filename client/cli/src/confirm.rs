@@ -32,10 +32,16 @@ pub(crate) fn confirm(action: &str, consequences: &[String], yes: bool) -> Resul
 
 /// The command line with these arguments and `--yes`, quoted for a shell. It keeps `--address`, which picks the region.
 fn with_yes(arguments: impl Iterator<Item = OsString>) -> String {
+    let quoted = arguments.map(|argument| quote(&argument.to_string_lossy()));
+    format!("tidemark {} --yes", quoted.collect::<Vec<_>>().join(" "))
+}
+
+/// An argument as a shell needs it.
+pub(crate) fn quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/".contains(c);
-    let quote = |argument: OsString| match argument.to_string_lossy() {
-        text if !text.is_empty() && text.chars().all(is_plain) => text.into_owned(),
-        text => format!("'{}'", text.replace('\'', "'\\''")),
-    };
-    format!("tidemark {} --yes", arguments.map(quote).collect::<Vec<_>>().join(" "))
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
 }

@@ -166,6 +166,7 @@ pub(crate) mod tests {
                 switching_to: None,
                 failback: None,
             }),
+            history_window: None,
         }
     }
 

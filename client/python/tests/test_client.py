@@ -340,3 +340,16 @@ def test_generated_stubs_can_share_the_package(tmp_path):
     (tmp_path / "tidemark" / "v1" / "data_pb2.py").write_text("")
     code = "import tidemark.v1.data_pb2; tidemark.connect"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, timeout=LIMIT)
+
+
+def test_a_scan_as_of_a_time_has_the_deleted_readings(node, create):
+    table = create()
+    cli(node, "table", "alter", table.name, "--history", "1h")
+    table.write(readings())
+    before = table.scan().to_arrow()
+    then = pd.Timestamp.now("UTC").ceil("ms")
+    cli(node, "delete", table.name, "--prefix", "b", "--yes")
+    assert table.scan().to_arrow().num_rows == 8
+    assert table.scan(as_of=then).to_arrow() == before
+    with pytest.raises(tidemark.TidemarkError, match="history of these rows begins"):
+        table.scan(as_of=START).to_arrow()

@@ -119,7 +119,7 @@ pub use admin::{
     ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
 };
 #[cfg(feature = "admin")]
-pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome};
+pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, Witness};
 pub use client::Client;
 pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};
@@ -143,6 +143,7 @@ pub use table::mutate_rows::RowResults;
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
+pub use table::undo::{Undo, UndoPage};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
 pub use tidemark_base::schema::{CopyState, CopyUse, Precision, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
@@ -150,10 +151,10 @@ pub use tidemark_base::{ErrorKind, Reason, RowRange};
 #[cfg(feature = "admin")]
 pub use tidemark_proto::v1::{
     Candidate, ClusterHealthResponse as Health, ClusterStatusResponse as ClusterStatus, Difference,
-    DrStatusResponse as DrStatus, EnableReplicationResponse as EnableOutcome, Finding, LinkStatus,
+    DrStatusResponse as DrStatus, EnableReplicationResponse as EnableOutcome, FailoverReport, Finding, LinkStatus,
     ListNodesResponse as NodeList, ListRequestsResponse as RequestList, NodeLiveness, NodePlacement, NodeState,
-    NodeStatus, ResyncReplicationResponse as ResyncPlan, RunningRequest, StreamState, StreamStatus, SyncPhase,
-    SyncStatus, TableDrStatus, TabletStatus, VerifyTotals,
+    NodeStatus, Protection, ResyncReplicationResponse as ResyncPlan, RunningRequest, StreamState, StreamStatus,
+    SyncPhase, SyncStatus, TableDrStatus, TabletStatus, VerifyTotals,
 };
 #[cfg(feature = "dialer")]
 pub use tidemark_proto::{ByteStream, Dial, Dialer};

@@ -149,6 +149,10 @@ pub struct TimestampRange {
 }
 
 impl TimestampRange {
+    /// The end of the tombstones that guard a conditional write against late writes (R21). It is beyond every cell, and
+    /// tells them from a client's deletes, which an undo may ignore.
+    pub const GUARD_END: i64 = i64::MAX - 0xffff;
+
     /// Every timestamp.
     pub const ALL: TimestampRange = TimestampRange {
         from: i64::MIN,

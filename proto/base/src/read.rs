@@ -6,6 +6,7 @@
 
 use crate::Reason;
 use crate::error::{Error, Result};
+use crate::hlc::Hlc;
 use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, TimestampRange};
@@ -115,6 +116,8 @@ pub struct ReadFilter {
     pub cells_per_row: Option<u32>,
     /// Return empty values, for counting and existence checks.
     pub strip_values: bool,
+    /// Ignore the entries with a greater hlc, whatever their epoch (R26).
+    pub as_of: Option<Hlc>,
 }
 
 impl Default for ReadFilter {
@@ -129,6 +132,7 @@ impl Default for ReadFilter {
             row_sample_per_million: None,
             cells_per_row: None,
             strip_values: false,
+            as_of: None,
         }
     }
 }

@@ -246,6 +246,12 @@ pub enum Reason {
     /// The owner still responds, this region's copy is incomplete, or another region may have been promoted. Follow the
     /// error's advice, or accept the loss with `--force`.
     FailoverUnsafe,
+    /// The witness cannot be reached, has lost its objects, or does not create objects atomically. Check its URL, and
+    /// the credentials in the environment of every node.
+    WitnessUnusable,
+    /// The table keeps no history, or none of the requested time. Choose a later time, or use a backup. To keep history
+    /// from now on, run `tidemark table alter TABLE --history 24h`.
+    HistoryUnavailable,
     /// A peer lags by more than the table's `max-rpo`, which is set to throttle. Nothing was written. Retry, and check
     /// `tidemark replication status`.
     RpoExceeded,

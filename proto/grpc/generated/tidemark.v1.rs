@@ -245,6 +245,11 @@ pub struct Filter {
     /// Single columns of any families, at most 10,000, in addition to `families`. Cannot be combined with `qualifier`.
     #[prost(message, repeated, tag = "10")]
     pub columns: ::prost::alloc::vec::Vec<Column>,
+    /// Only the puts and deletes that were committed before this time, rounded down to a millisecond. The current TTLs
+    /// apply. It needs Table.history_ms and the HISTORY permission, and is not allowed in a predicate. Errors:
+    /// HISTORY_UNAVAILABLE; LINK_NOT_READY or COPY_INCOMPLETE if a peer's writes may be missing, unless the read is LOCAL.
+    #[prost(int64, optional, tag = "11")]
+    pub as_of_micros: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Column {
@@ -577,6 +582,9 @@ pub struct Table {
     pub state: ::prost::alloc::string::String,
     #[prost(enumeration = "Precision", tag = "14")]
     pub precision: i32,
+    /// How long deleted and overwritten cells are kept for Filter.as_of_micros and Data.Undo; 0 = not at all.
+    #[prost(uint64, tag = "15")]
+    pub history_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTableRequest {
@@ -664,6 +672,9 @@ pub struct AlterTableRequest {
     /// Absent = unchanged.
     #[prost(enumeration = "Precision", optional, tag = "8")]
     pub precision: ::core::option::Option<i32>,
+    /// From 1 second to 30 days; 0 ends the history. Absent = unchanged.
+    #[prost(uint64, optional, tag = "9")]
+    pub history_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubTableRequest {
@@ -2950,6 +2961,9 @@ pub struct ReadBackupPageRequest {
     /// Return all cells, and use `since` only for `diverged`.
     #[prost(bool, tag = "8")]
     pub full: bool,
+    /// As in Filter. The page then has all cells, and no mark.
+    #[prost(int64, optional, tag = "9")]
+    pub as_of_micros: ::core::option::Option<i64>,
 }
 /// One page, read from one snapshot of a tablet.
 ///
@@ -3112,6 +3126,9 @@ pub struct WriteResponse {
     /// Set if the request had `wait_for_peer_ms`. It covers the rows that were written.
     #[prost(message, optional, tag = "4")]
     pub peer: ::core::option::Option<PeerStatus>,
+    /// An interval that contains the commits of this attempt, for UndoRequest. Set only if the table keeps history.
+    #[prost(message, optional, tag = "5")]
+    pub committed: ::core::option::Option<TimestampRange>,
 }
 /// Whether the peer regions have a write. The write is durable in this region in any case, so do not repeat it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3654,6 +3671,46 @@ pub struct DigestResponse {
     #[prost(bool, tag = "6")]
     pub complete: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndoRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// Absent = all rows.
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<RowRange>,
+    /// The deletes that were committed in \[from, to), each rounded down to a millisecond.
+    #[prost(int64, tag = "3")]
+    pub from_micros: i64,
+    #[prost(int64, tag = "4")]
+    pub to_micros: i64,
+    /// Report the cells, and write nothing.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+    /// Proceed although writes of a peer may be missing. They stay deleted, or are replaced if they are corrections.
+    #[prost(bool, tag = "6")]
+    pub force: bool,
+    /// That of the previous response; empty for the first page. After a change of region or owner, the undo starts again.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub resume_token: ::prost::bytes::Bytes,
+    /// As in WriteRequest.
+    #[prost(uint32, tag = "8")]
+    pub epoch: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndoResponse {
+    /// The rows with restored cells, ascending. A row may continue in the next page.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The number of those cells.
+    #[prost(uint64, tag = "2")]
+    pub cells: u64,
+    /// Empty after the last page.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub resume_token: ::prost::bytes::Bytes,
+    /// In the last page: why a peer may not have all restored cells yet; empty if all peers have them.
+    #[prost(string, tag = "4")]
+    pub peer_pending: ::prost::alloc::string::String,
+}
 /// How the values of untyped columns are read as numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4077,6 +4134,26 @@ pub mod data_client {
             req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Load"));
             self.inner.unary(req, path, codec).await
         }
+        /// Writes the cells again that only the deletes of an interval hide, one page per call. Safe to retry and to repeat.
+        /// It fails like a read with Filter.as_of_micros, and like a write.
+        pub async fn undo(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UndoRequest>,
+        ) -> std::result::Result<tonic::Response<super::UndoResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/Undo");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Undo"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// A permission in a scope.
@@ -4270,8 +4347,10 @@ pub enum Permission {
     Admin = 3,
     /// Status, health, metrics and the console, without cell data. Only on the cluster.
     Monitor = 4,
-    /// Replicate with this region, and pass on grants of READ, WRITE and MONITOR. Only for regions.
+    /// Replicate with this region, and pass on grants of READ, WRITE, HISTORY and MONITOR. Only for regions.
     Replicate = 5,
+    /// With READ: read as of a time, which reveals deleted cells. With WRITE too: undo deletes.
+    History = 6,
 }
 impl Permission {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4286,6 +4365,7 @@ impl Permission {
             Self::Admin => "PERMISSION_ADMIN",
             Self::Monitor => "PERMISSION_MONITOR",
             Self::Replicate => "PERMISSION_REPLICATE",
+            Self::History => "PERMISSION_HISTORY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4297,6 +4377,7 @@ impl Permission {
             "PERMISSION_ADMIN" => Some(Self::Admin),
             "PERMISSION_MONITOR" => Some(Self::Monitor),
             "PERMISSION_REPLICATE" => Some(Self::Replicate),
+            "PERMISSION_HISTORY" => Some(Self::History),
             _ => None,
         }
     }
@@ -4701,9 +4782,30 @@ pub struct SetFailbackRequest {
     /// Record a drill. Otherwise: remove Ownership.failback.
     #[prost(bool, tag = "3")]
     pub drill: bool,
+    /// With `drill`, for a protected table: the owner stops writing, ships everything and then acts as if it had failed.
+    /// It resumes after 20 s unless the standby has taken over.
+    #[prost(bool, tag = "4")]
+    pub automatic: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetFailbackResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetWitnessRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// An s3://, az://, gs:// or file:// URL, which the nodes reach with the credentials in their environment.
+    /// Empty turns automatic failover off.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// The region that takes over; empty = the only one besides the owner. The two swap roles when the owner changes.
+    #[prost(string, tag = "3")]
+    pub standby: ::prost::alloc::string::String,
+    /// A standby that lacks older writes is not promoted. From 1 second to 1 hour; 0 = 30 s.
+    #[prost(uint64, tag = "4")]
+    pub max_lag_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetWitnessResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrStatusRequest {
     /// Empty = every table that has an owner and that the caller may describe.
@@ -4735,6 +4837,57 @@ pub struct TableDrStatus {
     /// The table's max-rpo; absent if it has none.
     #[prost(uint64, optional, tag = "5")]
     pub max_rpo_ms: ::core::option::Option<u64>,
+    /// Absent if the table has no witness.
+    #[prost(message, optional, tag = "6")]
+    pub protection: ::core::option::Option<Protection>,
+    /// The latest 20, oldest first.
+    #[prost(message, repeated, tag = "7")]
+    pub failovers: ::prost::alloc::vec::Vec<FailoverReport>,
+}
+/// The state of a table's automatic failover.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Protection {
+    /// The URL of the witness.
+    #[prost(string, tag = "1")]
+    pub witness: ::prost::alloc::string::String,
+    /// The region that would take over; empty if the owner is not one of the witness's two regions.
+    #[prost(string, tag = "2")]
+    pub standby: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub max_lag_ms: u64,
+    /// Both regions have confirmed just now that the standby would take over.
+    #[prost(bool, tag = "4")]
+    pub protected: bool,
+    /// Why not.
+    #[prost(string, tag = "5")]
+    pub cause: ::prost::alloc::string::String,
+}
+/// A past failover, by the standby itself or by an operator.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailoverReport {
+    /// The Ownership.epoch that it created.
+    #[prost(uint32, tag = "1")]
+    pub epoch: u32,
+    #[prost(string, tag = "2")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub to: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub cause: ::prost::alloc::string::String,
+    /// The time of the promotion, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "5")]
+    pub at_ms: u64,
+    /// From the old owner's last sign of health until the promotion. Absent for an operator's failover.
+    #[prost(uint64, optional, tag = "6")]
+    pub duration_ms: ::core::option::Option<u64>,
+    /// The old owner's writes from this time on may be missing until it returns; 0 = unknown.
+    #[prost(uint64, tag = "7")]
+    pub complete_through_ms: u64,
+    /// It was rehearsed, and no write was missing.
+    #[prost(bool, tag = "8")]
+    pub drill: bool,
 }
 /// A region that could take over from the owner.
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -4948,6 +5101,32 @@ pub mod disaster_recovery_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.DisasterRecovery", "SetFailback"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Turns automatic failover on or off, in any region of the table. Fails with WITNESS_UNUSABLE unless the location
+        /// creates objects atomically. Protection begins a few seconds later; see TableDrStatus. Safe to retry.
+        pub async fn set_witness(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetWitnessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetWitnessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.DisasterRecovery/SetWitness",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.DisasterRecovery", "SetWitness"));
             self.inner.unary(req, path, codec).await
         }
         /// Reports each table's owner, and whether its other regions could take over now.

@@ -2,7 +2,7 @@
 
 use crate::bootstrap::{Voters, bootstrap_or_join};
 use crate::codec;
-use crate::command::{Command, CommandOutput};
+use crate::command::{Command, CommandOutput, Response};
 use crate::executor::{Executor, stopped};
 use crate::forward::CatalogForward;
 use crate::machine::Machine;
@@ -125,7 +125,7 @@ impl Catalog {
     /// The leader's side of [`CatalogForward`]. Other nodes return `NOT_LEADER`: a command is forwarded only once.
     pub async fn handle_forwarded(&self, command: Bytes) -> Result<Bytes> {
         // Validate before proposing: an undecodable entry in the log would stop every replica.
-        codec::decode_envelope(&command).map_err(|malformed| {
+        let envelope = codec::decode_envelope(&command).map_err(|malformed| {
             Error::new(
                 ErrorKind::Unsupported,
                 Reason::Unsupported,
@@ -133,6 +133,11 @@ impl Catalog {
             )
             .action("run one release of tidemarkd on all nodes of the region")
         })?;
+        // Leases need several barriers a second, which should not cost a log entry each.
+        if envelope.command == Command::Barrier && self.executor.group.read_index().await.is_ok() {
+            let (revision, outcome) = (self.view().revision, Ok(CommandOutput::Done));
+            return Ok(codec::encode_response(&Response { revision, outcome }));
+        }
         self.executor.propose(command).await
     }
 
@@ -140,7 +145,7 @@ impl Catalog {
     pub async fn read_barrier(&self) -> Result<()> {
         match self.executor.group.read_index().await {
             Ok(()) => Ok(()),
-            // This node cannot obtain a read index, so it orders itself behind earlier commands with a no-op.
+            // This node cannot obtain a read index, so it waits for the leader's revision.
             Err(ReadError::NotLeader { .. } | ReadError::Unavailable(_)) => {
                 self.executor.execute(Command::Barrier).await.map(|_| ())
             }

@@ -9,6 +9,7 @@ use crate::access::AccessChange;
 use crate::families::spec::{FamilyChange, FamilySpec};
 use crate::families::{MaxRpoChange, TableFamilies};
 use crate::ownership::OwnershipChange;
+use crate::protection::TermChange;
 use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::recovery::Recovery;
 use crate::request_id::RequestId;
@@ -190,6 +191,9 @@ pub enum Command {
         /// The change of `max-rpo`.
         #[serde(default, skip_serializing_if = "serde_adapter::is_default")]
         max_rpo: MaxRpoChange,
+        /// 0 ends the history, and `None` leaves it unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        history_micros: Option<i64>,
         /// `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
         precision: Option<Precision>,
@@ -298,6 +302,14 @@ pub enum Command {
         /// The transition.
         change: OwnershipChange,
     },
+    /// Takes a step in a table's automatic failover.
+    ChangeTerm {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// The step.
+        change: TermChange,
+    },
     /// Changes a node's record.
     ChangeNode {
         /// The node.
@@ -321,7 +333,7 @@ pub enum Command {
     ChangeAccess(AccessChange),
     /// Records an unsafe recovery.
     Recover(Recovery),
-    /// A no-op whose log position serves as a read barrier for a follower.
+    /// A follower's read barrier. It is logged, as a no-op, only if the leader cannot obtain a read index.
     Barrier,
 }
 
@@ -355,6 +367,7 @@ impl Command {
             Command::JoinRound { .. } => "join_round",
             Command::AdvanceRound { .. } => "advance_round",
             Command::ChangeOwnership { .. } => "change_ownership",
+            Command::ChangeTerm { .. } => "change_term",
             Command::ChangeNode { .. } => "change_node",
             Command::ChangeTablet { .. } => "change_tablet",
             Command::ChangeAccess(_) => "change_access",

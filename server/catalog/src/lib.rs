@@ -18,6 +18,7 @@
 //! | `families` | the settings of families, and the merge of two regions' families |
 //! | `copy` | what this region's copy of a table lacks, and its state |
 //! | `ownership`, `failback` | the region that owns a table, its epochs, and what a failover has left to undo |
+//! | `protection` | the witness and the terms of automatic failover |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
 //! | `machine`, `store` | the Raft state machine and its state file |
@@ -47,6 +48,7 @@ mod machine;
 mod operation;
 mod ownership;
 mod placement;
+mod protection;
 mod record;
 mod recovery;
 mod request_id;
@@ -73,6 +75,7 @@ pub use operation::change_node::check_may_leave;
 pub use operation::register_node::check_address;
 pub use ownership::{Failback, Ownership, OwnershipChange, Promotion, Switchover};
 pub use placement::{Candidate, place, replica_count};
+pub use protection::{FailoverReport, Protection, Term, TermChange, TermId, TermPhase, Witness};
 pub use record::{LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;

@@ -125,6 +125,7 @@ fn command() -> impl Strategy<Value = Command> {
         max_future_micros: None,
         precision: None,
         max_rpo: Default::default(),
+        history_micros: None,
     });
     let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {
         let mut families = crate::TableFamilies::default();

@@ -2,6 +2,7 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::protection::{FailoverReport, REPORTS_MAX, TEXT_BYTES_MAX, Witness};
 use crate::serde_adapter;
 use crate::serde_adapter::is_default;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use tidemark_base::names::check_name;
 use tidemark_base::schema::next_epoch;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result, Writer};
 
-/// A table's owner as this region knows it. The first six fields travel between regions; the others are local.
+/// A table's owner as this region knows it. The fields up to `reports` travel between regions; the others are local.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     /// Which writes are restricted to the owner.
@@ -28,6 +29,15 @@ pub struct Ownership {
     /// What a failover or a drill has left to undo.
     #[serde(default, skip_serializing_if = "is_default")]
     pub failback: Failback,
+    /// The witness for automatic failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<Witness>,
+    /// Increases with each change of `witness`, in any region. The greater one wins a merge.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub witness_version: u64,
+    /// The latest failovers, oldest first.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub reports: BTreeSet<FailoverReport>,
     /// See [`Writer::late_below`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub late_below: u32,
@@ -88,6 +98,7 @@ pub struct Switchover {
 /// A change of a table's ownership. All but `Merge` are conditional, so that of two concurrent ones only one applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "commands are rare, and few exist at a time")]
 pub enum OwnershipChange {
     /// Merges what a peer has reported. No effect on a table without an owner.
     Merge(Ownership),
@@ -130,6 +141,8 @@ pub enum OwnershipChange {
         /// The expected [`Ownership::epoch`].
         epoch: u32,
     },
+    /// Sets or removes the witness, in any region.
+    SetWitness(Option<Witness>),
     /// Sets [`Promotion::settled`]. No effect on another promotion.
     Settle {
         /// See [`Promotion::epoch`].
@@ -147,6 +160,9 @@ impl Ownership {
             epoch: self.epoch,
             commit_epoch: self.commit_epoch,
             failback: self.failback.clone(),
+            witness: self.witness.clone(),
+            witness_version: self.witness_version,
+            reports: self.reports.clone(),
             ..Ownership::default()
         }
     }
@@ -157,16 +173,22 @@ impl Ownership {
         if self.failback.is_pending() {
             check_name("region", &self.failback.to)?;
         }
+        self.witness.iter().try_for_each(Witness::check)?;
+        let is_short = |report: &FailoverReport| {
+            [&report.from, &report.to, &report.cause]
+                .iter()
+                .all(|text| text.len() <= TEXT_BYTES_MAX)
+        };
         let is_consistent = match self.mode {
             ReplicationMode::ActiveActive => self.commit_epoch <= self.epoch,
             ReplicationMode::ActivePassive => self.commit_epoch == self.epoch,
         };
-        if is_consistent {
+        if is_consistent && self.reports.iter().all(is_short) {
             Ok(())
         } else {
             Err(Error::invalid(
                 Reason::Unsupported,
-                "the epochs of a table's owner are inconsistent",
+                "the record of a table's owner is inconsistent",
             ))
         }
     }
@@ -200,7 +222,28 @@ impl Ownership {
         }
         merged.commit_epoch = self.commit_epoch.max(theirs.commit_epoch);
         merged.failback = (&self.failback).max(&theirs.failback).clone();
+        let (version, witness) = (self.witness_version, &self.witness).max((theirs.witness_version, &theirs.witness));
+        (merged.witness_version, merged.witness) = (version, witness.clone());
+        merged.add_reports(self.reports.union(&theirs.reports).cloned());
         merged
+    }
+
+    pub(crate) fn add_reports(&mut self, reports: impl IntoIterator<Item = FailoverReport>) {
+        self.reports.extend(reports);
+        while self.reports.len() > REPORTS_MAX {
+            self.reports.pop_first();
+        }
+    }
+
+    /// An equal value gets a new version too, because it must beat an earlier change that has not arrived yet.
+    pub(crate) fn with_witness(&self, witness: Option<Witness>, now_ms: u64) -> Result<Ownership> {
+        witness.iter().try_for_each(Witness::check)?;
+        let witness_version = self.witness_version.saturating_add(1).max(now_ms);
+        Ok(Ownership {
+            witness,
+            witness_version,
+            ..self.clone()
+        })
     }
 
     /// The state after region `by` has decided on a mode and an owner. `Ownership::default()` precedes the first one.

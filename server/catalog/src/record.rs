@@ -7,6 +7,7 @@ use crate::families::max_rpo::MaxRpo;
 use crate::families::record::FamilyRecord;
 use crate::families::stamp::Stamp;
 use crate::ownership::Ownership;
+use crate::protection::Protection;
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use crate::serde_adapter::is_default;
@@ -267,6 +268,12 @@ pub struct TableRecord {
     /// When `precision` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub precision_stamp: Stamp,
+    /// How long deleted and overwritten cells are kept, in microseconds; 0 if they are not (R26).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history_micros: i64,
+    /// When `history_micros` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history_stamp: Stamp,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,
@@ -286,6 +293,9 @@ pub struct TableRecord {
     /// The region that owns the table; `None` if it was never linked. [`TableRecord::owner`] says whether it applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ownership: Option<Ownership>,
+    /// This region's state of automatic failover.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protection: Protection,
 }
 
 impl TableRecord {
@@ -320,7 +330,7 @@ impl TableRecord {
     /// A standby remains one without links, because its primary may still be taking writes. A promoted region remains
     /// the owner until the failback.
     pub fn owner(&self) -> Option<&Ownership> {
-        let is_alone = self.links.is_empty() && self.gaps.is_empty();
+        let is_alone = self.links.is_empty() && self.gaps.is_empty() && self.open_term().is_none();
         let applies = |ours: &&Ownership| {
             let is_promoted = ours.failback.is_pending() && ours.promotion.is_some_and(|own| own.epoch == ours.epoch);
             ours.mode == ReplicationMode::ActivePassive || is_promoted || !is_alone
@@ -338,9 +348,13 @@ impl TableRecord {
         TableSchema {
             revision: self.revision,
             epoch: self.ownership.as_ref().map_or(0, |ownership| ownership.commit_epoch),
-            writer: self.owner().map(|ours| ours.writer(may_write(ours.mode))),
+            writer: self
+                .owner()
+                .map(|ours| ours.writer(may_write(ours.mode) && !self.is_yielding())),
+            lease: self.lease_rule(region),
             max_future_micros: self.max_future_micros,
             precision: self.precision,
+            history_ms: NonZeroU64::new(self.history_micros.unsigned_abs() / 1_000),
             peers,
             links: self.live_links().map(|(_, link)| (link.peer, link.link)).collect(),
             sync: self.unfinished_round().map(|round| SyncRound {

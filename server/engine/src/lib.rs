@@ -51,4 +51,5 @@ pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
 pub use memory::MemoryEngine;
 pub use read::blocks::{BlockCursor, BlockPosition, BlockRead, BlockSink, VisibleBlock};
 pub use read::fingerprint::{Fingerprint, FingerprintCursor};
+pub use read::undo::{DeletedRows, Undone};
 pub use rocks::{RocksEngine, RocksSettings, RocksShared, RocksStats};

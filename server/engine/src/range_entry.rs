@@ -29,6 +29,11 @@ pub struct RangeTombstone {
 }
 
 impl RangeTombstone {
+    /// True if a raised TTL has written it. A client's range delete covers all families.
+    pub(crate) fn is_expiry(&self) -> bool {
+        self.family.is_some()
+    }
+
     /// Copies a tombstone. A scope within one row becomes a range of that row.
     pub(crate) fn new(tombstone: TombstoneRef<'_>) -> RangeTombstone {
         let mut rows = RowRange::row(tombstone.row);

@@ -147,7 +147,9 @@ async fn authorized(
         authorization.check_table(&table).await?;
     }
     let command = parse()?;
-    authorization.check_table(&command.table).await?;
+    authorization
+        .check_read(&command.table, command.as_of.map(|time| time.0))
+        .await?;
     Ok(command)
 }
 

@@ -17,7 +17,7 @@ use tidemark_consensus::{ConsensusSettings, FileLogOptions, LogDisk, SystemDisk}
 use tidemark_control::{PlannerSettings, ScrubSettings, SplitSettings};
 use tidemark_engine::{RocksSettings, RocksShared};
 use tidemark_proto::{Accepted, Dialer};
-use tidemark_replication::ReplicationSettings;
+use tidemark_replication::{OpenWitness, ReplicationSettings};
 use tidemark_runtime::{RngSource, SharedClock, SystemClock};
 use tidemark_tablet::{EngineFactory, RocksFactory, TabletSettings};
 use tokio::net::TcpListener;
@@ -135,6 +135,8 @@ pub trait Network: Send + Sync + 'static {
 
     /// Binds an HTTP/1 listener; `None` if this environment has none.
     async fn listen_http(&self, address: SocketAddr) -> io::Result<Option<TcpListener>>;
+    /// Opens the witnesses of automatic failover.
+    fn witnesses(&self) -> OpenWitness;
 }
 
 /// A source of incoming gRPC connections.
@@ -161,6 +163,10 @@ impl Network for SystemNetwork {
 
     async fn listen_http(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
         tidemark_listener::bind(address).map(Some)
+    }
+
+    fn witnesses(&self) -> OpenWitness {
+        Arc::new(crate::witness::open)
     }
 }
 

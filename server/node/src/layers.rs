@@ -100,6 +100,8 @@ impl Layers {
             tablets: router.clone(),
             peers: RegionClients::new(identity.clone(), shared.dialer.clone(), shared.clock.clone()),
             clock: commit_clock,
+            system_clock: shared.system_clock.clone(),
+            witnesses: shared.witnesses.clone(),
             rng_source: shared.rng_source.fork(),
             tasks: shared.tasks.clone(),
             metrics: shared.metrics.clone(),

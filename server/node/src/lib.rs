@@ -40,3 +40,4 @@ pub mod settings;
 mod shared_deps;
 mod tablets;
 mod wiring;
+mod witness;

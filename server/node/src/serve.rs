@@ -177,7 +177,7 @@ impl Node {
             &*log_disk,
         )?;
         let data = Arc::new(data);
-        let clock_verdict = check_clock(clock, &data);
+        let clock_verdict = check_clock(clock.clone(), &data);
         let fatal = CancellationToken::new();
         let fatal_hook = fatal.clone();
         let shared = SharedDeps {
@@ -192,6 +192,8 @@ impl Node {
             storage,
             layer_settings,
             dialer: secured(network.dialer(), &settings),
+            witnesses: network.witnesses(),
+            system_clock: clock,
             tls: settings.tls.clone(),
             metrics: Metrics::new(),
             tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.cancel())),

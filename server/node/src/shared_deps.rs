@@ -15,6 +15,9 @@ pub(crate) struct SharedDeps {
     pub(crate) probe: Arc<Probe>,
     pub(crate) layer_settings: LayerSettings,
     pub(crate) dialer: Dialer,
+    pub(crate) witnesses: tidemark_replication::OpenWitness,
+    /// The environment's clock, without the verdict's corrections.
+    pub(crate) system_clock: SharedClock,
     /// The certificates of a secure node.
     pub(crate) tls: Option<tidemark_tls::Tls>,
     pub(crate) metrics: Metrics,

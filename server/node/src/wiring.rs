@@ -224,6 +224,10 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
     let health = HealthMonitor::new(layers.identity.node, catalog, region, clock, &shared.metrics);
     let poll_links = move || console.clone().poll_links();
     tasks.spawn("health", health.run(poll_links, stop()));
+    tasks.spawn(
+        "unwritable-tables",
+        crate::witness::report_unwritable(context.clone(), stop()),
+    );
 }
 
 /// Spawns the tasks that supply the clock monitor's evidence: the peers' clocks and the saved time.

@@ -5,7 +5,7 @@ use crate::generated::{self, table_schema as stored};
 use std::num::NonZeroU64;
 use tidemark_base::codec::Malformed;
 use tidemark_base::column_types::AddedType;
-use tidemark_base::schema::{Compression, Layout};
+use tidemark_base::schema::{Compression, Layout, LeaseRule};
 use tidemark_base::{
     ColumnTypes, FamilyId, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, ValueType, Writer,
     limits,
@@ -42,6 +42,11 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
         writer: schema.writer.as_ref().map(store_writer),
         throttle_rpo_ms: schema.throttle_rpo_ms.map_or(0, NonZeroU64::get),
         has_millisecond_precision: schema.precision == Precision::Milliseconds,
+        history_ms: schema.history_ms.map_or(0, NonZeroU64::get),
+        lease: schema.lease.map(|rule| stored::LeaseRule {
+            standby: rule.standby.0.into(),
+            lag_max_ms: rule.lag_max_ms,
+        }),
     })
 }
 
@@ -82,6 +87,8 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         } else {
             Precision::Microseconds
         },
+        history_ms: NonZeroU64::new(record.history_ms),
+        lease: record.lease.map(load_lease).transpose()?,
         ..TableSchema::new(region(record.region)?)
     };
     for peer in record.peers {
@@ -94,6 +101,13 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
     let is_both = schema.families.iter().any(|family| schema.is_dropped(family.id));
     ensure(!is_both, "a family is both live and dropped")?;
     Ok(schema)
+}
+
+fn load_lease(rule: stored::LeaseRule) -> Result<LeaseRule, Malformed> {
+    Ok(LeaseRule {
+        standby: region(rule.standby)?,
+        lag_max_ms: rule.lag_max_ms,
+    })
 }
 
 fn store_family(family: &FamilySettings) -> stored::Family {

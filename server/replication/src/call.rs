@@ -56,6 +56,7 @@ replies! {
     PeerReply::Ownership => Bytes,
     PeerReply::Facts => wire::RegionFacts,
 
+    PeerReply::Terms => wire::RegionTerms,
     TabletReply::Done => (),
     TabletReply::Sync => wire::TabletSync,
     TabletReply::Filter => wire::FilterResponse,
@@ -83,7 +84,7 @@ pub fn table_of(call: &PeerCall) -> Option<&str> {
         | PeerCall::AwaitCatchUp(request)
         | PeerCall::Switchover(request)
         | PeerCall::SetMode(request) => Some(&request.table),
-        PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) => None,
+        PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) | PeerCall::PollTerms(()) => None,
     }
 }
 

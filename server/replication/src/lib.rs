@@ -28,6 +28,7 @@
 //! | [`verify`] | comparing a table with a peer, and repairing it |
 //! | `review` | a tablet's pages of late writes and salvaged cells |
 //! | `dr` | switchover, failover and changes of mode |
+//! | `witness` | automatic failover: leases, terms and the witness |
 //! | `grants` | keeps a table from a peer that is not granted it |
 //! | `peer_check` | rejects a region that is not a registered peer |
 //! | `peer_wait` | waits until the peers have a write |
@@ -62,6 +63,7 @@ pub mod ship;
 pub mod status;
 pub mod tablet_call;
 pub mod verify;
+mod witness;
 
 pub use backlog::DiskSpace;
 pub use call::{PeerCall, PeerReply, TabletCall, TabletReply};
@@ -83,3 +85,5 @@ pub use status::report::{
     SyncStatus,
 };
 pub use status::watermark::Watermark;
+pub use witness::lease::Admitted;
+pub use witness::store::{OpenWitness, WitnessStore};

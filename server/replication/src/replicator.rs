@@ -3,8 +3,10 @@
 
 mod copies;
 mod dr_status;
+mod history;
 mod links;
 mod owners;
+mod protection;
 mod review;
 
 pub use owners::FailoverOutcome;
@@ -34,6 +36,8 @@ use crate::status::report::{IncomingReport, LinkStatus, NodeReport};
 use crate::status::sync::SyncInputs;
 use crate::status::{self, LagCache, Now, covers};
 use crate::verify::{Verifier, VerifyPage, VerifyRequest};
+use crate::witness::Protector;
+use crate::witness::store::OpenWitness;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,6 +66,10 @@ pub struct ReplicatorOptions {
     pub enforces_grants: bool,
     /// Wall and monotonic clocks.
     pub clock: SharedClock,
+    /// The clock without corrections, on which a suspended machine sees that its leases have ended.
+    pub system_clock: SharedClock,
+    /// Connections to witnesses.
+    pub witnesses: OpenWitness,
     /// Randomness for jitter and request IDs.
     pub rng_source: RngSource,
     /// Spawns the background tasks.
@@ -92,6 +100,7 @@ struct Inner {
     admin: Arc<LinkAdmin>,
     rounds: Arc<Driver>,
     owners: Arc<Owners>,
+    protector: Arc<Protector>,
     location: Location,
     verifier: Verifier,
     monitor: Arc<Monitor>,
@@ -179,6 +188,7 @@ impl Replicator {
             &options.tasks,
             stop.clone(),
         );
+        let protector = Protector::new(&owners, options.system_clock, options.witnesses);
         let inner = Arc::new(Inner {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
@@ -193,6 +203,7 @@ impl Replicator {
             admin,
             rounds,
             owners,
+            protector,
             location,
             verifier,
             monitor,
@@ -334,6 +345,7 @@ impl Replicator {
             PeerCall::FinishCopy(scope) => inner.copy_target.on_finish(from, &scope).await.map(Done),
             PeerCall::CopyProgress(request) => self.on_copy_progress(from, &request).await.map(Progress),
             PeerCall::DrStatus(request) => self.on_dr_status(from, &request).await.map(Facts),
+            PeerCall::PollTerms(()) => inner.protector.on_poll(from).await.map(PeerReply::Terms),
             PeerCall::Verify(request) => inner.verifier.on_call(from, request).await,
             PeerCall::SyncOwner(request) => Box::pin(owners.on_sync_owner(from, &request)).await.map(Member),
             PeerCall::CheckTarget(request) => Box::pin(owners.on_check_target(from, &request)).await.map(Member),
@@ -483,8 +495,9 @@ impl Inner {
     }
 }
 
-/// Starts the backlog guard, and the task that sends heartbeats and updates the gauges. Neither keeps `inner` alive.
+/// Starts automatic failover, the backlog guard, and the heartbeats with the gauges. None keeps `inner` alive.
 fn spawn_monitors(inner: &Arc<Inner>, tasks: &Tasks, mut heartbeats: Heartbeats) {
+    protection::spawn(inner, tasks);
     let (backlogs, stop) = (inner.backlogs.clone(), inner.stop.clone());
     tasks.spawn("backlog-guard", async move {
         stop.run_until_cancelled(backlogs.run()).await;

@@ -126,6 +126,32 @@ pub enum Mutant {
     PartitionDroppedEarly,
     /// Partitions expire by a TTL that a crash could still undo (INV-70).
     UnflushedTtlTrusted,
+    /// A write needs a lease to begin, but not to be acknowledged (INV-113).
+    LeaseCheckedOnce,
+    /// A lease lasts from the response, not from the request (INV-113).
+    LeaseFromResponse,
+    /// A standby that claims the table still grants leases (INV-113).
+    GrantWhileClaiming,
+    /// A standby takes over without waiting for its leases to end (INV-113).
+    ClaimSkipsWait,
+    /// An owner that cannot reach the witness closes the term all the same (INV-114).
+    TermClosedAlone,
+    /// An object that exists in the witness is taken for the region's own retry (INV-114).
+    WitnessNotRead,
+    /// The release of an earlier term closes the current one (INV-114).
+    ReleaseNamesNoTerm,
+    /// A standby accepts a term again that it has released (INV-114).
+    ReleasedTermArmed,
+    /// A standby is promoted although it has released its claim (INV-114).
+    PromotionIgnoresRelease,
+    /// A term stays open, and writes go on, however far the standby lags (INV-115).
+    StandbyLagIgnored,
+    /// The history window is subtracted from the purge horizon whatever its epoch (INV-116).
+    WindowIgnoresEpochs,
+    /// A read as of a time before the history is served (INV-116).
+    WindowStartIgnored,
+    /// A read as of a time does not wait for the writes of peers (R26).
+    AsOfIgnoresPeers,
 }
 
 impl Mutant {

@@ -242,6 +242,7 @@ fn state_records() {
         purge_horizon: FIRST,
         entries: Default::default(),
         since_backup: crate::apply::since_backup::SinceBackup::NONE,
+        window: None,
     };
     let ack = Ack {
         seq: 1,

@@ -113,8 +113,8 @@ pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::SyncStatus;
 pub use tablet::backup::{BackupMark, BackupPage, BackupPageRequest, BackupPosition};
 pub use tablet::{
-    CheckAndMutate, LatePage, MutateIfUnchanged, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions,
-    WriteOutcome,
+    CheckAndMutate, LatePage, MutateIfUnchanged, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, UndoPage,
+    UndoRequest, WriteOptions, WriteOutcome,
 };
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use peer::late_list::LateTotals;
@@ -125,6 +125,6 @@ pub use tidemark_engine::read::digest::cell_hashes;
 pub use tidemark_engine::read::pattern::Pattern;
 pub use tidemark_engine::{
     Access, CancelCheck, CellCursor, Engine, EngineError, EntryPage, FeedRecord, Fingerprint, FingerprintCursor,
-    RangeDigest,
+    RangeDigest, Undone,
 };
 pub use tidemark_records::CopyProgress;

@@ -200,7 +200,7 @@ impl Tablet {
         let Ok(engine) = self.engine() else { return false };
         let state = self.replication_state();
         let safe_point = GcSafePoint {
-            purge_horizon: state.purge_horizon,
+            purge_horizon: state.gc_horizon,
             now_micros: log_micros(state.hlc_max).min(self.expiry_micros()),
         };
         let is_due = tidemark_runtime::spawn_blocking(move || engine.is_gc_due(safe_point)).await;
@@ -220,7 +220,7 @@ impl Tablet {
                 .map_or(i64::MIN, |state| log_micros(state.hlc_max))
                 .min(expiry_micros);
             let report = engine.collect_garbage(GcSafePoint {
-                purge_horizon: durable.map_or(CommitTs::MIN, |state| state.purge_horizon),
+                purge_horizon: durable.map_or(CommitTs::MIN, |state| state.gc_horizon()),
                 now_micros,
             })?;
             if !report.skipped {
@@ -271,8 +271,7 @@ impl Tablet {
     /// True once after the purge horizon has passed a large backlog. The absent peer held the horizon, so overwritten
     /// cells have piled up. Rewriting the tablet costs little compared with that backlog, and needs about its space.
     fn take_released_backlog(&self) -> bool {
-        let is_released =
-            |end: &mut CommitTs| *end <= self.replication_state().purge_horizon && !self.has_large_backlog();
+        let is_released = |end: &mut CommitTs| *end <= self.replication_state().gc_horizon && !self.has_large_backlog();
         self.shared().backlog_end.lock().take_if(is_released).is_some()
     }
 

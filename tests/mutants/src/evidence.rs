@@ -210,6 +210,19 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::PartitionRecordKept
         | Mutant::PartitionDroppedEarly
         | Mutant::UnflushedTtlTrusted => series_tests(mutant),
+        Mutant::LeaseCheckedOnce
+        | Mutant::LeaseFromResponse
+        | Mutant::GrantWhileClaiming
+        | Mutant::ReleaseNamesNoTerm
+        | Mutant::ClaimSkipsWait
+        | Mutant::TermClosedAlone
+        | Mutant::WitnessNotRead
+        | Mutant::ReleasedTermArmed
+        | Mutant::PromotionIgnoresRelease
+        | Mutant::StandbyLagIgnored
+        | Mutant::WindowIgnoresEpochs
+        | Mutant::WindowStartIgnored
+        | Mutant::AsOfIgnoresPeers => witness_and_history_tests(mutant),
         Mutant::SupersededStreamApplied => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::AncestorDroppedEarly => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::ExpiredWriteCommitted => vec![file(
@@ -566,6 +579,31 @@ fn epoch_tests(mutant: Mutant) -> Vec<Evidence> {
         _ => return Vec::new(),
     };
     vec![rules(TABLET, name, expected)]
+}
+
+/// Mutants in automatic failover, and in reads as of a time.
+fn witness_and_history_tests(mutant: Mutant) -> Vec<Evidence> {
+    const LEASE: &str = "witness::lease::tests::a_lease_lasts_from_its_request_on_either_clock";
+    const DECIDE: &str = "witness::decide::tests::only_its_own_release_closes_a_term";
+    const STORE: &str = "witness::store::tests::a_term_has_one_winner";
+    const RELEASE: &str = "operation::tests::ownership::a_released_term_is_never_taken_over";
+    const WINDOW: &str = "apply::window::tests::the_horizon_follows_the_window_across_epochs";
+    vec![match mutant {
+        Mutant::LeaseFromResponse => rules(REPLICATION, LEASE, &["the lease outlasts the standby's wait"]),
+        Mutant::GrantWhileClaiming => rules(REPLICATION, DECIDE, &["a lease was granted after the claim"]),
+        Mutant::ReleaseNamesNoTerm => rules(REPLICATION, DECIDE, &["an old release has closed the term"]),
+        Mutant::WitnessNotRead => rules(REPLICATION, STORE, &["two winners"]),
+        Mutant::ReleasedTermArmed => rules(CATALOG, RELEASE, &["a released term was armed again"]),
+        Mutant::PromotionIgnoresRelease => rules(CATALOG, RELEASE, &["promoted after its release"]),
+        Mutant::WindowIgnoresEpochs => rules(TABLET, WINDOW, &["an entry in the window may be purged"]),
+        Mutant::LeaseCheckedOnce => seeds(1_000_003, &["INV-113"]),
+        Mutant::ClaimSkipsWait => seeds(1_000_001, &["INV-113"]),
+        Mutant::TermClosedAlone => seeds(1_000_001, &["INV-113", "INV-114"]),
+        Mutant::StandbyLagIgnored => seeds(1_000_007, &["INV-115"]),
+        Mutant::WindowStartIgnored => seeds(1_000_000, &["INV-116"]),
+        Mutant::AsOfIgnoresPeers => seeds(1_000_005, &["INV-116"]),
+        _ => return Vec::new(),
+    }]
 }
 
 /// Mutants in the sealing and expiry of series blocks.

@@ -27,8 +27,9 @@ pub use digest::Digest;
 use bytes::Bytes;
 use replay::Step;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TableSchema};
 
 /// A visible cell.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -191,10 +192,33 @@ impl Oracle {
     /// A value that makes a numeric filter fail with `TYPE_MISMATCH` is left out; that error is tested elsewhere.
     pub fn read(&self, spec: &ReadSpec, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
         let mut rows: BTreeMap<Bytes, Vec<VisibleCell>> = BTreeMap::new();
-        for cell in self.visible(schema, now_micros) {
+        let mut past = self.clone();
+        past.entries.retain(|entry| {
+            spec.filter
+                .as_of
+                .is_none_or(|hlc| is_expiry(entry) || hlc_of(entry) <= hlc)
+        });
+        for cell in past.visible(schema, now_micros) {
             rows.entry(cell.row.clone()).or_default().push(cell);
         }
         filter::read(spec, schema, rows.into_iter().collect())
+    }
+
+    /// R26: the cells that an undo of the deletes in `undone` writes again.
+    pub fn undone(&self, undone: Range<Hlc>, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
+        let (deletes, entries): (Vec<_>, _) = self.entries.iter().cloned().partition(|entry| {
+            matches!(entry, RowEntry::Tombstone { .. }) && !is_expiry(entry) && undone.contains(&hlc_of(entry))
+        });
+        let mut cells = Oracle { entries }.visible(schema, now_micros);
+        cells.retain(|cell| {
+            let mut steps = deletes
+                .iter()
+                .filter_map(|entry| delete_or_limit(entry, (&cell.row, cell.family, &cell.qualifier)));
+            steps.any(|(at, step)| {
+                at > cell.commit_ts && matches!(step, Step::Delete(range) if range.contains(cell.timestamp))
+            })
+        });
+        cells
     }
 
     /// The digest of the visible cells in a range.
@@ -203,6 +227,24 @@ impl Oracle {
         visible.retain(|cell| filter::in_range(range, &cell.row));
         Digest::of(&visible)
     }
+}
+
+fn hlc_of(entry: &RowEntry) -> Hlc {
+    match entry {
+        RowEntry::Cell { commit_ts, .. } | RowEntry::Tombstone { commit_ts, .. } => commit_ts.hlc,
+        RowEntry::Limit(limit) => limit.commit_ts.hlc,
+    }
+}
+
+/// R10: true for the tombstone of a raised TTL, which holds for all times.
+fn is_expiry(entry: &RowEntry) -> bool {
+    matches!(
+        entry,
+        RowEntry::Tombstone {
+            scope: OwnedScope::RowRange { family: Some(_), .. },
+            ..
+        }
+    )
 }
 
 /// The step of a tombstone or a limit entry, if it applies to the column.

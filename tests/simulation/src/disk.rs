@@ -44,6 +44,7 @@ struct Inner {
     changes: Vec<Change>,
     capacity_bytes: u64,
     slow: bool,
+    stalled_until: Duration,
     failing: Option<Failing>,
     /// The content ID and offset at which the next read fails.
     unreadable: Option<(u64, u64)>,
@@ -108,6 +109,7 @@ impl SimulatedDisk {
                 changes: Vec::new(),
                 capacity_bytes,
                 slow: false,
+                stalled_until: Duration::ZERO,
                 failing: None,
                 unreadable: None,
                 counts: Counts::default(),
@@ -152,6 +154,11 @@ impl SimulatedDisk {
     /// Makes syncs a hundred times slower, or restores their latency.
     pub fn set_slow(&self, slow: bool) {
         self.inner.lock().slow = slow;
+    }
+
+    /// Lets no further sync complete for this long.
+    pub fn stall(&self, time: Duration) {
+        self.inner.lock().stalled_until = crate::time::elapsed() + time;
     }
 
     /// True if a crash would lose something now.
@@ -376,7 +383,8 @@ impl LogDisk for SimulatedDisk {
         let micros = inner.rng.random_range(SYNC_MICROS);
         let slow = inner.slow;
         inner.counts.slow_syncs += u64::from(slow);
-        Duration::from_micros(if slow { micros * 100 } else { micros })
+        let stall = inner.stalled_until.saturating_sub(crate::time::elapsed());
+        stall + Duration::from_micros(if slow { micros * 100 } else { micros })
     }
 }
 

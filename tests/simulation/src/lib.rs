@@ -13,6 +13,7 @@
 //! dr          a table whose owner and mode an operator changes, by switchover and by force
 //! topology    lost disks, joins, drains, splits and damaged replicas, and the state in which a region must end
 //! epilogue    wiping, rollback and cloning of a region, after the audit
+//! protected   seeds of their own for a table with a witness and with history
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
 //! time, rng   simulated clocks and random number streams
 //! network     turmoil connections with latency, partitions and held messages
@@ -42,6 +43,7 @@ pub mod logs;
 pub mod network;
 pub mod panics;
 pub mod plan;
+pub mod protected;
 pub mod retention;
 pub mod rng;
 pub mod run;

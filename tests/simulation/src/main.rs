@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_simulation::run::{Options, Outcome, marks, run};
 use tidemark_simulation::watchdog::Watchdog;
-use tidemark_simulation::{dr, epilogue, logs, panics, plan, rng, sync, topology};
+use tidemark_simulation::{dr, epilogue, logs, panics, plan, protected, rng, sync, topology};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
@@ -25,7 +25,7 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 /// Simulates two or three regions of three nodes under faults, deterministically from a seed.
 #[derive(Clone, Debug, Parser)]
 struct Args {
-    /// The first seed.
+    /// The first seed. Those from 1000000 to 1999999 test automatic failover and history.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// The number of consecutive seeds.
@@ -159,10 +159,19 @@ impl Runner {
         });
     }
 
+    /// The kinds of fault and the coverage marks of the batch's seeds.
+    fn to_cover(&self) -> (Vec<&'static str>, Vec<&'static str>) {
+        if protected::SEEDS.contains(&self.args.seed) {
+            return (protected::NAMES.to_vec(), protected::MARKS.to_vec());
+        }
+        (kinds().collect(), marks().collect())
+    }
+
     fn has_covered_all(&self) -> bool {
         let totals = self.totals.lock().expect("no thread panics while holding the lock");
         let has = |counts: &BTreeMap<String, u64>, name: &str| counts.get(name).is_some_and(|count| *count > 0);
-        kinds().all(|kind| has(&totals.kinds, kind)) && marks().all(|mark| has(&totals.marks, mark))
+        let (kinds, marks) = self.to_cover();
+        kinds.iter().all(|kind| has(&totals.kinds, kind)) && marks.iter().all(|mark| has(&totals.marks, mark))
     }
 
     fn take(&self) -> Option<u64> {
@@ -278,8 +287,9 @@ impl Runner {
         for failure in &totals.failures {
             println!("FAILED {failure}");
         }
-        let kinds = missing("fault", kinds(), &totals.kinds);
-        let marks = missing("mark", marks(), &totals.marks);
+        let (kinds, marks) = self.to_cover();
+        let kinds = missing("fault", kinds, &totals.kinds);
+        let marks = missing("mark", marks, &totals.marks);
         let must_cover = totals.seeds >= ALL_FROM_SEEDS || !self.args.cover.is_empty();
         if must_cover && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
             println!("FAILED: marks that never fired: {marks:?}; faults that had no effect anywhere: {kinds:?}");

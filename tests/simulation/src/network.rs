@@ -10,7 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tidemark_node::env::{Listener, Network};
@@ -67,6 +67,14 @@ pub fn late(from: &str, to: &str) -> u64 {
     route(from, to).late.load(Ordering::Relaxed)
 }
 
+static DROPS_LARGE_MESSAGES: AtomicBool = AtomicBool::new(false);
+const MTU_BYTES: usize = 1_400;
+
+/// Breaks every connection between regions that carries a message above the MTU, or stops doing so.
+pub fn drop_large_messages(drops: bool) {
+    DROPS_LARGE_MESSAGES.store(drops, Ordering::Relaxed);
+}
+
 /// Connects to simulated hosts, by `name:port`.
 struct SimulatedDial {
     from: String,
@@ -119,6 +127,10 @@ impl Network for SimulatedNetwork {
             Some((accepted, (listener, own)))
         });
         Ok(Listener::Connections(accepted.boxed()))
+    }
+
+    fn witnesses(&self) -> tidemark_replication::OpenWitness {
+        crate::protected::witness::open(&self.name)
     }
 
     /// Simulated nodes serve no HTTP.
@@ -198,6 +210,9 @@ impl AsyncRead for Counted {
 
 impl AsyncWrite for Counted {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        if self.wan.is_some() && buf.len() > MTU_BYTES && DROPS_LARGE_MESSAGES.load(Ordering::Relaxed) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         if let Poll::Ready(Ok(bytes)) = &written {
             self.out.sent.fetch_add(1, Ordering::Relaxed);

@@ -9,7 +9,7 @@ use crate::site::{NODES, REGIONS, SPARE, Shape, Site};
 use crate::sync::Ledger;
 use crate::topology::{self, Topology};
 use crate::trace::Trace;
-use crate::{audit, conflicts, dr, epilogue, failover, lag, logs, retention, rng, sync, verify, workload};
+use crate::{audit, conflicts, dr, epilogue, failover, lag, logs, protected, retention, rng, sync, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -138,6 +138,9 @@ impl Write for Buffer {
 
 /// Runs a seed.
 pub fn run(options: &Options) -> Outcome {
+    if protected::SEEDS.contains(&options.seed) {
+        return protected::run(options.seed);
+    }
     let history_file = options.history.as_ref().and_then(|path| std::path::absolute(path).ok());
     let buffer = Buffer::default();
     let trace = Trace::new();
@@ -230,7 +233,7 @@ fn sites(shape: &Shape, topology: &Topology, trace: &Trace) -> Vec<Arc<Site>> {
 }
 
 /// Creates the turmoil simulation with its node hosts and links.
-fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
+pub(crate) fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
     let mut rng = rng::stream(shape.seed, "world");
     let mut sim = turmoil::Builder::new()
         .rng_seed(rng.random())
@@ -319,12 +322,7 @@ fn drive(
     outcome: &mut Outcome,
 ) -> Result<Vec<NodeLog>> {
     let (seed, regions) = (options.seed, shape.regions);
-    // The random part of the directory name is the same in every process. The PID prevents collisions, which would draw
-    // another name and change the run. Nodes use relative paths so that they never see the PID.
-    let root = tempfile::Builder::new()
-        .prefix(&format!("tidemark-simulation-{}-", std::process::id()))
-        .tempdir_in(files())?;
-    std::env::set_current_dir(root.path())?;
+    let _directory = enter_new_directory()?;
     let sites = sites(shape, topology, &control.trace);
     control.recorder.write(&Record::Run(Run {
         format: tidemark_checkers::history::FORMAT,
@@ -392,6 +390,16 @@ pub(crate) fn step_hosts(sim: &mut Sim<'_>) -> Result<()> {
         "something panicked at {now:?}; see standard error"
     );
     Ok(())
+}
+
+/// The random part of the directory's name is the same in every process. The PID prevents collisions, which would draw
+/// another name and change the run. Nodes use relative paths so that they never see the PID.
+pub(crate) fn enter_new_directory() -> Result<tempfile::TempDir> {
+    let root = tempfile::Builder::new()
+        .prefix(&format!("tidemark-simulation-{}-", std::process::id()))
+        .tempdir_in(files())?;
+    std::env::set_current_dir(root.path())?;
+    Ok(root)
 }
 
 /// The directory for the few real files (catalog and identity). It is in memory if possible, because crashes do not

@@ -53,3 +53,11 @@ fn pinned_seeds_pass() {
     println!("{}", text(&output));
     assert!(output.status.success());
 }
+
+/// One seed for each fault of automatic failover.
+#[test]
+fn pinned_seeds_of_a_protected_table_pass() {
+    let first = tidemark_simulation::protected::SEEDS.start.to_string();
+    let output = simulate(&["--seed", &first, "--seeds", &PINNED.to_string(), "--cover", &first]);
+    assert!(output.status.success(), "{}", text(&output));
+}

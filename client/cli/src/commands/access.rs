@@ -48,7 +48,7 @@ Examples:
   tidemark access grant monitor --to group:oncall --all-tables
   tidemark access grant replicate --to region:west --table telemetry")]
 pub(crate) struct Grant {
-    /// Comma-separated: read, write, admin, monitor, replicate
+    /// Comma-separated: read, write, history, admin, monitor, replicate
     #[arg(required = true, value_delimiter = ',', value_parser = permission_arg)]
     permissions: Vec<Permission>,
     /// cert:NAME, token:NAME, jwt:SUBJECT, group:NAME or region:NAME

@@ -58,6 +58,10 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", default_value_t = CHAIN_DEFAULT as u16)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
     max_chain: u16,
+    /// Take a full backup of the table as it was at this time; it needs `table alter --history`
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::syntax::time::time_arg)]
+    #[arg(conflicts_with = "allow_incomplete")]
+    as_of: Option<tidemark_client::Timestamp>,
     /// Back up this region's copy even if it is incomplete, and mark the backup as partial
     #[arg(long)]
     allow_incomplete: bool,
@@ -288,7 +292,9 @@ fn interrupted() -> Result<impl Future<Output = ()>> {
 }
 
 fn kind(manifest: &Manifest) -> &'static str {
-    if manifest.chain.is_empty() {
+    if manifest.as_of_micros.is_some() {
+        "as-of"
+    } else if manifest.chain.is_empty() {
         "full"
     } else {
         "incremental"
@@ -313,6 +319,7 @@ async fn create(create: Create, context: &Context) -> Result<()> {
         chain_max: if create.full { 1 } else { create.max_chain.into() },
         parallel: create.parallel.get(),
         allow_incomplete: create.allow_incomplete,
+        as_of: create.as_of,
     };
     let progress = show_progress("copied");
     let created = backups::create(&client, &create.table, &store, options, &progress, interrupted()?).await?;
@@ -446,14 +453,20 @@ impl Prune {
 
 /// Whether this is the newest complete backup of a line that another line of its history and region has followed.
 fn precedes_rollback(all: &[Backup], backup: &Backup) -> bool {
-    let Some(manifest) = backup.manifest.as_ref().filter(|_| backup.state == State::Complete) else {
+    let is_in_line = |manifest: &&Manifest| manifest.as_of_micros.is_none();
+    let Some(manifest) = backup
+        .manifest
+        .as_ref()
+        .filter(is_in_line)
+        .filter(|_| backup.state == State::Complete)
+    else {
         return false;
     };
     let (history, region, line) = manifest.lineage();
     let later = all
         .iter()
         .filter(|other| other.state == State::Complete && other.sequence > backup.sequence);
-    let mut lineages = later.filter_map(|other| other.manifest.as_ref().map(Manifest::lineage));
+    let mut lineages = later.filter_map(|other| other.manifest.as_ref().filter(is_in_line).map(Manifest::lineage));
     lineages
         .find(|next| (next.0, next.1) == (history, region))
         .is_some_and(|next| next.2 != line)
@@ -507,13 +520,23 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
         source.table,
         source.region,
         source.cluster,
-        started(id)
+        manifest.as_of_micros.map_or_else(|| started(id), format_time)
     );
     warn_if_partial(manifest);
     let of_history = |other: &&Backup| restore.backup.is_none() && other.history() == Some(&source.history);
     for other in all.iter().filter(of_history) {
         if other.sequence > manifest.sequence && other.state != State::Complete {
             eprintln!("note: the newer backup {} is {}", other.id, other.state.name());
+        } else if other.sequence > manifest.sequence
+            && other
+                .manifest
+                .as_ref()
+                .is_some_and(|other| other.as_of_micros.is_some())
+        {
+            eprintln!(
+                "note: the newer backup {} is as of an earlier time; choose it with --backup",
+                other.id
+            );
         } else if precedes_rollback(&all, other) {
             eprintln!(
                 "note: the older backup {} may have writes that a rollback or a rebuild has lost",

@@ -129,5 +129,12 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
             table.delete_range(range, timestamps).await
         }
     });
-    Ok(write.await?.peer?)
+    let written = write.await?;
+    if let Some(committed) = &written.value.committed {
+        eprintln!(
+            "to undo it: {}",
+            super::undo::command(&delete.table, &selection, committed)
+        );
+    }
+    Ok(written.peer?)
 }

@@ -28,6 +28,7 @@ pub(crate) mod review;
 pub(crate) mod scan;
 pub(crate) mod table;
 pub(crate) mod token;
+pub(crate) mod undo;
 
 use crate::args::{Cli, Command};
 use crate::context::Context;
@@ -44,6 +45,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Count(command) => count::run(command, &context).await,
         Command::Aggregate(command) => aggregate::run(command, &context).await,
         Command::Delete(command) => delete::run(command, &context).await,
+        Command::Undo(command) => undo::run(command, &context).await,
         Command::Increment(command) => increment::run(command, &context).await,
         Command::CheckPut(command) => check_put::run(command, &context).await,
         Command::Import(command) => import::run(*command, &context).await,

@@ -54,6 +54,9 @@ pub(crate) struct CellSelection {
     /// Only cells with a timestamp before this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub(crate) until: Option<String>,
+    /// Read the table as it was at this time; it needs `table alter --history`
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::syntax::time::time_arg)]
+    pub(crate) as_of: Option<Timestamp>,
     /// Only the newest N versions of each column
     #[arg(long, value_name = "N")]
     pub(crate) latest: Option<u32>,
@@ -133,7 +136,7 @@ impl CellSelection {
         if let Some(regex) = &self.qualifier_regex {
             filter = filter.qualifier_regex(regex);
         }
-        filter = filter.timestamps(self.timestamps()?);
+        filter = filter.timestamps(self.timestamps()?).as_of(self.as_of);
         if let Some(latest) = self.latest {
             filter = filter.latest(latest);
         }

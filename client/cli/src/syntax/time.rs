@@ -110,6 +110,14 @@ pub(crate) fn timestamp(text: &str, now_micros: i64) -> Result<i64> {
     Ok(micros)
 }
 
+/// [`timestamp`] as a clap value parser. A relative time is resolved once, however many requests use it.
+pub(crate) fn time_arg(text: &str) -> std::result::Result<tidemark_client::Timestamp, String> {
+    let micros = timestamp(text, tidemark_client::Timestamp::now().as_micros());
+    micros
+        .map(tidemark_client::Timestamp::from_micros)
+        .map_err(|failure| failure.to_string())
+}
+
 /// Parses a duration with units: `15m`, `1h30m`, `250ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration> {
     humantime::parse_duration(text.trim()).map_err(|_| {

@@ -190,6 +190,7 @@ class Table:
         row_regex: str | None = None,
         since: Time | None = None,
         until: Time | None = None,
+        as_of: Time | None = None,
         latest: int | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -211,6 +212,7 @@ class Table:
             since, until: A `datetime`, `date` or `numpy.datetime64`, ISO 8601 text, a relative time such as `"-15m"`,
                 or microseconds since 1970, which must be 0 or in the years 1980 to 2199. Without a zone it is UTC.
                 `since` is included and `until` is not.
+            as_of: Reads the table as it was at this time. It needs a table with history, and the `history` permission.
             columns: Qualifiers or `family:qualifier`. Without them, the server first reads the selection to find them.
             families: Family names.
             where: Conditions `(column, op, value)` with `= != < <= > >=`. A missing value never matches. NaN matches
@@ -230,6 +232,7 @@ class Table:
             "reverse": (reverse or None, bool),
             "since": (since, convert.time),
             "until": (until, convert.time),
+            "as_of": (as_of, convert.time),
             "family": (self.family, str),
             "columns": (columns, convert.several),
             "families": (families, convert.several),
@@ -261,7 +264,7 @@ class Table:
             selection: The arguments of `scan`. `where` takes one condition, whose column is None.
         """
         options = {"functions": convert.several(functions), "every": every, "timezone": timezone, "by_row": by_row}
-        for bound in ("since", "until"):
+        for bound in ("since", "until", "as_of"):
             if timezone and selection.get(bound) is not None:
                 selection[bound] = convert.in_zone(selection[bound], timezone)
         aggregate = {name: value for name, value in options.items() if value is not None}

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 __all__ = ["TidemarkDataSource", "register"]
 
 _CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
-_FILTERS = {"prefix", "start", "end", "rows", "since", "until", "columns", "families", "where"}
+_FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "columns", "families", "where"}
 _COUNTS = {"latest", "limit"}
 _READ = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
 _WRITE = {"wait_for_peer", "allow_1970", "create"}
@@ -118,7 +118,7 @@ class _Options:
         selection = self.pick(*_READ)
         for name in selection.keys() & {"rows", "columns", "families"}:
             selection[name] = _names(name, selection[name])
-        for name in selection.keys() & {"since", "until"}:
+        for name in selection.keys() & {"since", "until", "as_of"}:
             # Spark SQL would use the session's zone, which a data source cannot see.
             if isinstance(time := parse_time(selection[name]), datetime) and not time.tzinfo:
                 raise ValueError(f"the option {name!r} needs a time zone, as in {time.isoformat()}Z or +05:30")

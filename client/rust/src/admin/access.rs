@@ -25,18 +25,21 @@ pub enum Permission {
     Admin,
     /// Status, health, metrics and the console, without cell data. Only on the cluster.
     Monitor,
-    /// Replicate with this region, and pass on grants of `Read`, `Write` and `Monitor`. Only for regions.
+    /// Replicate with this region, and pass on grants of `Read`, `Write`, `History` and `Monitor`. Only for regions.
     Replicate,
+    /// With `Read`: read as of a time, which reveals deleted cells. With `Write` too: undo deletes.
+    History,
 }
 
 impl Permission {
     /// Every permission.
-    pub const ALL: [Permission; 5] = [
+    pub const ALL: [Permission; 6] = [
         Permission::Read,
         Permission::Write,
         Permission::Admin,
         Permission::Monitor,
         Permission::Replicate,
+        Permission::History,
     ];
 
     /// The name in commands and messages.
@@ -47,6 +50,7 @@ impl Permission {
             Permission::Admin => "admin",
             Permission::Monitor => "monitor",
             Permission::Replicate => "replicate",
+            Permission::History => "history",
         }
     }
 
@@ -57,6 +61,7 @@ impl Permission {
             Permission::Admin => v1::Permission::Admin,
             Permission::Monitor => v1::Permission::Monitor,
             Permission::Replicate => v1::Permission::Replicate,
+            Permission::History => v1::Permission::History,
         })
     }
 }

@@ -114,6 +114,9 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
             .max_rpo
             .map(|limit| limit.map_or(0, |limit| millis(limit).max(1))),
         rpo_throttle: change.rpo_throttle,
+        history_ms: change
+            .history
+            .map(|length| length.map_or(0, |length| millis(length).max(1))),
         precision: change.precision.map(wire_precision),
     }
 }
@@ -128,6 +131,7 @@ impl From<v1::Table> for TableInfo {
             name: table.name,
             id: table.id,
             history: table.history,
+            history_window: (table.history_ms > 0).then(|| Duration::from_millis(table.history_ms)),
             // A state of a later release allows as little as possible.
             state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),
             families: table.families.into_iter().map(Family::from).collect(),

@@ -66,6 +66,32 @@ pub struct FailoverOutcome {
     pub notes: Vec<String>,
 }
 
+/// The settings of automatic failover, for [`Admin::set_witness`].
+#[derive(Clone, Debug)]
+pub struct Witness(v1::SetWitnessRequest);
+
+impl Witness {
+    /// An `s3://`, `az://`, `gs://` or `file://` URL, which the servers reach with their own credentials.
+    pub fn at(url: impl Into<String>) -> Witness {
+        Witness(v1::SetWitnessRequest {
+            url: url.into(),
+            ..v1::SetWitnessRequest::default()
+        })
+    }
+
+    /// The region that takes over. The default is the table's only region besides its owner.
+    pub fn standby(mut self, region: impl Into<String>) -> Witness {
+        self.0.standby = region.into();
+        self
+    }
+
+    /// A standby that lacks older writes is not promoted. From 1 second to 1 hour; the default is 30 s.
+    pub fn max_lag(mut self, lag: Duration) -> Witness {
+        self.0.max_lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX).max(1);
+        self
+    }
+}
+
 impl Admin {
     /// Moves a table's ownership to the region `to` without loss, and returns once that region takes writes. Any region
     /// of the table accepts the request, and it is safe to repeat.
@@ -164,17 +190,42 @@ impl Admin {
     /// # Errors
     /// [`Reason::OperationOutdated`] unless this handle's region owns the table in `epoch`.
     pub async fn begin_drill(&self, table: &str, epoch: u32) -> Result<()> {
-        self.set_failback(table, epoch, true).await
+        self.set_failback(table, epoch, (true, false)).await
+    }
+
+    /// Like [`Admin::begin_drill`], for a protected table. The owner then stops writing, ships everything and acts as
+    /// if it had failed. It resumes after 20 s unless the standby has taken over.
+    pub async fn begin_automatic_drill(&self, table: &str, epoch: u32) -> Result<()> {
+        self.set_failback(table, epoch, (true, true)).await
+    }
+
+    /// Turns a table's automatic failover on, or off with `None`. It takes effect a few seconds later, which
+    /// [`Admin::dr_status`] shows.
+    ///
+    /// # Errors
+    /// [`Reason::WitnessUnusable`] if the server cannot reach the location, or if its puts are not atomic.
+    pub async fn set_witness(&self, table: &str, witness: Option<Witness>) -> Result<()> {
+        let request = v1::SetWitnessRequest {
+            table: table.to_owned(),
+            ..witness.map(|witness| witness.0).unwrap_or_default()
+        };
+        let set = |t: Target, r| async move { Ok(t.dr().set_witness(t.request(r)).await?.into_inner()) };
+        self.execute(Idempotency::Idempotent, request, set).await.map(drop)
     }
 
     /// Removes [`Ownership::failback`] without moving the table. Fails like [`Admin::begin_drill`].
     pub async fn end_failback(&self, table: &str, epoch: u32) -> Result<()> {
-        self.set_failback(table, epoch, false).await
+        self.set_failback(table, epoch, (false, false)).await
     }
 
-    async fn set_failback(&self, table: &str, epoch: u32, drill: bool) -> Result<()> {
+    async fn set_failback(&self, table: &str, epoch: u32, (drill, automatic): (bool, bool)) -> Result<()> {
         let table = table.to_owned();
-        let request = v1::SetFailbackRequest { table, epoch, drill };
+        let request = v1::SetFailbackRequest {
+            table,
+            epoch,
+            drill,
+            automatic,
+        };
         let set = |t: Target, r| async move { Ok(t.dr().set_failback(t.request(r)).await?.into_inner()) };
         self.pinned().execute(Idempotency::Idempotent, request, set).await?;
         Ok(())

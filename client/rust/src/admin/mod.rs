@@ -29,7 +29,7 @@ pub use access::{
     AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
     RevokedCertificate, TokenInfo, WhoAmI,
 };
-pub use dr::{FailoverOptions, FailoverOutcome, SwitchoverOutcome};
+pub use dr::{FailoverOptions, FailoverOutcome, SwitchoverOutcome, Witness};
 pub use recover::{RecoveredTablet, Recovery};
 pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
 pub use scrub::{ScrubFinding, ScrubReport};
@@ -57,6 +57,8 @@ pub struct TableInfo {
     pub max_future: Duration,
     /// The precision of the timestamps that the server assigns.
     pub precision: tidemark_base::Precision,
+    /// How long deleted and overwritten cells are kept, for reads as of a time and for undo.
+    pub history_window: Option<Duration>,
     /// The longest replication lag that the table tolerates.
     pub max_rpo: Option<Duration>,
     /// Whether writes fail with `RPO_EXCEEDED` beyond `max_rpo`. Otherwise the lag is only reported.

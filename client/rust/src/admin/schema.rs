@@ -253,6 +253,8 @@ pub struct TableChange {
     pub max_rpo: Option<Option<Duration>>,
     /// A new [`TableInfo::rpo_throttle`](crate::TableInfo::rpo_throttle). The table must have or get a `max_rpo`.
     pub rpo_throttle: Option<bool>,
+    /// How long to keep deleted and overwritten cells, from 1 second to 30 days. `Some(None)` gives up the history.
+    pub history: Option<Option<Duration>>,
 }
 
 impl TableChange {
@@ -289,6 +291,12 @@ impl TableChange {
     /// Changes [`max_rpo`](field@Self::max_rpo). `None` removes the limit.
     pub fn max_rpo(mut self, max_rpo: impl Into<Option<Duration>>) -> TableChange {
         self.max_rpo = Some(max_rpo.into());
+        self
+    }
+
+    /// Changes [`history`](field@Self::history). `None` gives it up.
+    pub fn history(mut self, history: impl Into<Option<Duration>>) -> TableChange {
+        self.history = Some(history.into());
         self
     }
 

@@ -162,6 +162,16 @@ impl Filter {
         self
     }
 
+    /// Reads the table as it was at this time: with the puts and deletes that were committed before it, to the
+    /// millisecond. Cells that have expired since stay hidden. It needs [history](crate::TableChange::history()).
+    ///
+    /// The read is exact, or it fails: with `HISTORY_UNAVAILABLE`, or with `LINK_NOT_READY` or `COPY_INCOMPLETE` if
+    /// writes of another region may be missing. [`Consistency::Local`](crate::Consistency::Local) accepts the latter.
+    pub fn as_of(mut self, time: impl Into<Option<crate::Timestamp>>) -> Filter {
+        self.wire.as_of_micros = time.into().map(|time| time.as_micros());
+        self
+    }
+
     pub(crate) fn to_wire(&self) -> v1::Filter {
         self.wire.clone()
     }

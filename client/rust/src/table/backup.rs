@@ -46,6 +46,8 @@ pub struct BackupPageOptions {
     pub full: bool,
     /// The previous page's mark, if its `mark_range` contains the start of the range.
     pub previous: Option<BackupMark>,
+    /// As in [`Filter::as_of`](crate::Filter::as_of). The page then has all cells, and no mark.
+    pub as_of: Option<crate::Timestamp>,
     /// The previous page's `inside`.
     pub inside: Option<BackupPosition>,
 }
@@ -167,6 +169,7 @@ impl Table {
             range: Some(wire_range(range)),
             since: options.since.map(BackupMark::to_wire),
             full: options.full,
+            as_of_micros: options.as_of.map(|time| time.as_micros()),
             previous: options.previous.map(BackupMark::to_wire),
             inside: options.inside.map(|position| position.0),
         };

@@ -16,6 +16,7 @@ mod query;
 mod recovery;
 pub(crate) mod scan;
 pub(crate) mod scan_stream;
+pub(crate) mod undo;
 
 use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknown};
 use crate::model::filter::Filter;
@@ -350,8 +351,20 @@ impl Table {
         tablet: u64,
         batch: PackedBatch,
     ) -> std::result::Result<Written, Failure> {
-        first_failure(write(target, sending, self, tablet, &batch).await?)?;
+        let response = write(target, sending, self, tablet, &batch).await?;
+        let is_range_delete = || {
+            matches!(
+                batch.rows().next(),
+                Some(tidemark_base::batch::RowRef::RangeDelete { .. })
+            )
+        };
+        let committed = response
+            .committed
+            .filter(|_| is_range_delete())
+            .and_then(|interval| interval.start.zip(interval.end));
+        first_failure(response)?;
         Ok(Written {
+            committed: committed.map(|(start, end)| Timestamp::from_micros(start)..Timestamp::from_micros(end)),
             region: self.shared.regions[target.region].name().to_string(),
         })
     }

@@ -292,7 +292,10 @@ impl Future for WriteTicket {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Written>> {
         let result = ready!(Pin::new(&mut self.result).poll(cx));
         let region = result.unwrap_or_else(|_| Err(stopped()))?.to_string();
-        Poll::Ready(Ok(Written { region }))
+        Poll::Ready(Ok(Written {
+            region,
+            committed: None,
+        }))
     }
 }
 

@@ -7,7 +7,7 @@ mod writer;
 
 pub use copy_state::{CopyState, CopyUse};
 pub use family::{Compression, FamilySettings, Layout, format_duration};
-pub use writer::{ReplicationMode, WriteKind, Writer, epoch_number, next_epoch};
+pub use writer::{LeaseRule, ReplicationMode, WriteKind, Writer, epoch_number, next_epoch};
 
 use crate::ids::{FamilyId, RegionId};
 use crate::limits;
@@ -47,6 +47,10 @@ pub struct TableSchema {
     pub throttle_rpo_ms: Option<NonZeroU64>,
     /// The precision of the cell timestamps that the leader assigns.
     pub precision: Precision,
+    /// Deleted and overwritten cells are kept for this many milliseconds (R26).
+    pub history_ms: Option<NonZeroU64>,
+    /// Set while a standby may take over by itself. Restricted writes then need its lease (R27).
+    pub lease: Option<LeaseRule>,
 }
 
 /// The precision of the cell timestamps that a table's servers assign. Explicit timestamps are stored as they are.
@@ -86,6 +90,8 @@ impl TableSchema {
             writer: None,
             throttle_rpo_ms: None,
             precision: Precision::default(),
+            history_ms: None,
+            lease: None,
         }
     }
 

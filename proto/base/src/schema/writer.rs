@@ -50,6 +50,15 @@ pub struct Writer {
     pub promoted: u32,
 }
 
+/// What an owner's restricted writes need while a standby may take over by itself (R27).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRule {
+    /// The region that grants the lease.
+    pub standby: RegionId,
+    /// The age of the oldest write that it may lack, in milliseconds.
+    pub lag_max_ms: u64,
+}
+
 impl Writer {
     /// True if `region` may take writes of this kind.
     pub fn allows(&self, region: RegionId, kind: WriteKind) -> bool {

@@ -127,16 +127,19 @@ pub enum Permission {
     Monitor,
     /// Replicate with this region. Only for regions.
     Replicate,
+    /// With `Read`: read as of a time, which reveals deleted cells. With `Write` too: undo deletes.
+    History,
 }
 
 impl Permission {
     /// Every permission.
-    pub const ALL: [Permission; 5] = [
+    pub const ALL: [Permission; 6] = [
         Permission::Read,
         Permission::Write,
         Permission::Admin,
         Permission::Monitor,
         Permission::Replicate,
+        Permission::History,
     ];
 
     /// The name in commands and messages.
@@ -147,6 +150,7 @@ impl Permission {
             Permission::Admin => "admin",
             Permission::Monitor => "monitor",
             Permission::Replicate => "replicate",
+            Permission::History => "history",
         }
     }
 }
@@ -204,7 +208,7 @@ impl Grant {
         table.iter().try_for_each(|table| check_name("table", table))?;
         match (permission, matches!(self.principal, Principal::Region(_))) {
             (Permission::Replicate, false) => Err(invalid("only a region can hold replicate")),
-            (Permission::Read | Permission::Write | Permission::Monitor, true) => {
+            (Permission::Read | Permission::Write | Permission::Monitor | Permission::History, true) => {
                 Err(invalid("a region can hold only replicate or admin"))
             }
             (Permission::Monitor, _) if table.is_some() => {

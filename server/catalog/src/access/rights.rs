@@ -23,6 +23,7 @@ fn implied(privilege: &Privilege) -> Mask {
                 | bit(Permission::Read)
                 | bit(Permission::Write)
                 | bit(Permission::Replicate)
+                | bit(Permission::History)
                 | monitor
         }
         Permission::Read => bit(Permission::Read) | monitor,
@@ -50,7 +51,7 @@ impl Scopes {
     fn delegate(&mut self, privilege: &Privilege) {
         let mask = match privilege.permission {
             Permission::Admin => implied(privilege),
-            _ => bit(Permission::Read) | bit(Permission::Write),
+            _ => bit(Permission::Read) | bit(Permission::Write) | bit(Permission::History),
         };
         self.add(privilege.table.as_deref(), mask);
         self.cluster |= MONITOR;

@@ -199,10 +199,15 @@ fn an_imported_grant_is_limited_to_what_its_region_holds() {
     let (mut east, mut west) = pair();
     east.grant("group:ops", Admin, None).unwrap();
     west.pull(&east);
-    let limited = ["monitor on the cluster", "read on table t", "write on table t"];
+    let limited = [
+        "monitor on the cluster",
+        "read on table t",
+        "write on table t",
+        "history on table t",
+    ];
     assert_eq!(west.holds("group:ops"), limited);
     let (grant, provenance) = west.policy.grants().next().unwrap();
-    assert!(matches!(west.policy.effect(grant, provenance), Effect::Partial(parts) if parts.len() == 3));
+    assert!(matches!(west.policy.effect(grant, provenance), Effect::Partial(parts) if parts.len() == 4));
     west.grant("region:east", Admin, None).unwrap();
     assert_eq!(west.holds("group:ops"), ["admin on the cluster"]);
 }

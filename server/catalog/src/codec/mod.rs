@@ -254,6 +254,7 @@ pub trait SharedRecord: Serialize + DeserializeOwned {
 
 impl SharedRecord for Ownership {}
 impl SharedRecord for PeerRecord {}
+impl SharedRecord for crate::Protection {}
 impl SharedRecord for RoundPlan {}
 impl SharedRecord for TableRecord {}
 

@@ -62,6 +62,7 @@ fn alter() -> Command {
         max_future_micros: None,
         precision: None,
         max_rpo: Default::default(),
+        history_micros: None,
     }
 }
 

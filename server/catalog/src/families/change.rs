@@ -42,6 +42,8 @@ pub enum SchemaChange {
     MaxRpo(Option<MaxRpo>),
     /// The table's precision changes.
     Precision(Precision),
+    /// The table's history becomes this many microseconds long.
+    History(i64),
 }
 
 impl SchemaChange {
@@ -127,6 +129,8 @@ impl fmt::Display for SchemaChange {
             SchemaChange::MaxFuture(micros) => write!(f, "max-future {}", format_duration(*micros)),
             SchemaChange::MaxRpo(limit) => write!(f, "max-rpo {}", or_none(limit.map(|limit| limit.to_string()))),
             SchemaChange::Precision(precision) => write!(f, "precision {precision}"),
+            SchemaChange::History(0) => write!(f, "history none"),
+            SchemaChange::History(micros) => write!(f, "history {}", format_duration(*micros)),
         }
     }
 }

@@ -73,6 +73,10 @@ impl TableFamilies {
         if assign((&mut ours.precision, &mut ours.precision_stamp), given).is_some() {
             merged.changes.push(SchemaChange::Precision(theirs.precision));
         }
+        let given = (theirs.history_micros, theirs.history_stamp);
+        if assign((&mut ours.history_micros, &mut ours.history_stamp), given).is_some() {
+            merged.changes.push(SchemaChange::History(theirs.history_micros));
+        }
         merged
     }
 
@@ -131,6 +135,8 @@ impl TableFamilies {
         outrank((all.max_rpo, &mut all.max_rpo_stamp), rival, now);
         let rival = (other.precision, other.precision_stamp);
         outrank((all.precision, &mut all.precision_stamp), rival, now);
+        let rival = (other.history_micros, other.history_stamp);
+        outrank((all.history_micros, &mut all.history_stamp), rival, now);
         all
     }
 

@@ -5,6 +5,7 @@
 //! link, [`TableFamilies::follow`] leaves out what could delete cells, unless an operator's command names it (INV-97).
 
 mod change;
+pub(crate) mod history;
 pub(crate) mod max_rpo;
 mod merge;
 pub(crate) mod record;
@@ -57,6 +58,12 @@ pub struct TableFamilies {
     /// The stamp of `precision`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub precision_stamp: Stamp,
+    /// How long deleted and overwritten cells are kept, in microseconds; 0 if they are not (R26).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history_micros: i64,
+    /// When `history_micros` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history_stamp: Stamp,
 }
 
 impl Default for TableFamilies {
@@ -71,6 +78,8 @@ impl Default for TableFamilies {
             max_rpo_stamp: Stamp::default(),
             precision: Precision::default(),
             precision_stamp: Stamp::default(),
+            history_micros: 0,
+            history_stamp: Stamp::default(),
         }
     }
 }
@@ -88,6 +97,8 @@ impl TableFamilies {
             max_rpo_stamp: table.max_rpo_stamp,
             precision: table.precision,
             precision_stamp: table.precision_stamp,
+            history_micros: table.history_micros,
+            history_stamp: table.history_stamp,
         }
     }
 
@@ -108,6 +119,8 @@ impl TableFamilies {
         table.max_rpo_stamp = self.max_rpo_stamp;
         table.precision = self.precision;
         table.precision_stamp = self.precision_stamp;
+        table.history_micros = self.history_micros;
+        table.history_stamp = self.history_stamp;
         table.revision += u64::from(schema(table) != before);
         true
     }
@@ -153,6 +166,7 @@ impl TableFamilies {
         let specs: Vec<FamilySpec> = self.live.iter().map(FamilyRecord::spec).collect();
         family::check_specs(&specs)?;
         family::check_max_future(self.max_future_micros)?;
+        history::check_length(self.history_micros)?;
         self.max_rpo.map(MaxRpo::check).transpose()?;
         let is_consistent = |FamilyRecord {
                                  settings, generation, ..

@@ -39,6 +39,7 @@ fn alter(families: &TableFamilies, step: Step, now: Stamp) -> Result<TableFamili
         max_rpo: Default::default(),
         precision,
         now,
+        history_micros: None,
     };
     alter_table::altered(families.clone(), &request)
 }

@@ -20,6 +20,7 @@ pub(crate) struct Request<'a> {
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) max_rpo: MaxRpoChange,
     pub(crate) precision: Option<Precision>,
+    pub(crate) history_micros: Option<i64>,
     pub(crate) now: Stamp,
 }
 
@@ -29,6 +30,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     if !(request.add.is_empty() && request.set.is_empty() && request.drop.is_empty()) {
         let (view, table) = (&state.view, state.view.table_or_error(request.name)?);
         table.check((view.region, &view.region_name), CopyUse::ChangeSchema)?;
+        table.check_keeps_history(request.set, request.drop)?;
     }
     let table = table_mut(state, request.name)?;
     let changed = altered(TableFamilies::of(table), request)?.store(table);
@@ -76,6 +78,11 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     request.assign(max_rpo, &mut families.max_rpo, &mut families.max_rpo_stamp);
     let (precision, stamp) = (&mut families.precision, &mut families.precision_stamp);
     request.assign(request.precision, precision, stamp);
+    request.assign(
+        request.history_micros,
+        &mut families.history_micros,
+        &mut families.history_stamp,
+    );
     Ok(families)
 }
 
@@ -110,6 +117,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.set.iter().all(is_empty)
         && request.max_future_micros.is_none()
         && request.precision.is_none()
+        && request.history_micros.is_none()
         && request.max_rpo == MaxRpoChange::default()
     {
         return Err(Error::invalid(Reason::RequestInvalid, "the request changes nothing")
@@ -121,6 +129,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         max_versions: change.max_versions.flatten(),
         ..FamilySpec::new(&change.name)
     };
+    crate::families::history::check_length(request.history_micros.unwrap_or(0))?;
     family::check_specs(request.add)?;
     family::check_specs(&request.set.iter().map(values).collect::<Vec<_>>())?;
     family::check_distinct(request.drop.iter().map(String::as_str))?;

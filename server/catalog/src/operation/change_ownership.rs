@@ -15,8 +15,25 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, change: &OwnershipCha
     let view = &mut state.view;
     let dropped = || Error::new(ErrorKind::NotFound, Reason::TableNotFound, "the table was dropped");
     let table = view.tables.get_mut(&id).ok_or_else(dropped)?;
+    self::change(table, (view.region, &view.region_name), change, now)
+}
+
+pub(super) fn change(
+    table: &mut TableRecord,
+    here: (RegionId, &str),
+    change: &OwnershipChange,
+    now: Stamp,
+) -> Result<Outcome> {
+    // INV-114: the next epoch needs no lease, but the standby could still take over from this one.
+    if matches!(
+        change,
+        OwnershipChange::BeginSwitchover { .. } | OwnershipChange::SetMode { .. }
+    ) && table.open_term().is_some()
+    {
+        return Err(conflict(table, "its automatic failover has not been suspended yet"));
+    }
     let next = match &table.ownership {
-        Some(ours) => changed(table, ours, (view.region, &view.region_name), change, now.ms)?,
+        Some(ours) => changed(table, ours, here, change, now.ms)?,
         None if matches!(change, OwnershipChange::Merge(_)) => return Ok(Outcome::unchanged(CommandOutput::Done)),
         None => return Err(conflict(table, "the table has no owner")),
     };
@@ -109,6 +126,7 @@ fn changed(
             expect(*epoch, false)?;
             promote(ours, here, now_ms)
         }
+        OwnershipChange::SetWitness(witness) => ours.with_witness(witness.clone(), now_ms),
         OwnershipChange::Settle { epoch } => {
             let settle = |own: Promotion| Promotion {
                 settled: own.settled || own.epoch == *epoch,
@@ -123,7 +141,7 @@ fn changed(
 }
 
 /// The state after a failover to `here`.
-fn promote(ours: &Ownership, here: (RegionId, &str), at_ms: u64) -> Result<Ownership> {
+pub(super) fn promote(ours: &Ownership, here: (RegionId, &str), at_ms: u64) -> Result<Ownership> {
     let unseen = if ours.owner == here.0 { UNSEEN_FAILOVERS_MAX } else { 0 };
     let mut next = (0..=unseen).try_fold(ours.clone(), |ours, _| take_over(&ours, here))?;
     let epoch = next.epoch;

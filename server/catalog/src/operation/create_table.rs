@@ -63,11 +63,14 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         max_rpo_stamp: Stamp::default(),
         precision: request.precision.unwrap_or_default(),
         precision_stamp: Stamp::default(),
+        history_micros: 0,
+        history_stamp: Stamp::default(),
         links: BTreeMap::new(),
         regions: BTreeMap::new(),
         gaps: BTreeMap::new(),
         sync: None,
         ownership: None,
+        protection: Default::default(),
     };
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);

@@ -120,6 +120,7 @@ impl CatalogState {
                 max_future_micros,
                 precision,
                 max_rpo,
+                history_micros,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -130,6 +131,7 @@ impl CatalogState {
                     max_future_micros: *max_future_micros,
                     precision: *precision,
                     max_rpo: *max_rpo,
+                    history_micros: *history_micros,
                     now,
                 };
                 alter_table::apply(self, &request)
@@ -159,6 +161,7 @@ impl CatalogState {
             }
             Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),
             Command::ChangeOwnership { table, change } => super::change_ownership::apply(self, *table, change, now),
+            Command::ChangeTerm { table, change } => super::change_term::apply(self, *table, change, now),
             Command::ChangeNode { node, change } => super::change_node::apply(self, *node, *change),
             Command::ChangeTablet {
                 tablet,

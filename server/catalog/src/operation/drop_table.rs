@@ -7,6 +7,7 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 /// Removes the table and its tablets. Rejected while it is replicated, because the peer would keep shipping to it.
 pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     let table = state.view.table_or_error(name)?;
+    table.check_no_history("dropping it")?;
     if !table.links.is_empty() {
         let peers: Vec<&str> = table.links.keys().map(String::as_str).collect();
         let message = format!("table {name} is replicated with {}", peers.join(", "));

@@ -6,6 +6,7 @@ pub(crate) mod change_access;
 pub(crate) mod change_node;
 pub(crate) mod change_ownership;
 pub(crate) mod change_tablet;
+mod change_term;
 mod columns;
 pub(crate) mod create_table;
 mod dispatch;

@@ -39,6 +39,7 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str, request: Reques
         let here = (view.region, &view.region_name[..]);
         if let Some(Ok(mut next)) = table.ownership.as_ref().map(|ours| take_over(ours, here)) {
             next.former_owners.clear();
+            next.witness = None;
             store(table, next);
         }
     }

@@ -177,6 +177,7 @@ impl Alter {
             max_future_micros: self.max_future_micros,
             precision: None,
             max_rpo: Default::default(),
+            history_micros: None,
         }
     }
 }

@@ -75,6 +75,8 @@ kinds! {
     LinkLagging = "LINK_LAGGING",
     /// A link ships, but has a warning or quarantined rows.
     LinkDegraded = "LINK_DEGRADED",
+    /// A table has a witness, but would not fail over by itself now.
+    LinkUnprotected = "LINK_UNPROTECTED",
     /// A node's clock is halfway to not being trusted.
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.

@@ -18,6 +18,8 @@ pub(super) struct Gauges {
     rpo: GaugeFamily,
     max_rpo: GaugeFamily,
     max_rpo_exceeded: GaugeFamily,
+    protected: GaugeFamily,
+    last_failover: GaugeFamily,
 }
 
 impl Gauges {
@@ -73,6 +75,16 @@ impl Gauges {
                  determined",
                 &["table", "peer"],
             ),
+            protected: metrics.gauge(
+                "tidemark_replication_protected",
+                "1 if the table would fail over automatically, as far as this region knows; absent without a witness",
+                &["table"],
+            ),
+            last_failover: metrics.gauge(
+                "tidemark_replication_last_failover_timestamp_seconds",
+                "Unix time of the table's latest failover that was not a drill; absent if there was none",
+                &["table"],
+            ),
             rpo: metrics.gauge(
                 "tidemark_replication_rpo_seconds",
                 "Age of the oldest write that would be lost if the peer failed, or an upper bound. Sampled every \
@@ -89,6 +101,7 @@ impl Gauges {
         }
         self.set_links(inputs);
         let is_current = count(Kind::ViewStale) == 0;
+        self.set_protection(inputs, is_current && count(Kind::CatalogQuorumLost) == 0);
         let known = |count: usize| is_current.then_some(count as f64);
         let operations = [(Kind::Move, "move"), (Kind::Reseed, "reseed"), (Kind::Split, "split")];
         self.operations
@@ -116,6 +129,20 @@ impl Gauges {
         let is_measured = is_current && pongs().count() >= inputs.view.nodes.len().min(2);
         self.clock_offset
             .set_known(is_measured.then_some(clock_offset_ms as f64 / 1e3));
+    }
+
+    fn set_protection(&self, Inputs { view, .. }: &Inputs<'_>, is_current: bool) {
+        self.protected.replace(view.tables.values().filter_map(|table| {
+            let checked = table.check_protected((view.region, &view.region_name))?;
+            Some((
+                [table.name.as_str()],
+                f64::from(u8::from(is_current && checked.is_ok())),
+            ))
+        }));
+        self.last_failover.replace(view.tables.values().filter_map(|table| {
+            let last = table.ownership.as_ref()?.reports.iter().rfind(|report| !report.drill)?;
+            Some(([table.name.as_str()], last.at_ms as f64 / 1e3))
+        }));
     }
 
     /// Iterates over the catalog's links, so that one without a report is `unknown`, and a removed one disappears.

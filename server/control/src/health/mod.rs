@@ -8,6 +8,7 @@
 //! | `finding` | the kinds of problems and operations |
 //! | `groups` | the leader and the healthy replicas of each Raft group |
 //! | `nodes`, `certificates`, `replicas`, `operations`, `links` | the checks |
+//! | `protection` | the tables that would not fail over by themselves, and those that should now |
 //! | `serving` | whether a node reaches enough of the region to be ready |
 //! | `monitor`, `gauges`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
 
@@ -20,6 +21,7 @@ mod links;
 mod monitor;
 mod nodes;
 mod operations;
+mod protection;
 mod replicas;
 mod serving;
 #[cfg(test)]
@@ -30,6 +32,7 @@ pub use groups::{GroupHealth, Groups};
 pub use links::{LinkCondition, LinkHealth};
 pub use monitor::HealthMonitor;
 pub use operations::describe_operation;
+pub use protection::unwritable_tables;
 pub use serving::check_serving;
 
 use crate::region::Observations;
@@ -82,6 +85,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(replicas::check(inputs, &groups));
     findings.extend(operations::check(inputs, &groups));
     findings.extend(links::check(inputs));
+    findings.extend(protection::check(inputs.view));
     findings.extend(certificates::check(inputs));
     certificates::correct_advice(&mut findings);
     findings.sort_by_key(|finding| finding.kind);

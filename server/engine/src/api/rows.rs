@@ -4,6 +4,7 @@ use super::{CancelCheck, CellCursor, CellVisitor, EngineError, RangeDigest, RowR
 use crate::entry_batch::{EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::digest::digest_cursor;
+use crate::read::undo::{DeletedRows, Undone};
 use bytes::Bytes;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TimestampRange};
@@ -22,6 +23,8 @@ pub enum Access<'a> {
     /// A bulk read that ignores all entries committed after the cut and bypasses the caches. The result is the tablet's
     /// state at the cut only if no purge horizon has exceeded it.
     AsOf(CommitTs, CancelCheck<'a>),
+    /// A read for [`CellCursor::is_restorable`]. It also returns hidden cells, so that the caller can bound its work.
+    Undo(Undone, CancelCheck<'a>),
 }
 
 /// Reads the rows of one tablet. Reads may run concurrently with each other and with the writer.
@@ -114,6 +117,9 @@ pub trait RowReader {
         family: FamilyId,
         qualifier: &[u8],
     ) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError>;
+
+    /// Finds where these deletes apply, from the start of `rows` on. It does a bounded amount of work.
+    fn find_deletes(&self, rows: &RowRange, undone: Undone) -> Result<DeletedRows, EngineError>;
 
     /// True if the tablet holds neither cells nor tombstones. Limit entries do not count.
     fn is_empty(&self) -> Result<bool, EngineError>;

@@ -27,6 +27,7 @@ use crate::read::digest::aggregate_cursor;
 use crate::read::inspect;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::scanner::Scanner;
+use crate::read::undo::{self, DeletedRows, Undone};
 use crate::row_cache::{RowCache, RowCacheBudget};
 use batch::MemoryBatch;
 use bytes::Bytes;
@@ -341,6 +342,10 @@ impl RowReader for MemoryEngine {
             Access::Cancellable(should_continue) => {
                 Box::new(self.cancellable_scanner(spec, now_micros, should_continue)?)
             }
+            Access::Undo(undone, should_continue) => Box::new(
+                self.cancellable_scanner(spec, now_micros, should_continue)?
+                    .with_undone(undone),
+            ),
             Access::AsOf(cut, should_continue) => Box::new(
                 self.cancellable_scanner(spec, now_micros, should_continue)?
                     .with_cut(cut),
@@ -398,6 +403,11 @@ impl RowReader for MemoryEngine {
         times: TimestampRange,
     ) -> Result<Vec<(i64, CommitTs)>, EngineError> {
         inspect::timestamps(self.entry_iterator(), row, family, qualifier, times)
+    }
+
+    fn find_deletes(&self, rows: &RowRange, undone: Undone) -> Result<DeletedRows, EngineError> {
+        let content = self.inner.lock().now.clone();
+        undo::find_deletes(MapIterator::new(&content.entries), &content.ranges, rows, undone)
     }
 
     fn column_tombstones(

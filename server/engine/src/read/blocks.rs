@@ -37,6 +37,8 @@ pub struct BlockRead {
     pub inside: Option<Bytes>,
     /// Entries that were committed after this are ignored.
     pub cut: CommitTs,
+    /// So are those with a greater hlc (R26).
+    pub as_of: Option<Hlc>,
     /// The time at which TTLs are evaluated.
     pub now_micros: i64,
 }
@@ -125,10 +127,11 @@ impl BlockRead {
     ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
         let inside = self.inside.as_ref().map(Inside::decode).transpose();
         let inside = inside.map_err(|e| EngineError::Invalid(format!("invalid position in a row: {e}")))?;
-        let spec = ReadSpec {
+        let mut spec = ReadSpec {
             ranges: vec![self.rows.clone()],
             ..ReadSpec::default()
         };
+        spec.filter.as_of = self.as_of;
         let plan = Plan::new(&spec.filter, source.schema.as_deref())?;
         Ok(Box::new(Walk::new(source, (Cow::Owned(spec), plan), inside)?))
     }
@@ -239,7 +242,7 @@ impl Blocks<'_> {
     fn emit(&mut self, block: &TimeBlock<'_>, pieces: &[Piece<'_>]) -> Result<bool, BlockError> {
         let is_wanted = |(_, summary): &Piece<'_>| {
             let is_inside = block.timestamps.contains(summary.first) && block.timestamps.contains(summary.last);
-            is_inside && summary.greatest_commit_ts <= self.cut
+            is_inside && summary.greatest_commit_ts <= self.cut && summary.greatest_hlc <= block.plan.as_of
         };
         let is_visible = pieces.iter().all(is_wanted) && self.are_distinct(pieces)?;
         let is_kept = |(bytes, _): &&Piece<'_>| is_visible && is_block(bytes);
@@ -287,7 +290,8 @@ impl Blocks<'_> {
         values: impl Iterator<Item = &'v [u8]>,
     ) -> Result<Option<Vec<u8>>, BlockError> {
         let mut cells = self.cutter.merger.union(values)?;
-        cells.retain(|_, point, _, _| block.timestamps.contains(point.timestamp) && point.commit_ts <= self.cut);
+        let is_committed = |commit_ts: CommitTs| commit_ts <= self.cut && commit_ts.hlc <= block.plan.as_of;
+        cells.retain(|_, point, _, _| block.timestamps.contains(point.timestamp) && is_committed(point.commit_ts));
         if let Err((qualifier, point)) = cells.retain_winners() {
             let message = conflict_message(block.row, block.family.id, &qualifier, point.timestamp, point.commit_ts);
             return Err(BlockError::Conflict(message));

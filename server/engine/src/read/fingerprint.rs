@@ -83,6 +83,7 @@ impl<'a> FingerprintCursor<'a> {
             rows,
             inside: None,
             cut,
+            as_of: None,
             now_micros,
         };
         Ok(Some(FingerprintCursor {

@@ -13,6 +13,7 @@
 //! blocks         visible data as encoded blocks, for backups
 //! fingerprint    hashes of visible data, for verify and scrub
 //! digest         range digests and aggregates over a cursor
+//! undo           the deletes of an interval, and the rows that they cover
 //! inspect        scans of raw entries: dump, family presence, median row
 //! ```
 
@@ -28,6 +29,7 @@ pub(crate) mod replay;
 pub(crate) mod scanner;
 pub(crate) mod selection;
 mod tombstone_set;
+pub mod undo;
 pub(crate) mod values;
 pub(crate) mod visibility;
 pub(crate) mod walk;

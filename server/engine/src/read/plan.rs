@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::range::prefix_end;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
-use tidemark_base::{FamilyId, FamilySettings, TableSchema, TimestampRange};
+use tidemark_base::{FamilyId, FamilySettings, Hlc, TableSchema, TimestampRange};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A compiled [`ReadFilter`], with the schema's families that it selects.
@@ -25,6 +25,8 @@ pub(crate) struct Plan {
     row_sample_per_million: Option<u32>,
     pub(crate) cells_per_row: Option<u32>,
     pub(crate) strip_values: bool,
+    /// Entries with a greater hlc are ignored.
+    pub(crate) as_of: Hlc,
 }
 
 /// The qualifier filter.
@@ -77,6 +79,7 @@ impl Plan {
             row_sample_per_million: filter.row_sample_per_million,
             cells_per_row: filter.cells_per_row,
             strip_values: filter.strip_values,
+            as_of: filter.as_of.unwrap_or(Hlc::MAX),
         })
     }
 

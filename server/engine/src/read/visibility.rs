@@ -7,15 +7,21 @@ use crate::key::Level;
 use crate::range_entry::RangeEntries;
 use crate::read::replay::{Limit, Outcome, Replay};
 use crate::read::tombstone_set::TombstoneSet;
+use crate::read::undo::Undone;
 use std::sync::Arc;
-use tidemark_base::{CommitTs, FamilyId, RowRange, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, Hlc, RowRange, TimestampRange};
 use tidemark_runtime::ByteBudget;
 
 /// The tombstones and limits that apply at the current position of a pass.
 pub(crate) struct Visibility {
     ranges: Arc<RangeEntries>,
     /// Later tombstones and limit entries are ignored.
-    as_of: CommitTs,
+    cut: CommitTs,
+    /// So are those with a greater hlc, except the tombstone of a raised TTL: the cells below it may be gone (R26).
+    pub(crate) as_of: Hlc,
+    /// The deletes that hide nothing in this pass, but go to `undone_tombstones`.
+    pub(crate) undone: Option<Undone>,
+    undone_tombstones: [TombstoneSet; 3],
     /// The rows for which `family` and `other_families` hold. Caching them avoids a search of `ranges` per row.
     span: Option<RowRange>,
     family: FamilyRanges,
@@ -34,15 +40,19 @@ pub(crate) struct Visibility {
 struct FamilyRanges {
     id: Option<FamilyId>,
     tombstones: TombstoneSet,
+    undone_tombstones: TombstoneSet,
     limits: Vec<Limit>,
     is_limited: bool,
 }
 
 impl Visibility {
-    pub(crate) fn new(ranges: Arc<RangeEntries>, as_of: CommitTs) -> Visibility {
+    pub(crate) fn new(ranges: Arc<RangeEntries>, cut: CommitTs) -> Visibility {
         Visibility {
             ranges,
-            as_of,
+            cut,
+            as_of: Hlc::MAX,
+            undone: None,
+            undone_tombstones: Default::default(),
             span: None,
             family: FamilyRanges::default(),
             other_families: Vec::new(),
@@ -54,14 +64,21 @@ impl Visibility {
     }
 
     /// Ignores later tombstones and limit entries. Call this before the first row.
-    pub(crate) fn set_as_of(&mut self, as_of: CommitTs) {
-        self.as_of = as_of;
+    pub(crate) fn set_cut(&mut self, cut: CommitTs) {
+        self.cut = cut;
     }
 
     /// True if an entry with this commit timestamp is to be ignored.
     #[inline]
     pub(crate) fn ignores(&self, commit_ts: CommitTs) -> bool {
-        commit_ts > self.as_of
+        commit_ts > self.cut || commit_ts.hlc > self.as_of
+    }
+
+    fn clear(&mut self, level: Level) {
+        self.tombstones[level as usize].clear();
+        if self.undone.is_some() {
+            self.undone_tombstones[level as usize].clear();
+        }
     }
 
     pub(crate) fn ranges(&self) -> &RangeEntries {
@@ -69,7 +86,7 @@ impl Visibility {
     }
 
     pub(crate) fn enter_row(&mut self, row: &[u8]) {
-        self.tombstones[Level::Row as usize].clear();
+        self.clear(Level::Row);
         if !self.span.as_ref().is_some_and(|span| span.contains(row)) {
             self.span = Some(self.ranges.span(row));
             self.family = FamilyRanges::default();
@@ -78,7 +95,7 @@ impl Visibility {
     }
 
     pub(crate) fn enter_family(&mut self, row: &[u8], id: FamilyId) {
-        self.tombstones[Level::Family as usize].clear();
+        self.clear(Level::Family);
         self.is_below_limits = false;
         if self.family.id == Some(id) || self.ranges.is_empty() {
             return;
@@ -97,11 +114,15 @@ impl Visibility {
             id: Some(id),
             ..FamilyRanges::default()
         };
-        for tombstone in self.ranges.tombstones_of(row, id).filter(|t| t.commit_ts <= self.as_of) {
-            family.tombstones.add(tombstone.timestamps, tombstone.commit_ts);
+        for tombstone in self.ranges.tombstones_of(row, id).filter(|t| t.commit_ts <= self.cut) {
+            if self.undone.is_some_and(|undone| undone.has_range(tombstone)) {
+                family.undone_tombstones.add(tombstone.timestamps, tombstone.commit_ts);
+            } else if tombstone.is_expiry() || !self.ignores(tombstone.commit_ts) {
+                family.tombstones.add(tombstone.timestamps, tombstone.commit_ts);
+            }
         }
         for limit in self.ranges.limits() {
-            if limit.family == id && limit.commit_ts <= self.as_of && limit.rows.contains(row) {
+            if limit.family == id && !self.ignores(limit.commit_ts) && limit.rows.contains(row) {
                 family.is_limited |= limit.max_versions.is_some();
                 family.limits.push(Limit {
                     commit_ts: limit.commit_ts,
@@ -113,18 +134,23 @@ impl Visibility {
     }
 
     pub(crate) fn enter_column(&mut self) {
-        self.tombstones[Level::Column as usize].clear();
+        self.clear(Level::Column);
         self.is_replaying = false;
     }
 
     /// Reserves the memory for [`Visibility::add_tombstone`].
     pub(crate) fn reserve_tombstone(&mut self, level: Level, budget: &ByteBudget) -> Result<(), EngineError> {
+        if self.undone.is_some() {
+            self.undone_tombstones[level as usize].reserve(budget)?;
+        }
         self.tombstones[level as usize].reserve(budget)
     }
 
     /// Adds a tombstone of the current row, family or column.
     pub(crate) fn add_tombstone(&mut self, level: Level, timestamps: TimestampRange, commit_ts: CommitTs) {
-        if commit_ts <= self.as_of {
+        if self.undone.is_some_and(|undone| undone.has(timestamps, commit_ts)) {
+            self.undone_tombstones[level as usize].add(timestamps, commit_ts);
+        } else if !self.ignores(commit_ts) {
             self.tombstones[level as usize].add(timestamps, commit_ts);
         }
     }
@@ -158,6 +184,12 @@ impl Visibility {
         self.sets()
             .filter_map(|set| set.first_after(timestamp, commit_ts))
             .min()
+    }
+
+    /// True if one of the deletes that are undone covers this cell of the current column.
+    pub(crate) fn is_undeleted(&self, timestamp: i64, commit_ts: CommitTs) -> bool {
+        let mut sets = self.undone_tombstones.iter().chain([&self.family.undone_tombstones]);
+        sets.any(|set| !set.is_empty() && set.first_after(timestamp, commit_ts).is_some())
     }
 
     /// Decides the next cell of the column. If the family is limited, no earlier cell may have been left out.

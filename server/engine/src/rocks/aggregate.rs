@@ -31,7 +31,7 @@ const MEMORY_RECORDS_MAX: usize = 64;
 fn supports_pushdown(spec: &ReadSpec) -> bool {
     let filter = &spec.filter;
     let counts = filter.latest.is_some() || filter.cells_per_row.is_some() || spec.rows_limit.is_some();
-    !counts && !filter.strip_values
+    !counts && !filter.strip_values && filter.as_of.is_none()
 }
 
 fn names_few_rows(spec: &ReadSpec) -> bool {

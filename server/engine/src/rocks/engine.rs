@@ -26,6 +26,7 @@ use crate::entry_batch::{EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::inspect;
 use crate::read::iterator::EntryIterator;
+use crate::read::undo::{self, DeletedRows, Undone};
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ErrorKind, FlushOptions, WriteOptions};
@@ -232,6 +233,13 @@ impl RowReader for RocksEngine {
                 Box::new(self.scanner_with(spec, now_micros, ReadMode::Normal, cancellable)?)
             }
             Access::InMemory => Box::new(self.scanner(spec, now_micros, ReadMode::MemoryOnly)?),
+            Access::Undo(undone, should_continue) => {
+                let cancellable = |iter: TabletIterator<'a>| iter.cancellable(should_continue);
+                Box::new(
+                    self.scanner_with(spec, now_micros, ReadMode::Normal, cancellable)?
+                        .with_undone(undone),
+                )
+            }
             Access::AsOf(cut, should_continue) => {
                 Box::new(self.bulk_scanner(spec, now_micros, should_continue)?.with_cut(cut))
             }
@@ -300,6 +308,11 @@ impl RowReader for RocksEngine {
         times: TimestampRange,
     ) -> Result<Vec<(i64, CommitTs)>, EngineError> {
         inspect::timestamps(self.family_iterator(row, family, times), row, family, qualifier, times)
+    }
+
+    fn find_deletes(&self, rows: &RowRange, undone: Undone) -> Result<DeletedRows, EngineError> {
+        let (iter, ranges) = self.tombstone_iterator();
+        undo::find_deletes(iter, &ranges, rows, undone)
     }
 
     fn column_tombstones(

@@ -98,6 +98,7 @@ pub fn is_cacheable_read(spec: &ReadSpec) -> bool {
         && filter.row_sample_per_million.is_none()
         && filter.cells_per_row.is_none()
         && !filter.strip_values
+        && filter.as_of.is_none()
         && !spec.reverse
         && spec.rows_limit.is_none()
         && spec.resume_after.is_none()

@@ -97,6 +97,7 @@ fn back_up(engine: &dyn Engine, cut: CommitTs, backup: &mut Backup) -> (Vec<Cell
         inside: None,
         cut,
         now_micros: NOW,
+        as_of: None,
     };
     loop {
         let mut cursor = engine.read_blocks(&read, &|| true).unwrap();

@@ -1,6 +1,6 @@
 //! Compares reads and aggregates with the oracle, on generated entries and read specs.
 
-use crate::world::{self, NOW, World, any_entry, family, read_engine, walk, write_engine};
+use crate::world::{self, NOW, World, any_entry, commit_ts, family, read_engine, walk, write_engine};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -12,9 +12,8 @@ use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, Valu
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
 use tidemark_base::{CommitTs, RowRange, TimestampRange};
-use tidemark_engine::Access;
-use tidemark_engine::EngineError;
-use tidemark_oracle::Oracle;
+use tidemark_engine::{Access, EngineError, Undone};
+use tidemark_oracle::{Oracle, VisibleCell};
 
 fn any_row() -> impl Strategy<Value = &'static str> {
     prop_oneof![Just(""), Just("a"), Just("a\0"), Just("ab"), Just("b"), Just("c")]
@@ -88,6 +87,7 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
                     row_sample_per_million: sample,
                     cells_per_row,
                     strip_values,
+                    as_of: None,
                 }
             },
         )
@@ -127,6 +127,7 @@ proptest! {
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec(any_spec(), 1..40),
         limits in (proptest::collection::vec(world::any_limit(0..1), 0..4), proptest::option::of(1i64..6)),
+        (from, to) in (0u64..40, 1u64..40).prop_map(|(n, more)| (commit_ts(n).hlc, commit_ts(n + more).hlc)),
     ) {
         let mut schema = world::schema();
         let entries = [limits.0, entries].concat();
@@ -142,9 +143,38 @@ proptest! {
             for spec in &specs {
                 let shown = read_engine(world.engine(), spec, NOW).unwrap();
                 prop_assert_eq!(shown, oracle.read(spec, &schema, NOW), "{:?}", spec);
+                let mut past = spec.clone();
+                past.filter.as_of = Some(from);
+                let shown = read_engine(world.engine(), &past, NOW).unwrap();
+                prop_assert_eq!(shown, oracle.read(&past, &schema, NOW), "{:?}", past);
             }
+            prop_assert_eq!(restorable(&world, Undone { from, to }), oracle.undone(from..to, &schema, NOW));
         }
     }
+}
+
+/// The cells that an undo finds.
+fn restorable(world: &World, undone: Undone) -> Vec<VisibleCell> {
+    let deleted = world.engine().find_deletes(&RowRange::all(), undone).unwrap();
+    let Some(timestamps) = deleted.timestamps else {
+        return Vec::new();
+    };
+    let mut spec = ReadSpec {
+        ranges: deleted.ranges,
+        ..ReadSpec::default()
+    };
+    spec.filter.timestamps = timestamps;
+    spec.normalize().unwrap();
+    let open = || {
+        world
+            .engine()
+            .read_with(&spec, NOW, Access::Undo(undone, &|| true))
+            .unwrap()
+    };
+    let (mut cells, mut cursor) = (Vec::new(), open());
+    walk(&mut *open(), &mut cells).unwrap();
+    cells.retain(|_| cursor.advance().unwrap() && cursor.is_restorable());
+    cells
 }
 
 /// Replaces a cell's value with a number, or occasionally a non-number, derived from its timestamps (R5).
@@ -187,6 +217,7 @@ proptest! {
     fn aggregates_match_the_cells_of_a_read(
         entries in proptest::collection::vec(any_entry(), 0..120),
         cells_only in any::<bool>(),
+        as_of in proptest::option::weighted(0.2, 0u64..40),
         flushed in any::<prop::sample::Index>(),
         specs in proptest::collection::vec((any_spec(), any_aggregate(), any::<bool>()), 1..40),
         limits in (proptest::option::weighted(0.2, world::any_limit(0..1)), proptest::option::of(1i64..6)),
@@ -217,6 +248,7 @@ proptest! {
                         ..ReadFilter::default()
                     };
                 }
+                spec.filter.as_of = as_of.map(|n| commit_ts(n).hlc);
                 let new = |window: &Window| Aggregates::new(aggregate.clone(), &schema, window.clone());
                 let (mut expected, mut window) = (new(&Window::default()), Window::default());
                 let cells = oracle.read(&spec, &schema, NOW);

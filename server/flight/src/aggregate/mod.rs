@@ -155,7 +155,7 @@ impl Plan {
             value: value_filter(&command.conditions)?,
             ..command.base_filter()
         };
-        convert::filter(Some(&filter), &table.schema, &table.name)?;
+        convert::read_filter(Some(&filter), &table.schema, &table.name)?;
         let mut types: Vec<ValueType> = columns.iter().map(|column| column.value_type).collect();
         for family in &filter.families {
             types.extend(families.types(family)?.used());

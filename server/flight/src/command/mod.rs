@@ -71,6 +71,9 @@ pub struct Command {
     /// The timestamp after the last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<Time>,
+    /// Only the puts and deletes that were committed before this time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub as_of: Option<Time>,
     /// The family of bare qualifiers. Other families are then read only if they are named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub family: Option<String>,
@@ -305,6 +308,7 @@ impl Command {
         v1::Filter {
             row_regex: self.row_regex.clone().unwrap_or_default(),
             latest: self.latest,
+            as_of_micros: self.as_of.map(|time| time.0),
             timestamps: Some(v1::TimestampRange {
                 start: self.since.map(|time| time.0),
                 end: self.until.map(|time| time.0),

@@ -13,7 +13,7 @@ use tidemark_catalog::{Catalog, Command, LinkRecord, Ownership, OwnershipChange,
 pub(crate) fn fingerprint(table: &TableRecord) -> Option<u64> {
     let (ours, mut hasher) = (table.ownership.as_ref()?, DefaultHasher::new());
     (&table.name, ours.mode as u8, ours.owner, ours.epoch, ours.commit_epoch).hash(&mut hasher);
-    ours.failback.hash(&mut hasher);
+    (&ours.failback, &ours.witness, ours.witness_version, &ours.reports).hash(&mut hasher);
     Some(hasher.finish())
 }
 

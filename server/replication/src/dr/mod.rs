@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
-use tidemark_catalog::{CatalogView, Command, Ownership, OwnershipChange, TableRecord};
+use tidemark_catalog::{CatalogView, Command, Ownership, OwnershipChange, TableRecord, TermChange, TermPhase};
 use tidemark_runtime::{CancellationToken, Tasks};
 
 /// How long a region waits to hear of newer epochs. A dead peer must not delay it for longer.
@@ -44,9 +44,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// This node's part in the ownership of tables.
 pub(crate) struct Owners {
-    admin: Arc<LinkAdmin>,
+    pub(crate) admin: Arc<LinkAdmin>,
     monitor: Arc<Monitor>,
-    location: Location,
+    pub(crate) location: Location,
     owner_check: OwnerCheck,
     /// When this node started, in milliseconds since the Unix epoch.
     pub(crate) started_ms: u64,
@@ -93,6 +93,30 @@ impl Owners {
     pub(crate) async fn change(&self, table: TableId, change: OwnershipChange) -> Result<()> {
         let command = Command::ChangeOwnership { table, change };
         self.admin.catalog.execute(command).await.map(|_| ())
+    }
+
+    pub(crate) async fn change_term(&self, table: TableId, change: TermChange) -> Result<()> {
+        let command = Command::ChangeTerm { table, change };
+        self.admin.catalog.execute(command).await.map(|_| ())
+    }
+
+    /// Suspends automatic failover for a planned change. The next term opens a few seconds later at the earliest.
+    pub(crate) async fn close_term(&self, table: TableId) -> Result<()> {
+        let close = || async {
+            let view = self.admin.catalog.view();
+            let Some(term) = view.table_by_id(table).and_then(TableRecord::open_term) else {
+                return Ok(());
+            };
+            if term.phase != TermPhase::Closing {
+                let cause = "the owner, the mode or the link is being changed".to_owned();
+                self.change_term(table, TermChange::Advance(term.id, TermPhase::Closing, cause))
+                    .await?;
+            }
+            let message = "neither the witness nor the standby has agreed to suspend automatic failover";
+            let action = "restore one of them; or, if the standby is down: tidemark dr failover TABLE --force";
+            Err(Error::unavailable(Reason::WitnessUnusable, message, RETRY_DELAY).action(action))
+        };
+        self.retry(PUSH_TIMEOUT, close).await
     }
 
     /// Returns once the table's tablets in this region have its current ownership.

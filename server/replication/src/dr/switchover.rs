@@ -145,7 +145,8 @@ impl Owners {
                 self.catch_up(name, to, timeout),
                 self.await_former_owners(table, ours, to, timeout),
             )
-            .await
+            .await?;
+            self.close_term(table.id).await
         };
         ready.await.map_err(|error| aborted(name, "did not start", &error))?;
         *fenced_at = Some(self.admin.clock.monotonic());
@@ -162,7 +163,7 @@ impl Owners {
     }
 
     /// Waits, without a fence, until `to` has what this region has written so far.
-    pub(super) async fn catch_up(&self, table: &str, to: &str, timeout: Duration) -> Result<()> {
+    pub(crate) async fn catch_up(&self, table: &str, to: &str, timeout: Duration) -> Result<()> {
         let view = self.admin.catalog.view();
         let record = view.table_or_error(table)?;
         let link = link_with(record, to)?;

@@ -36,11 +36,8 @@ pub(crate) fn fingerprint(table: &str, families: &TableFamilies) -> u64 {
     (table, &families.next_generations, &families.dropped_typed).hash(&mut hasher);
     (families.max_future_micros, families.max_future_stamp).hash(&mut hasher);
     (families.max_rpo, families.max_rpo_stamp).hash(&mut hasher);
-    // Left out until it is set, so that releases without the setting have the same hash.
-    let precision = (families.precision, families.precision_stamp);
-    if precision != Default::default() {
-        precision.hash(&mut hasher);
-    }
+    (families.precision, families.precision_stamp).hash(&mut hasher);
+    (families.history_micros, families.history_stamp).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -49,13 +49,14 @@ impl LinkAdmin {
         let Some(table) = view.table(name).filter(needs_peers) else {
             return self.catalog.execute(command).await;
         };
+        table.check_keeps_history(set, drop)?;
         address_check?;
         let check = RetentionRequest {
             table: table.name.clone(),
             epoch: epoch_of(table),
             ..RetentionRequest::default()
         };
-        self.check_regions(&view, table, set, &check).await?;
+        self.check_regions(&view, table, (set, drop), &check).await?;
         let output = self.catalog.execute(command).await?;
         let apply = RetentionRequest {
             drop: scope.drop.clone(),
@@ -78,7 +79,7 @@ impl LinkAdmin {
         &self,
         view: &CatalogView,
         table: &TableRecord,
-        set: &[FamilyChange],
+        (set, drop): (&[FamilyChange], &[String]),
         request: &RetentionRequest,
     ) -> Result<()> {
         let name = &table.name;
@@ -98,6 +99,12 @@ impl LinkAdmin {
         let here = within(CHECK_TIMEOUT, self.push_schema(table.id, CHECK_TIMEOUT));
         let ((), mut regions) = try_join(here, try_join_all(peers)).await?;
         regions.push(MemberState::of(view, name));
+        // Another region may just have turned the history on.
+        let tables = regions.iter().filter_map(|region| region.table.as_ref());
+        tables
+            .max_by_key(|table| table.history_stamp)
+            .unwrap_or(table)
+            .check_keeps_history(set, drop)?;
         set.iter()
             .try_for_each(|change| check_raise(name, change, &regions, self.clock.now_ms()))
     }

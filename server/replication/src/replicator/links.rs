@@ -58,6 +58,15 @@ impl Replicator {
         if !local_only {
             self.check_address()?;
         }
+        // Otherwise the command could succeed, and leave the writes waiting for a lease.
+        let view = self.inner.catalog.view();
+        if let Ok(record) = view.table_or_error(table)
+            && let Some((term, link)) = record.open_term().zip(record.links.get(peer))
+            && term.standby == link.peer
+            && self.check_address().is_ok()
+        {
+            self.inner.owners.close_term(record.id).await?;
+        }
         self.inner.admin.disable(table, peer, local_only).await
     }
 

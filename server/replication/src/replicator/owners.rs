@@ -3,10 +3,11 @@
 use super::Replicator;
 use crate::dr::status::Assessment;
 use crate::dr::{SwitchoverOutcome, owned};
+use crate::witness::lease::Admitted;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
-use tidemark_catalog::{CatalogView, Ownership, OwnershipChange, TableRecord};
+use tidemark_base::{CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, TableId, WriteKind};
+use tidemark_catalog::{CatalogView, FailoverReport, Ownership, OwnershipChange, TableRecord, TermPhase};
 use tidemark_proto::v1::Candidate;
 use tidemark_tablet::Tablet;
 
@@ -70,11 +71,8 @@ impl Replicator {
             owners
                 .change(record.id, OwnershipChange::Failover { epoch: ours.epoch })
                 .await?;
-            tracing::warn!(
-                table,
-                from = ours.owner_name,
-                "this region has taken over the table by failover"
-            );
+            self.report_failover(record.id, &ours.owner_name, &assessment.candidate)
+                .await;
         }
         if !dry_run && let Err(error) = owners.push(record.id).await {
             notes.push(format!("some tablets take no writes yet: {error}"));
@@ -88,6 +86,37 @@ impl Replicator {
             owner_reachable: assessment.owner_reachable,
             notes,
         })
+    }
+
+    /// The failover has happened, so a report that cannot be stored is only logged.
+    async fn report_failover(&self, table: TableId, from: &str, candidate: &Candidate) {
+        let view = self.inner.catalog.view();
+        let Some((record, ours)) = view
+            .table_by_id(table)
+            .and_then(|record| Some((record, record.ownership.as_ref()?)))
+        else {
+            return;
+        };
+        let report = FailoverReport {
+            epoch: ours.epoch,
+            from: from.to_owned(),
+            to: view.region_name.clone(),
+            cause: "an operator ran tidemark dr failover".to_owned(),
+            at_ms: self.inner.clock.now_ms(),
+            complete_through_ms: candidate.complete_through_ms,
+            ..FailoverReport::default()
+        };
+        let reported = Ownership {
+            reports: [report].into(),
+            ..ours.shared()
+        };
+        let stored = self.inner.owners.change(table, OwnershipChange::Merge(reported)).await;
+        tracing::warn!(
+            table = record.name,
+            from,
+            reported = stored.is_ok(),
+            "this region has taken over the table by failover"
+        );
     }
 
     /// Makes region `to` the table's owner without loss, and returns once it takes writes (R22). Works in any region
@@ -120,21 +149,34 @@ impl Replicator {
     }
 
     /// Fails with `WRITES_FENCED` while this node may have missed a change of the table's owner: for up to a few
-    /// seconds after its start or a pause, and while the catalog lacks an epoch that a peer has reported (R21).
+    /// seconds after its start or a pause, and while the catalog lacks an epoch that a peer has reported (R21). Also
+    /// fails while it lacks a lease that it needs (R27).
     pub fn check_writer(&self, table: &TableRecord, kind: WriteKind) -> Result<()> {
-        self.inner.owners.check_writer(table, kind)
+        self.inner.owners.check_writer(table, kind)?;
+        let schema = self.inner.catalog.view().schema(table.id);
+        schema.map_or(Ok(()), |schema| {
+            self.inner.protector.leases.check(table.id, &schema, kind)
+        })
     }
 
     /// Like [`Replicator::check_writer`], before a write to a tablet that this node leads. Also fails while the tablet
     /// would take a write that the catalog gives to another region.
-    pub fn check_tablet_writer(&self, tablet: &Tablet, kind: WriteKind) -> Result<()> {
-        self.inner.owners.check_tablet_writer(tablet, kind)
+    pub fn check_tablet_writer(&self, tablet: &Tablet, kind: WriteKind) -> Result<Admitted> {
+        self.inner.owners.check_tablet_writer(tablet, kind)?;
+        self.inner.protector.leases.admit(tablet, kind)
+    }
+
+    /// Call it between a write's commit and its acknowledgement. Fails with `UNKNOWN_OUTCOME` if another region may
+    /// have been promoted before the commit (INV-113).
+    pub async fn check_committed(&self, tablet: &Tablet, admitted: Admitted) -> Result<()> {
+        self.inner.protector.leases.confirm(tablet, admitted).await
     }
 
     /// Like [`Replicator::check_tablet_writer`], for a conditional write. The first ones of a leader also wait until a
     /// reachable peer has responded to the tablet's stream, so that a rolled-back owner does not decide on old data.
-    pub async fn admit_conditional(&self, tablet: &Tablet) -> Result<()> {
-        self.inner.owners.admit_conditional(tablet).await
+    pub async fn admit_conditional(&self, tablet: &Tablet) -> Result<Admitted> {
+        self.inner.owners.admit_conditional(tablet).await?;
+        self.inner.protector.leases.admit(tablet, WriteKind::Conditional)
     }
 
     /// Applies the mode of an `enable` whose round has kept the table's earlier ownership.
@@ -156,8 +198,16 @@ fn doubt(
     started_ms: u64,
 ) -> Option<(String, String)> {
     let ours = table.owner().filter(|ours| ours.owner == view.region)?;
-    let silent = table.links.keys().find(|peer| !responded.contains(*peer))?;
     let (here, name) = (&view.region_name, &table.name);
+    if let Some(term) = table.term().filter(|term| term.phase == TermPhase::Closing) {
+        let standby = term.witness.partner(here)?;
+        let risk = format!("neither {standby} nor the witness confirms that {here} still owns table {name}");
+        return Some((
+            risk,
+            format!("restore one of them, or make sure that {standby} has been down for 30 s"),
+        ));
+    }
+    let silent = table.links.keys().find(|peer| !responded.contains(*peer))?;
     ours.contested().is_none_or(|own| own.at_ms < started_ms).then(|| {
         let risk = format!(
             "{here} owns table {name} as far as it knows, but {silent} does not respond and may have been promoted"

@@ -1,7 +1,7 @@
 //! [`Authorization`]: the caller of one call, and what it has been allowed so far.
 
 use super::requests::{Inspect, NamedTable};
-use super::rules::Rule;
+use super::rules::{HISTORY, Rule};
 use crate::rpc::errors::to_status;
 use crate::rpc::registry::Running;
 use parking_lot::Mutex;
@@ -39,6 +39,8 @@ struct Checked {
 struct State {
     /// The tables that a watched call has used.
     tables: BTreeSet<String>,
+    /// It has read them as of a time.
+    reads_history: bool,
     /// When a message was last denied by an up-to-date view.
     denied_at: Option<Duration>,
     /// The audit record, until the outcome is known.
@@ -128,7 +130,12 @@ impl Authorization {
 
     /// Checks the method's rule for a table, whether or not that exists.
     pub async fn check_table(&self, table: &str) -> Result<()> {
-        self.check(&NamedTable(table)).await
+        self.check_read(table, None).await
+    }
+
+    /// Like [`Authorization::check_table`], for a read that may be as of a time.
+    pub async fn check_read(&self, table: &str, as_of_micros: Option<i64>) -> Result<()> {
+        self.check(&NamedTable(table, as_of_micros)).await
     }
 
     /// Checks what a message names, whether or not that exists.
@@ -147,10 +154,11 @@ impl Authorization {
         }
         // Each check includes the credentials, because a body may arrive long after its headers.
         let needs = table.map_or(call.rule.entry.as_slice(), |_| call.rule.table);
-        for need in needs {
+        for need in needs.iter().chain(subject.reads_history.then_some(&HISTORY)) {
             call.require(*need, table).await?;
         }
         let mut state = call.state.lock();
+        state.reads_history |= subject.reads_history;
         if let Some(table) = table.filter(|table| call.rule.is_watched && table.len() <= NAME_BYTES_MAX)
             && !state.tables.contains(table)
             && state.tables.len() < TABLES_MAX
@@ -174,11 +182,13 @@ impl Authorization {
             checked.map_err(|cause| call.deny(table, revoked(&cause)))
         };
         let tables = call.state.lock().tables.clone();
+        let history = call.state.lock().reads_history.then_some(&HISTORY);
         call.rule.entry.iter().try_for_each(|need| check(need, None))?;
         for table in &tables {
             call.rule
                 .table
                 .iter()
+                .chain(history)
                 .try_for_each(|need| check(need, Some(table.as_str())))?;
         }
         Ok(())

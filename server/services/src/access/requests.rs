@@ -14,6 +14,8 @@ pub(crate) struct Subject<'a> {
     pub(super) table: Option<Cow<'a, str>>,
     /// The region that the message claims to come from.
     pub(super) region: Option<&'a str>,
+    /// The message reads the table as of a time.
+    pub(super) reads_history: bool,
     /// Makes the request an admin action. Never contains a secret, a row key or a value.
     pub(super) arguments: Option<Value>,
 }
@@ -23,12 +25,12 @@ pub(crate) trait Inspect: Sync {
     fn subject(&self) -> Result<Subject<'_>>;
 }
 
-/// Stands for a message of another crate's service, which names this table.
-pub(super) struct NamedTable<'a>(pub(super) &'a str);
+/// Stands for a message of another crate's service, which names this table, and may read it as of a time.
+pub(super) struct NamedTable<'a>(pub(super) &'a str, pub(super) Option<i64>);
 
 impl Inspect for NamedTable<'_> {
     fn subject(&self) -> Result<Subject<'_>> {
-        Ok(table(self.0))
+        Ok(table(self.0).read_at(self.1))
     }
 }
 
@@ -53,6 +55,11 @@ impl<'a> Subject<'a> {
         Subject { arguments, ..self }
     }
 
+    fn read_at(self, as_of_micros: Option<i64>) -> Subject<'a> {
+        let reads_history = as_of_micros.is_some();
+        Subject { reads_history, ..self }
+    }
+
     fn sent_by(self, sender: &'a Option<region::RegionId>) -> Subject<'a> {
         let region = Some(sender.as_ref().map_or("", |sender| &sender.name));
         Subject { region, ..self }
@@ -73,11 +80,18 @@ macro_rules! inspect {
 
 inspect! { m;
     v1::WriteRequest | v1::CheckAndMutateRequest | v1::ReadModifyWriteRequest => table(&m.table),
-    v1::ReadRequest | v1::ScanRequest | v1::AggregateRequest | v1::CountRequest | v1::DigestRequest => table(&m.table),
+    v1::ReadRequest | v1::ScanRequest | v1::AggregateRequest | v1::CountRequest => {
+        table(&m.table).read_at(m.filter.as_ref().and_then(|filter| filter.as_of_micros))
+    },
     v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
     v1::GetRoutingRequest | v1::ListReviewRequest => table(&m.table),
     v1::WaitForPeerRequest => table(&m.table),
-    v1::ReadBackupPageRequest | v1::LoadRequest => table(&m.table),
+    v1::ReadBackupPageRequest => table(&m.table).read_at(m.as_of_micros),
+    v1::DigestRequest | v1::LoadRequest => table(&m.table),
+    v1::UndoRequest => table(&m.table).action_if(
+        m.resume_token.is_empty() && !m.dry_run,
+        json!({"from_micros": m.from_micros, "to_micros": m.to_micros, "force": m.force}),
+    ),
     v1::GetTableRequest => table(&m.name),
     v1::ReplicationStatusRequest => if m.table.is_empty() { cluster() } else { table(&m.table) },
 
@@ -92,6 +106,7 @@ inspect! { m;
         "max_future_ms": m.max_future_ms,
         "max_rpo_ms": m.max_rpo_ms,
         "rpo_throttle": m.rpo_throttle,
+        "history_ms": m.history_ms,
         "precision": m.precision.map(|_| m.precision().as_str_name()),
     })),
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
@@ -128,7 +143,16 @@ inspect! { m;
     v1::SwitchoverRequest => table(&m.table).action(json!({"to": m.to, "catch_up_timeout_ms": m.catch_up_timeout_ms})),
     v1::FailoverRequest => table(&m.table).action(json!({"dry_run": m.dry_run, "force": m.force})),
     v1::SetModeRequest => table(&m.table).action(json!({"mode": m.mode().as_str_name()})),
-    v1::SetFailbackRequest => table(&m.table).action(json!({"epoch": m.epoch, "drill": m.drill})),
+    v1::SetFailbackRequest => {
+        table(&m.table).action(json!({"epoch": m.epoch, "drill": m.drill, "automatic": m.automatic}))
+    },
+    // A URL that is rejected may contain a secret.
+    v1::SetWitnessRequest => cluster().action(json!({
+        "table": m.table,
+        "enabled": !m.url.is_empty(),
+        "standby": m.standby,
+        "max_lag_ms": m.max_lag_ms,
+    })),
     // The handler checks each of its tables.
     v1::DrStatusRequest => cluster(),
 

@@ -4,6 +4,8 @@ use tidemark_access::{Need, Permission};
 
 const READ: Need = Need::Permission(Permission::Read);
 const WRITE: Need = Need::Permission(Permission::Write);
+/// A message that reads as of a time needs it in addition to its rule.
+pub(super) const HISTORY: Need = Need::Permission(Permission::History);
 const ADMIN: Need = Need::Permission(Permission::Admin);
 const MONITOR: Need = Need::Permission(Permission::Monitor);
 const REPLICATE: Need = Need::Permission(Permission::Replicate);
@@ -89,6 +91,7 @@ rules! {
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
         // It bypasses the checks of a write, such as those of timestamps.
         Load => TABLE_ADMIN,
+        Undo => on_table(&[WRITE, READ, HISTORY]),
     }
     "tidemark.v1" Tables {
         ListTables => only(Need::AnyGrant),
@@ -107,6 +110,8 @@ rules! {
     }
     "tidemark.v1" DisasterRecovery {
         Switchover | Failover | SetMode | SetFailback => TABLE_ADMIN,
+        // It makes the nodes write to a location, with their credentials.
+        SetWitness => CLUSTER_ACTION,
         DrStatus => inspected(Need::AnyGrant, &[Need::Describe]),
     }
     "tidemark.v1" Review {

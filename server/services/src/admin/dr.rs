@@ -108,11 +108,29 @@ impl DisasterRecovery for DrService {
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context.refresh_catalog(0).await?;
-            let v1::SetFailbackRequest { table, epoch, drill } = message;
+            let v1::SetFailbackRequest {
+                table,
+                epoch,
+                drill,
+                automatic,
+            } = message;
             self.context.replicator.set_failback(&table, epoch, drill).await?;
+            if drill && automatic {
+                self.context.replicator.yield_table(&table).await?;
+            }
             Ok(v1::SetFailbackResponse {})
         };
         let name = "DisasterRecovery.SetFailback";
+        handle(&self.context, name, &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn set_witness(&self, request: Request<v1::SetWitnessRequest>) -> RpcResult<v1::SetWitnessResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |_| async move {
+            self.context.replicator.set_witness(&message).await?;
+            Ok(v1::SetWitnessResponse {})
+        };
+        let name = "DisasterRecovery.SetWitness";
         handle(&self.context, name, &metadata, ADMIN_TIMEOUT, work).await
     }
 

@@ -108,6 +108,9 @@ impl TablesService {
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
             precision: request.precision.map(convert::precision).transpose()?,
+            history_micros: request
+                .history_ms
+                .map(|ms| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)),
             max_rpo: tidemark_catalog::MaxRpoChange {
                 ms: request.max_rpo_ms,
                 throttle: request.rpo_throttle,

@@ -53,6 +53,7 @@ fn wire_permission(permission: Permission) -> v1::Permission {
         Permission::Admin => v1::Permission::Admin,
         Permission::Monitor => v1::Permission::Monitor,
         Permission::Replicate => v1::Permission::Replicate,
+        Permission::History => v1::Permission::History,
     }
 }
 

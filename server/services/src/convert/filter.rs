@@ -3,6 +3,7 @@
 
 use super::value::check_value_filter;
 use super::{at_most, family_not_found};
+use crate::data::history::last_hlc_before;
 use bytes::Bytes;
 use prost::Message;
 use tidemark_base::range::checked_end;
@@ -12,15 +13,22 @@ use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, Ti
 use tidemark_proto::v1;
 use tidemark_tablet::{Pattern, engine_error};
 
-/// Like [`filter`], for a request that may be forwarded to many tablets at once.
+/// Like [`filter`], for a read, which may be forwarded to many tablets at once.
 pub fn read_filter(wire: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
-    let converted = filter(wire, schema, table)?;
+    let converted = convert(wire, schema, table)?;
     let bytes = wire.map_or(0, Message::encoded_len);
     at_most(Reason::FilterInvalid, "filter", bytes, limits::READ_FILTER_BYTES_MAX).map(|()| converted)
 }
 
-/// Converts a filter for the given table. An absent filter matches every cell.
-pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
+/// Converts the predicate of a conditional write. An absent one matches every cell.
+pub fn filter(wire: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
+    if wire.is_some_and(|filter| filter.as_of_micros.is_some()) {
+        return Err(invalid("a condition cannot be evaluated as of a time").action("omit as_of_micros"));
+    }
+    convert(wire, schema, table)
+}
+
+fn convert(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
     let Some(filter) = filter else {
         return Ok(ReadFilter::default());
     };
@@ -61,6 +69,7 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         row_sample_per_million: sample,
         cells_per_row: filter.cells_per_row,
         strip_values: filter.strip_values,
+        as_of: filter.as_of_micros.map(last_hlc_before),
     };
     check_value_filter(&filter, schema)?;
     Ok(filter)
@@ -234,6 +243,7 @@ mod tests {
             cells_per_row: Some(9),
             strip_values: true,
             columns: Vec::new(),
+            as_of_micros: None,
         };
         let expected = ReadFilter {
             families: Some(vec![schema().families[1].id]),
@@ -248,6 +258,7 @@ mod tests {
             row_sample_per_million: Some(5),
             cells_per_row: Some(9),
             strip_values: true,
+            as_of: None,
         };
         assert_eq!(check(wire).unwrap(), expected);
         assert_eq!(filter(None, &schema(), "t").unwrap(), ReadFilter::default());

@@ -2,8 +2,8 @@
 
 use super::row_range;
 use super::table::region_id;
-use tidemark_base::{Error, Hlc, Reason, ReplicationMode, Result, TableId, TabletId};
-use tidemark_catalog::{Ownership, RolledBack, TableFamilies};
+use tidemark_base::{Error, Hlc, Reason, Result, TableId, TabletId};
+use tidemark_catalog::{Ownership, RolledBack, SharedRecord, TableFamilies};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::ShipCopy;
 use tidemark_replication::{LinkNote, PeerIdentity, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped};
@@ -38,7 +38,7 @@ pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
         other_peers: note.other_peers,
         families: note.families.as_ref().map(TableFamilies::encode),
         schema_held: note.schema_held,
-        ownership: note.ownership.map(wire_owner),
+        ownership: note.ownership.as_ref().map(Ownership::to_json),
     };
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
@@ -60,7 +60,7 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
             other_peers: note.other_peers,
             families: note.families.as_deref().map(TableFamilies::decode).transpose()?,
             schema_held: note.schema_held,
-            ownership: note.ownership.map(owner).transpose()?,
+            ownership: note.ownership.as_deref().map(owner).transpose()?,
         })
     };
     Ok(PeerIdentity {
@@ -71,39 +71,8 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
     })
 }
 
-fn wire_owner(ownership: Ownership) -> wire::TableOwner {
-    wire::TableOwner {
-        active_passive: ownership.mode == ReplicationMode::ActivePassive,
-        region: u32::from(ownership.owner.0),
-        name: ownership.owner_name,
-        epoch: ownership.epoch,
-        commit_epoch: ownership.commit_epoch,
-        failback_version: ownership.failback.version,
-        failback_to: ownership.failback.to,
-        failback_drill: ownership.failback.drill,
-        failback_throttle_ms: ownership.failback.throttle_ms,
-    }
-}
-
-fn owner(owner: wire::TableOwner) -> Result<Ownership> {
-    let ownership = Ownership {
-        mode: if owner.active_passive {
-            ReplicationMode::ActivePassive
-        } else {
-            ReplicationMode::ActiveActive
-        },
-        owner: region_id(owner.region)?,
-        owner_name: owner.name,
-        epoch: owner.epoch,
-        commit_epoch: owner.commit_epoch,
-        failback: tidemark_catalog::Failback {
-            version: owner.failback_version,
-            to: owner.failback_to,
-            drill: owner.failback_drill,
-            throttle_ms: owner.failback_throttle_ms,
-        },
-        ..Ownership::default()
-    };
+fn owner(json: &[u8]) -> Result<Ownership> {
+    let ownership = Ownership::from_json(json)?.shared();
     ownership.check().map(|()| ownership)
 }
 
@@ -296,7 +265,7 @@ mod tests {
             knows_caller: true,
             links: vec![LinkNote {
                 ownership: Some(Ownership {
-                    mode: ReplicationMode::ActivePassive,
+                    mode: tidemark_base::ReplicationMode::ActivePassive,
                     owner: tidemark_base::RegionId(2),
                     owner_name: "west".to_owned(),
                     epoch: 0x2_0001,

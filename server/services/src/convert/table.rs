@@ -27,6 +27,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
             Precision::Milliseconds => v1::Precision::Milliseconds,
         }),
         id: record.id.0,
+        history_ms: record.history_micros.unsigned_abs() / 1_000,
         history: record.history.clone(),
         state: record.state(view.region).to_string(),
         revision: record.revision,

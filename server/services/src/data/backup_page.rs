@@ -2,6 +2,7 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{row_ranges, wire_family, wire_range};
+use crate::data::history::{last_hlc_before, prepare_read};
 use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
@@ -25,7 +26,8 @@ pub async fn read_backup_page(
     let table = table_with_id(context, &request.table, request.table_id).await?;
     let (request, rows, permit) = (&request, &rows, &ScanPermit::default());
     let local = |replica: Tablet| async move {
-        context.read_index_waiters.confirm(&replica).await?;
+        let as_of = request.as_of_micros.map(last_hlc_before);
+        prepare_read(context, call, &replica, ReplicaChoice::Leader, as_of).await?;
         let permit = permit.take(&context.admission, &call.principal).await?;
         let read = BackupPageRequest {
             rows: rows.clone(),
@@ -33,6 +35,7 @@ pub async fn read_backup_page(
             backup: context.rng_source.next_u64(),
             since: request.since.as_ref().map(mark),
             full: request.full,
+            as_of,
             previous: request.previous.as_ref().map(mark),
             inside: request.inside.as_ref().map(position),
         };

@@ -5,6 +5,7 @@ pub mod aggregate;
 pub mod backup_page;
 pub mod count;
 pub mod digest;
+pub(crate) mod history;
 pub mod ingest;
 pub mod inline_reads;
 pub mod load;
@@ -129,6 +130,19 @@ impl Data for DataService {
         let (metadata, message) = authorize(request).await?;
         let work = |call| async move { load::load(&self.context, &call, message).await };
         handle(&self.context, "Data.Load", &metadata, DATA_TIMEOUT, work).await
+    }
+
+    async fn undo(&self, request: Request<v1::UndoRequest>) -> RpcResult<v1::UndoResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |call| async move { history::undo(&self.context, &call, message).await };
+        handle(
+            &self.context,
+            "Data.Undo",
+            &metadata,
+            full_scan_timeout(&metadata),
+            work,
+        )
+        .await
     }
 
     async fn digest_ranges(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestRangesStream> {

@@ -13,6 +13,7 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{read_filter, row_ranges};
+use crate::data::history::prepare_read;
 use crate::data::read::replica_choice;
 use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::{Call, STALL_TIMEOUT, start_stream};
@@ -175,9 +176,7 @@ impl Query {
 
     /// Waits until a local replica may be read: for its read index if necessary, and only then for the scan permit.
     pub(super) async fn admit(&self, replica: &Tablet) -> Result<Arc<Permit>> {
-        if self.replicas == ReplicaChoice::Leader {
-            self.context.read_index_waiters.confirm(replica).await?;
-        }
+        prepare_read(&self.context, &self.call, replica, self.replicas, self.filter.as_of).await?;
         self.permit().await
     }
 
@@ -187,11 +186,13 @@ impl Query {
     }
 
     /// Adds the cells of a local replica to an accumulator from `new`.
-    pub async fn reduce<A>(&self, replica: Tablet, spec: ReadSpec, new: impl Fn() -> A) -> Result<A>
+    pub async fn reduce<A>(&self, replica: Tablet, mut spec: ReadSpec, new: impl Fn() -> A) -> Result<A>
     where
         A: Accumulator + Send + 'static,
     {
         let permit = self.admit(&replica).await?;
+        // Callers build filters of their own, but the time is that of the query.
+        spec.filter.as_of = self.filter.as_of;
         // INV-105: a request can run for a day.
         let now_micros = self.now_micros.max(replica.now_micros());
         replica.aggregate(spec, now_micros, new, permit).await

@@ -12,6 +12,7 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{RowsBuilder, at_most, read_filter, row_key};
+use crate::data::history::prepare_read;
 use crate::data::partition::RowMap;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
@@ -250,9 +251,7 @@ impl<'a> Part<'a> {
 
     async fn read_local(&self, replica: Tablet, mut spec: ReadSpec) -> Result<PartResult> {
         spec.normalize()?;
-        if self.replicas == ReplicaChoice::Leader {
-            self.context.read_index_waiters.confirm(&replica).await?;
-        }
+        prepare_read(self.context, self.call, &replica, self.replicas, spec.filter.as_of).await?;
         let permit = self.context.admission.read(&self.call.principal).await?;
         let names = FamilyNames::of(replica.schema().as_deref().unwrap_or(&self.table.schema));
         let read = LocalRead {

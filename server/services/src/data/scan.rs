@@ -11,6 +11,7 @@
 //! reads it, and the client can resume with the last token (ADR 27).
 
 use crate::context::{ServiceContext, has_split};
+use crate::data::history::prepare_read;
 use crate::data::query::{Part, PartQueue, Query, Selection};
 use crate::data::read::{FamilyNames, blocking};
 use crate::data::scan_message::Assembler;
@@ -201,11 +202,9 @@ impl Scan {
         } else {
             self.query.replicas
         };
-        let read_index_waiters = &context.read_index_waiters;
+        let as_of = self.spec.filter.as_of;
         let local = |replica: Tablet| async move {
-            if replicas == ReplicaChoice::Leader {
-                read_index_waiters.confirm(&replica).await?;
-            }
+            prepare_read(context, call, &replica, replicas, as_of).await?;
             Ok(Source::Local(replica))
         };
         let remote = |mut client: v1::data_client::DataClient<_>, hop| {
@@ -317,6 +316,7 @@ impl Reader {
         let mut cursor = engine
             .read_with(&self.spec, self.tablet.now_micros(), Access::Cancellable(&keep_reading))
             .map_err(error)?;
+        self.tablet.check_history(self.spec.filter.as_of)?;
         let mut now = self.clock.monotonic();
         while cursor.advance().map_err(error)? {
             // The engine calls `keep_reading` only between runs, which can be thousands of cells.

@@ -77,8 +77,10 @@ pub async fn check_and_mutate(
                 .pace(&context.clock, Admission::write_cost(bytes, expanded))
                 .await?;
             tablet.throttle(WriteKind::Conditional).await?;
-            context.replicator.admit_conditional(&tablet).await?;
-            tablet.check_and_mutate(operation).await
+            let admitted = context.replicator.admit_conditional(&tablet).await?;
+            let matched = tablet.check_and_mutate(operation).await?;
+            context.replicator.check_committed(&tablet, admitted).await?;
+            Ok(matched)
         }
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| {
@@ -145,8 +147,10 @@ async fn mutate_if_unchanged(
             let cost = Admission::write_cost(bytes, expanded);
             context.admission.pace(&context.clock, cost).await?;
             tablet.throttle(WriteKind::Conditional).await?;
-            context.replicator.admit_conditional(&tablet).await?;
-            Ok(match tablet.mutate_if_unchanged(operation).await? {
+            let admitted = context.replicator.admit_conditional(&tablet).await?;
+            let outcome = tablet.mutate_if_unchanged(operation).await?;
+            context.replicator.check_committed(&tablet, admitted).await?;
+            Ok(match outcome {
                 Unchanged::Changed => (false, None),
                 Unchanged::Confirmed => (true, None),
                 Unchanged::Wrote(cells) => (true, Some(wire_row(row, &cells, names))),
@@ -216,8 +220,9 @@ pub async fn read_modify_write(
         async move {
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
-            context.replicator.admit_conditional(&tablet).await?;
+            let admitted = context.replicator.admit_conditional(&tablet).await?;
             let written = tablet.read_modify_write(operation).await?;
+            context.replicator.check_committed(&tablet, admitted).await?;
             Ok(wire_row(row, &written, names))
         }
     };

@@ -13,6 +13,7 @@
 
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
 use crate::convert::{check_range_deletes, commit_deadline, request_id};
+use crate::data::history::commit_interval;
 use crate::data::new_columns::Findings;
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::data::peer_wait::{PeerWait, confirm};
@@ -29,7 +30,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, WriteKind, limits};
 use tidemark_proto::v1;
-use tidemark_tablet::{Tablet, WriteOptions};
+use tidemark_tablet::{Tablet, WriteOptions, WriteOutcome};
 use tokio::sync::oneshot;
 
 /// How often a request is planned, if it keeps finding columns that have no type yet.
@@ -189,6 +190,7 @@ pub async fn execute(
         return Err(tablet_split(parent).into());
     }
     let (turn, mut slots) = order.unzip();
+    let committed = Mutex::new(None);
     let parts = partitioned.tablets.iter().map(|(tablet, sub_batches)| {
         let slot = slots
             .as_mut()
@@ -206,6 +208,7 @@ pub async fn execute(
                 ..options
             },
             turn,
+            committed: &committed,
         };
         tablet_write.write(sub_batches, slot)
     });
@@ -219,6 +222,7 @@ pub async fn execute(
         }
     }
     let mut response = merge(&partitioned, parts)?;
+    response.committed = committed.into_inner();
     // A redirect to a tablet that the client does not know makes it refresh its routing.
     if outdated.is_some() && response.redirect.is_none() {
         let child = partitioned.tablets.keys().find_map(|tablet| hint(context, *tablet));
@@ -247,6 +251,8 @@ struct TabletWrite<'a> {
     options: WriteOptions,
     /// Set for a write of a stream.
     turn: Option<&'a Turn>,
+    /// See [`v1::WriteResponse::committed`]. All tablets of the request share it.
+    committed: &'a Mutex<Option<v1::TimestampRange>>,
 }
 
 /// The failed rows of a sub-batch by their index in it, and the node that served it if it was forwarded.
@@ -318,8 +324,16 @@ impl TabletWrite<'_> {
                 outdated: Some(self.tablet),
             };
             let response = execute(self.context, self.call, plan, None).await?;
+            self.note_committed(response.committed);
             Ok((failed_rows(response.failures), response.redirect))
         })
+    }
+
+    fn note_committed(&self, interval: Option<v1::TimestampRange>) {
+        let Some(interval) = interval else { return };
+        let mut committed = self.committed.lock();
+        let all = committed.get_or_insert(interval);
+        (all.start, all.end) = (all.start.min(interval.start), all.end.max(interval.end));
     }
 
     async fn write_sub_batch(
@@ -342,8 +356,14 @@ impl TabletWrite<'_> {
                 tablet.throttle(WriteKind::Plain).await?;
                 let cost = Admission::write_cost(batch.bytes().len(), batch.expanded_bytes());
                 self.context.admission.pace(&self.context.clock, cost).await?;
-                self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
-                let failures = submit(tablet.clone(), batch, self.options, signal).await?.into_iter();
+                let admitted = self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
+                let outcome = submit(tablet.clone(), batch, self.options, signal).await?;
+                self.context.replicator.check_committed(&tablet, admitted).await?;
+                let first = outcome
+                    .first_commit_ts
+                    .filter(|_| self.table.schema.history_ms.is_some());
+                self.note_committed(first.map(|first| commit_interval(first.hlc, sub_batch.batch.rows_len())));
+                let failures = outcome.failures.into_iter();
                 let rows = sub_batch.batch.rows_len().saturating_sub(failures.len()) as u64;
                 self.context
                     .activity
@@ -377,6 +397,7 @@ impl TabletWrite<'_> {
                     .await
                     .inspect_err(|status| record_leader_time(self.context, status))?
                     .into_inner();
+                self.note_committed(response.committed);
                 Ok(failed_rows(response.failures))
             }
         };
@@ -396,17 +417,16 @@ async fn submit(
     batch: PackedBatch,
     options: WriteOptions,
     signal: Option<oneshot::Sender<Submitted>>,
-) -> tidemark_base::Result<Vec<(u32, Error)>> {
+) -> tidemark_base::Result<WriteOutcome> {
     let mut write = std::pin::pin!(tablet.write_with(batch, options));
     let first = futures::poll!(write.as_mut());
     if let Some(signal) = signal {
         let _ = signal.send(Ok(()));
     }
-    let outcome = match first {
-        std::task::Poll::Ready(outcome) => outcome?,
-        std::task::Poll::Pending => write.await?,
-    };
-    Ok(outcome.failures)
+    match first {
+        std::task::Poll::Ready(outcome) => outcome,
+        std::task::Poll::Pending => write.await,
+    }
 }
 
 /// Merges the tablets' results. If the request went to a single tablet and failed there as a whole, the RPC itself
@@ -444,6 +464,7 @@ fn merge(partitioned: &Partitioned, parts: Vec<TabletResult>) -> Result<v1::Writ
         failures: row_failures(&failures),
         redirect,
         peer: None,
+        committed: None,
     })
 }
 

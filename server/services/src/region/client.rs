@@ -47,6 +47,8 @@ use tonic::{Response, Status};
 
 /// Lanes (connections) per peer. Two, so that one connection's flow control cannot stall all streams. Not measured yet.
 const LANES: usize = 2;
+/// The lane of leases, which must not queue behind batches. Their short timeouts would also move the streams around.
+const LEASE_LANE: usize = LANES;
 /// A connection is replaced when it fails this long after its first failure.
 const REDIAL_AFTER: Duration = Duration::from_secs(2);
 /// How many addresses' errors an unreachable peer's error lists.
@@ -240,7 +242,7 @@ impl RegionLink {
             region: peer.region,
             cluster_id: peer.cluster_id.clone(),
             addresses: peer.addresses.clone(),
-            lanes: (0..LANES).map(lane).collect(),
+            lanes: (0..=LEASE_LANE).map(lane).collect(),
         }
     }
 
@@ -311,7 +313,7 @@ impl RegionLink {
     where
         F: Future<Output = Result<T>>,
     {
-        let lane = &self.lanes[lane % LANES];
+        let lane = &self.lanes[lane];
         let first = lane.current.load(Ordering::Relaxed);
         let (mut failures, mut is_replaced) = (Vec::new(), !self.addresses.is_empty());
         let mut tls_action = None;
@@ -458,6 +460,11 @@ impl PeerLink for RegionLink {
     }
 
     async fn call_on_lane(&self, lane: usize, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        let lane = if matches!(call, PeerCall::PollTerms(())) {
+            LEASE_LANE
+        } else {
+            lane % LANES
+        };
         let request = tidemark_proto::region::CallRequest {
             from: Some(convert::wire_region(&from)),
             peer_call: Some(call),

@@ -135,6 +135,7 @@ mod tests {
                 purge_horizon: horizon,
                 since_backup: crate::apply::since_backup::SinceBackup::NONE,
                 entries: Default::default(),
+                window: None,
             },
         };
         let valid = Positions {

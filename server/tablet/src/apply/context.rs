@@ -101,7 +101,7 @@ impl<'a> ApplyContext<'a> {
             self.no_space = matches!(error, EngineError::NoSpace(_));
             fault(error)
         })?;
-        self.engine.set_purge_horizon(self.state.apply_state.purge_horizon);
+        self.engine.set_purge_horizon(self.state.apply_state.gc_horizon());
         self.dirty = false;
         Ok(())
     }

@@ -12,3 +12,4 @@ pub(crate) mod log_clock;
 pub(crate) mod machine;
 pub(crate) mod since_backup;
 pub(crate) mod state;
+pub(crate) mod window;

@@ -7,6 +7,7 @@
 use crate::apply::batch_request_ids::{BatchRequestIds, WrittenInterval};
 use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
 use crate::apply::since_backup::SinceBackup;
+use crate::apply::window::Window;
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::late_list::LateList;
 use crate::peer::quarantine::{self, Pins};
@@ -74,10 +75,12 @@ pub(crate) struct ApplyState {
     pub(crate) entries: EntryBounds,
     /// What has arrived since the last record of a backup.
     pub(crate) since_backup: SinceBackup,
+    /// Set while the table keeps history.
+    pub(crate) window: Option<Window>,
 }
 
 impl ApplyState {
-    fn new() -> ApplyState {
+    pub(super) fn new() -> ApplyState {
         ApplyState {
             hlc_max: Hlc::MIN,
             last_commit_ts: CommitTs::MIN,
@@ -89,6 +92,7 @@ impl ApplyState {
             purge_horizon: CommitTs::MIN,
             entries: EntryBounds::default(),
             since_backup: SinceBackup::NONE,
+            window: None,
         }
     }
 
@@ -106,6 +110,7 @@ impl ApplyState {
             entries_hlc: self.entries.hlc.0,
             older_epochs_hlc: self.entries.older_hlc.0,
             since_backup: self.since_backup.into(),
+            window: self.window.map(Into::into),
         })
     }
 
@@ -126,6 +131,7 @@ impl ApplyState {
                 older_hlc: Hlc(record.older_epochs_hlc),
             },
             since_backup: record.since_backup.into(),
+            window: record.window.map(Window::try_from).transpose()?,
         })
     }
 }
@@ -244,7 +250,7 @@ impl TabletState {
             let record: records::RowsElsewhere = records::decode(&bytes).map_err(|error| corrupt(error.into()))?;
             state.rows_elsewhere = record.rows;
         }
-        engine.set_purge_horizon(state.apply_state.purge_horizon);
+        engine.set_purge_horizon(state.apply_state.gc_horizon());
         state.load_lists(engine)?;
         state.load_sync(engine)?;
         Ok(state)
@@ -335,6 +341,9 @@ impl TabletState {
         if safe_point.hlc >= self.sync.pinned_until_hlc {
             self.apply_state.purge_horizon = self.apply_state.purge_horizon.max(safe_point);
         }
+        if let Some(length_ms) = schema.history_ms {
+            self.apply_state.advance_window(length_ms.get());
+        }
     }
 
     /// Builds the snapshot of this state that is published to readers.
@@ -382,6 +391,7 @@ impl TabletState {
                 .map(|(peer, history)| (*peer, history.feed_start))
                 .collect(),
             purge_horizon: self.apply_state.purge_horizon,
+            gc_horizon: self.apply_state.gc_horizon(),
             late: self.late.totals,
             salvaged_cells: self.sync.salvage.cells,
             sync: self.sync.round.clone(),
@@ -446,6 +456,7 @@ mod tests {
                 is_late: true,
                 changes_limit: false,
             },
+            window: None,
         };
         let bytes = apply_state.encode();
         assert_eq!(ApplyState::decode(&bytes).unwrap(), apply_state);

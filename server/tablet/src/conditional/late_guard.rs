@@ -72,10 +72,16 @@ fn with_tombstones(row: &[u8], batch: &PackedBatch, columns: &Columns<'_>) -> Re
     builder.begin_row(row)?;
     for (&family, qualifiers) in columns {
         for (&qualifier, timestamp) in qualifiers {
-            if let Some(from) = timestamp.checked_add(1) {
+            if let Some(from) = timestamp
+                .checked_add(1)
+                .filter(|from| *from <= TimestampRange::GUARD_END)
+            {
                 builder.delete(
                     Scope::Column { family, qualifier },
-                    TimestampRange { from, to: i64::MAX },
+                    TimestampRange {
+                        from,
+                        to: TimestampRange::GUARD_END,
+                    },
                 )?;
             }
         }

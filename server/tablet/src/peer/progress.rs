@@ -171,6 +171,7 @@ impl Progress {
     pub(crate) fn exposure(
         &mut self,
         schema: &TableSchema,
+        peers: &[RegionId],
         state: &ReplicationState,
         now_ms: u64,
         now: Duration,
@@ -200,7 +201,7 @@ impl Progress {
             let since_caught_up = link.caught_up_at.map_or(age, |at| now.saturating_sub(at));
             Some((age.min(since_caught_up), peer))
         };
-        schema.peers.iter().filter_map(of_peer).max()
+        peers.iter().filter_map(of_peer).max()
     }
 }
 
@@ -250,7 +251,13 @@ mod tests {
     }
 
     fn age(progress: &mut Progress, state: &ReplicationState, second: u64) -> u64 {
-        let exposure = progress.exposure(&linked(&[WEST]), state, second * 1_000, secs(second));
+        let exposure = progress.exposure(
+            &linked(&[WEST]),
+            &linked(&[WEST]).peers,
+            state,
+            second * 1_000,
+            secs(second),
+        );
         exposure.map_or(0, |(age, _)| age.as_secs())
     }
 

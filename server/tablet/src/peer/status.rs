@@ -68,6 +68,8 @@ pub struct ReplicationState {
     pub feed_start: BTreeMap<RegionId, u64>,
     /// Garbage collection may have removed entries at or below this (R12).
     pub purge_horizon: CommitTs,
+    /// The same, or less while the table keeps history (R26). Garbage collection uses this one.
+    pub gc_horizon: CommitTs,
     /// Cells in the salvage list.
     pub salvaged_cells: u64,
     /// The size of the list of late writes.
@@ -112,14 +114,19 @@ impl ReplicationState {
 
     /// The hlc through which this tablet and `peer` have each other's writes; the minimum if unknown.
     fn safe_hlc(&self, peer: RegionId, range: &RowRange) -> Hlc {
+        let acked = self.acked_hlc.get(&peer).copied().unwrap_or(Hlc::MIN);
+        self.received_hlc(peer, range).min(acked)
+    }
+
+    /// The hlc through which this tablet has the writes of `peer`; the minimum if unknown.
+    pub(crate) fn received_hlc(&self, peer: RegionId, range: &RowRange) -> Hlc {
         let streams = self.streams.iter().filter(|(id, _)| id.region == peer);
         let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
         if !range.is_covered_by(relevant.iter().map(|s| &s.range)) {
             return Hlc::MIN;
         }
         let through = |s: &&StreamState| mutant!(QuarantineNotPinned => s.applied_hlc, else s.complete_hlc);
-        let complete = relevant.iter().map(through).min().unwrap_or(Hlc::MIN);
-        complete.min(self.acked_hlc.get(&peer).copied().unwrap_or(Hlc::MIN))
+        relevant.iter().map(through).min().unwrap_or(Hlc::MIN)
     }
 
     /// The peers that hold the GC safe point back by more than a healthy link does.

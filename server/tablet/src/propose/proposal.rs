@@ -43,12 +43,17 @@ pub(crate) struct Foreign {
     pub(crate) expanded_bytes: usize,
 }
 
+/// Computes a normalised batch, on a blocking thread. All earlier proposals have been applied, and later ones wait.
+pub(crate) type Derive = Box<dyn FnOnce() -> Result<Option<PackedBatch>> + Send>;
+
 /// An operation for the proposer, with the channel for its result.
 pub(crate) enum Proposal {
     /// The result is the first row's commit timestamp and the rows that apply rejected.
     Write(QueuedWrite, Responder<(CommitTs, Failures)>),
     /// The result is the body of the response, or `None` if the write must be evaluated again.
     Conditional(Box<QueuedConditional>, Responder<Option<Bytes>>),
+    /// A write that is computed from the tablet's latest state; see [`Derive`].
+    Derived(Derive, Responder<(CommitTs, Failures)>),
     /// An encoded remote batch.
     Remote(Bytes, Foreign, Responder<Bytes>),
     /// A schema from the catalog.
@@ -64,7 +69,7 @@ pub(crate) enum Proposal {
 /// Fails a request that was never proposed.
 pub(crate) fn reject(request: Request, error: Error) {
     match request.proposal {
-        Proposal::Write(_, responder) => reply(responder, Err(error)),
+        Proposal::Write(_, responder) | Proposal::Derived(_, responder) => reply(responder, Err(error)),
         Proposal::Conditional(_, responder) => reply(responder, Err(error)),
         Proposal::Remote(_, _, responder)
         | Proposal::SetSchema(_, responder)

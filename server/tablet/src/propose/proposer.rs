@@ -19,6 +19,7 @@
 //! (O14). Closed timestamps therefore bypass the queue, and only local commit timestamps postpone them.
 //! `close_schedule` chooses the interval.
 
+mod derived;
 mod rounds;
 
 use crate::command::cold;
@@ -286,6 +287,14 @@ impl Proposer {
                 }
             }
             Proposal::Conditional(write, responder) => self.conditionals.push_back((write, responder, permit)),
+            Proposal::Derived(derive, responder) => match self.derive(term, derive).await {
+                Ok(Some(write)) => {
+                    self.batcher.hold((write, responder, permit));
+                    self.submit_held(term).await;
+                }
+                Ok(None) => reply(responder, Ok(Default::default())),
+                Err(error) => reply(responder, Err(error)),
+            },
             Proposal::Remote(batch, foreign, responder) => {
                 let greatest_hlc = mutant!(HlcNotMerged => Hlc::MIN, else foreign.greatest_hlc);
                 if let Err(error) = self.timestamps.observe_remote(greatest_hlc) {

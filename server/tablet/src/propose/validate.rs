@@ -224,7 +224,7 @@ fn range_tombstones_full() -> Error {
             limits::RANGE_TOMBSTONES_MAX
         ),
     )
-    .action("wait for garbage collection, or delete rows one by one")
+    .action("wait for garbage collection, which the table's history delays, or delete rows one by one")
     .retry_after(Duration::from_secs(30))
 }
 

@@ -59,6 +59,10 @@ fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
 /// Prepares the tablet for entries of any age (R18).
 fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, schema: &TableSchema) {
     let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
+    // A round must decide as it would without history, so the deletes that were kept for it count as purged.
+    if schema.history_ms.is_some() {
+        ctx.state.apply_state.start_window(Hlc::MIN);
+    }
     let was_in_step = match sync.round {
         None => schema
             .peers

@@ -78,6 +78,8 @@ pub struct BackupPageRequest {
     pub full: bool,
     /// The mark of the preceding page, if that was read from this tablet or an ancestor.
     pub previous: Option<BackupMark>,
+    /// Reads as of this hlc (R26). Such a page has all cells, and no mark.
+    pub as_of: Option<Hlc>,
     /// Continues the first row of `rows`.
     pub inside: Option<BackupPosition>,
 }
@@ -127,10 +129,14 @@ impl Tablet {
             Some(_) => RowRange::row(&request.rows.start),
             None => request.rows.intersect(&self.descriptor().range),
         };
+        let as_of = request.as_of;
+        if as_of.is_some() {
+            (request.since, request.previous) = (None, None);
+        }
         let (start, cut) = (request.rows.start.clone(), request.inside.as_ref().map(|at| at.cut));
         let (tablet, previous) = (self.clone(), request.previous);
         // Only the mark of its first page is older than the cut of a large row.
-        if !previous.is_some_and(|mark| self.has_record(mark.record)) {
+        if as_of.is_none() && !previous.is_some_and(|mark| self.has_record(mark.record)) {
             let (backup, now_micros) = (request.backup, 0);
             let begun = cut
                 .is_none()
@@ -145,6 +151,7 @@ impl Tablet {
             page.map_err(|e| error::engine(tablet.descriptor(), e))
         };
         let mut page = spawn_scan(guard, read).await?;
+        self.check_history(as_of)?;
         let state = self.replication_state();
         if cut.is_some_and(|cut| state.purge_horizon.hlc > cut.hlc) {
             let message = "garbage collection has passed the point at which a large row is being read";
@@ -231,6 +238,7 @@ pub(crate) fn read_page(
         rows: request.rows.clone(),
         inside: inside.and_then(|at| at.after.clone()),
         cut: inside.map_or(CommitTs::MAX, |at| at.cut),
+        as_of: request.as_of,
         now_micros,
     };
     let mut cursor = engine.read_blocks(&read, should_continue)?;

@@ -1,10 +1,12 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `catch_up.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs` and `backup.rs`.
+//! `replication.rs`, `catch_up.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs`, `backup.rs`, `history.rs` and
+//! `undo.rs`.
 
 pub(crate) mod backup;
 mod catch_up;
+mod history;
 mod late;
 mod local_read;
 mod reads;
@@ -12,10 +14,12 @@ mod replication;
 mod rpo;
 mod split;
 mod sync;
+mod undo;
 mod writes;
 
 pub use late::LatePage;
 pub use sync::SalvagePage;
+pub use undo::{UndoPage, UndoRequest};
 pub use writes::{CheckAndMutate, MutateIfUnchanged, ReadModifyWrite, WriteOptions, WriteOutcome};
 
 use crate::apply::inherit;

@@ -40,6 +40,7 @@ impl Tablet {
         } else {
             reader.read_all(spec, should_continue, &mut each)
         };
+        self.check_history(spec.filter.as_of)?;
         match end {
             Err(EngineError::NotInMemory(_)) if in_memory => Ok(ReadEnd::NotInMemory),
             end => end.map_err(error::engine_error),
@@ -111,13 +112,15 @@ impl Tablet {
             Err(EngineError::NotInMemory(_)) => out = new(),
             done => return done.map(|()| out).map_err(|e| error::engine(&shared.descriptor, e)),
         }
+        let as_of = spec.filter.as_of;
         let scan = read::spawn_scan(guard, move |should_continue| {
             let done = shared
                 .engine()
                 .and_then(|engine| engine.aggregate(&spec, now_micros, &mut out, should_continue));
             done.map(|()| out).map_err(|e| error::engine(&shared.descriptor, e))
         });
-        scan.await
+        let out = scan.await?;
+        self.check_history(as_of).map(|()| out)
     }
 }
 

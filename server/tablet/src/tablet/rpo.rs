@@ -96,16 +96,7 @@ impl Tablet {
             return Ok(Duration::ZERO);
         };
         self.check_not_superseded(&schema)?;
-        // The time is read first, so that a write that `state` lacks is newer.
-        let (now_ms, now) = (shared.clock.now_ms(), shared.clock.monotonic());
-        let (state, mut exposure) = (shared.replication(), None);
-        shared.progress.send_if_modified(|all| {
-            exposure = all.exposure(&schema, &state, now_ms, now);
-            false
-        });
-        let Some((age, _)) = exposure else {
-            return Ok(Duration::ZERO);
-        };
+        let age = self.exposure(&schema, &schema.peers);
         throttle_delay(age, Duration::from_millis(limit_ms)).ok_or_else(|| {
             shared.counters.rpo_rejections.inc();
             let (age_ms, table) = (age.as_millis(), &shared.descriptor.table_name);
@@ -119,6 +110,20 @@ impl Tablet {
                 ))
                 .retry_after(RPO_RETRY)
         })
+    }
+
+    /// On the leader: an upper bound for the age of the oldest write that one of `peers` lacks. A link that is still
+    /// copying, or is not in the schema, does not count.
+    pub fn exposure(&self, schema: &TableSchema, peers: &[RegionId]) -> Duration {
+        let shared = &self.inner.shared;
+        // The time is read first, so that a write that `state` lacks is newer.
+        let (now_ms, now) = (shared.clock.now_ms(), shared.clock.monotonic());
+        let (state, mut exposure) = (shared.replication(), None);
+        shared.progress.send_if_modified(|all| {
+            exposure = all.exposure(schema, peers, &state, now_ms, now);
+            false
+        });
+        exposure.map_or(Duration::ZERO, |(age, _)| age)
     }
 
     /// How long this replica's node has been running.

@@ -205,7 +205,7 @@ impl Tablet {
         response::decode_cells(&body).map_err(response::decode_error)
     }
 
-    fn validator(&self, kind: WriteKind, epoch: u32) -> Result<Validator<'_>> {
+    pub(super) fn validator(&self, kind: WriteKind, epoch: u32) -> Result<Validator<'_>> {
         let shared = &self.inner.shared;
         shared.check_not_retired()?;
         let leadership = self.inner.group.leadership();

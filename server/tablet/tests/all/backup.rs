@@ -20,6 +20,7 @@ fn request(start: &'static str) -> BackupPageRequest {
         full: false,
         previous: None,
         inside: None,
+        as_of: None,
     }
 }
 

@@ -34,6 +34,7 @@ fn filter() -> Option<v1::Filter> {
         cells_per_row: Some(9),
         strip_values: true,
         columns: Vec::new(),
+        as_of_micros: None,
     })
 }
 
@@ -248,6 +249,7 @@ fn administration() {
         max_rpo_ms: None,
         rpo_throttle: None,
         precision: None,
+        history_ms: None,
     };
     let peer = v1::Peer {
         name: "west".into(),

@@ -7,6 +7,7 @@ pub(super) mod mode;
 mod status;
 mod switchover;
 mod tables;
+mod witness;
 
 use crate::commands::review::list::{List, list};
 use crate::context::Context;
@@ -27,6 +28,7 @@ pub(crate) enum Command {
     },
     Drill(drill::Drill),
     Mode(mode::SetMode),
+    Witness(witness::SetWitness),
 }
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
@@ -37,6 +39,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Failback(failback) => failback::run(failback, context).await,
         Command::LateWrites { table } => list(List::late_writes(table), context).await,
         Command::Drill(drill) => drill::run(drill, context).await,
+        Command::Witness(witness) => witness::run(witness, context).await,
         Command::Mode(mode) => mode::run(mode, context).await,
     }
 }

@@ -8,13 +8,13 @@ use crate::output::{OutputFormat, Record, print_report};
 use crate::syntax::time::format_time;
 use clap::Args;
 use std::time::Duration;
-use tidemark_client::{Candidate, Ownership, TableDrStatus};
+use tidemark_client::{Candidate, FailoverReport, Ownership, Protection, TableDrStatus};
 
 /// The default timeout. The regions are asked twice if an owner lacks a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The table format prints the problems below these columns.
-const COLUMNS: [&str; 11] = [
+const COLUMNS: [&str; 12] = [
     "table",
     "mode",
     "owner",
@@ -23,6 +23,7 @@ const COLUMNS: [&str; 11] = [
     "switching_to",
     "candidate",
     "safe",
+    "protected",
     "rpo_ms",
     "max_rpo_ms",
     "complete_through",
@@ -34,24 +35,32 @@ const COLUMNS: [&str; 11] = [
     before_help = "\
 Examples:
   tidemark dr status
-  tidemark dr status telemetry --output json",
+  tidemark dr status telemetry --output json
+  tidemark dr status telemetry --failovers",
     after_help = "\
 There is one record for each region that could take over. A failover to it is safe if it responds, has a complete \
-copy, can take writes, and lacks no more of the owner's writes (rpo_ms) than the table's max-rpo allows."
+copy, can take writes, and lacks no more of the owner's writes (rpo_ms) than the table's max-rpo allows. A \
+table with a witness must also be protected: its standby would take over by itself."
 )]
 pub(crate) struct Status {
     /// Table names [default: all replicated tables]
     #[arg(value_name = "TABLE")]
     tables: Vec<String>,
+    /// List the reports of each table's last 20 failovers instead
+    #[arg(long)]
+    failovers: bool,
 }
 
 pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
     let names: Vec<&str> = status.tables.iter().map(String::as_str).collect();
     let client = live_region::connect(context, context.timeout_or(TIMEOUT), Need::Tables(&status.tables)).await?;
     let admin = client.admin();
-    let status = admin.dr_status(&names).await?;
+    let (lists_failovers, status) = (status.failovers, admin.dr_status(&names).await?);
     if status.tables.is_empty() {
         return Err(none_replicated());
+    }
+    if lists_failovers {
+        return print_failovers(&status.tables, context.format);
     }
     let printed = print(&status.tables, context.format);
     if names.is_empty() {
@@ -70,10 +79,67 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
                 "{table}: not back to normal after {cause}; it belongs in {}: tidemark dr failback {table}",
                 failback.to
             );
+            if let Some(last) = report.failovers.last().filter(|_| !failback.drill) {
+                eprintln!("{table}: {}", summary(last));
+            }
         }
     }
     // The verdict comes before a printing error, because a closed pipe exits with code 0.
-    verdict(&status.tables, &status.region).map_or(printed, Err)
+    verdict(&status.tables, &status.region)
+        .or_else(|| unprotected(&status.tables))
+        .map_or(printed, Err)
+}
+
+fn unprotected(tables: &[TableDrStatus]) -> Option<Failure> {
+    let unprotected = tables
+        .iter()
+        .filter(|table| table.protection.as_ref().is_some_and(|state| !state.protected));
+    let names: Vec<&str> = unprotected.map(|table| table.table.as_str()).collect();
+    let message = format!(
+        "a failover is safe, but would need an operator for: {}",
+        names.join(", ")
+    );
+    (!names.is_empty()).then(|| Failure::new(ExitStatus::Rejected, message))
+}
+
+fn summary(report: &FailoverReport) -> String {
+    let FailoverReport { from, to, cause, .. } = report;
+    let after = report
+        .duration_ms
+        .map(|ms| format!(", after {:.1?}", Duration::from_millis(ms)));
+    format!(
+        "{to} took over at {}{} ({cause}); writes that {from} took since {} may be missing until it returns",
+        time(report.at_ms).unwrap_or_default(),
+        after.unwrap_or_default(),
+        time(report.complete_through_ms).unwrap_or_else(|| "an unknown time".to_owned()),
+    )
+}
+
+fn print_failovers(tables: &[TableDrStatus], format: OutputFormat) -> Result<()> {
+    let columns = [
+        "table",
+        "at",
+        "from",
+        "to",
+        "epoch",
+        "duration_ms",
+        "may_lack_since",
+        "cause",
+    ];
+    let record = |table: &TableDrStatus, report: &FailoverReport| {
+        let since = time(report.complete_through_ms).unwrap_or_else(|| "unknown".to_owned());
+        Record::of(report)
+            .with("table", table.table.as_str())
+            .with("epoch", tidemark_base::schema::epoch_number(report.epoch))
+            .without("at_ms")
+            .with("at", time(report.at_ms))
+            .without("complete_through_ms")
+            .with("may_lack_since", (!report.drill).then_some(since))
+    };
+    let records = tables
+        .iter()
+        .flat_map(|table| table.failovers.iter().map(move |report| record(table, report)));
+    print_report(format, &columns, records.collect::<Vec<_>>())
 }
 
 /// Says what a failover would lose, unless every table is safe. `here` is the region that has responded.
@@ -118,6 +184,8 @@ pub(super) fn loss(owner: &str, candidate: &Candidate) -> String {
 fn print(tables: &[TableDrStatus], format: OutputFormat) -> Result<()> {
     let (mut records, mut notes) = (Vec::new(), Vec::new());
     for table in tables {
+        let unprotected = table.protection.iter().filter(|state| !state.protected);
+        notes.extend(unprotected.map(|state| format!("{}: not protected: {}", table.table, state.cause)));
         let none = table.candidates.is_empty().then_some(None);
         for candidate in table.candidates.iter().map(Some).chain(none) {
             let problems = candidate.map_or_else(|| vec![no_candidate(table)], |c| c.problems.clone());
@@ -143,6 +211,8 @@ fn no_candidate(table: &TableDrStatus) -> String {
 
 fn record(table: &TableDrStatus, candidate: Option<&Candidate>) -> Record {
     let ownership = Ownership::of(table);
+    let protection = table.protection.as_ref();
+    let is_standby = |state: &Protection| candidate.is_some_and(|candidate| candidate.region == state.standby);
     Record::of(table)
         .without("ownership")
         .with("mode", ownership.mode.to_string())
@@ -150,6 +220,20 @@ fn record(table: &TableDrStatus, candidate: Option<&Candidate>) -> Record {
         .with("owner", ownership.owner)
         .with("switching_to", ownership.switching_to)
         .without("candidates")
+        .without("protection")
+        .with(
+            "protected",
+            protection.is_some_and(|state| state.protected && is_standby(state)),
+        )
+        .with("witness", protection.map(|state| state.witness.as_str()))
+        .with("max_lag_ms", protection.map(|state| state.max_lag_ms))
+        .with(
+            "unprotected_cause",
+            protection
+                .filter(|state| !state.protected)
+                .map(|state| state.cause.as_str()),
+        )
+        .without("failovers")
         .with_part("", candidate)
         .renamed("region", "candidate")
         .with("safe", candidate.is_some_and(|candidate| candidate.safe))
@@ -163,6 +247,10 @@ pub(super) fn millis(duration: Duration) -> u64 {
 
 /// The time before which the candidate has all of the owner's writes, if it is known.
 pub(super) fn complete_through(candidate: &Candidate) -> Option<String> {
-    let ms = i64::try_from(candidate.complete_through_ms).ok().filter(|ms| *ms > 0)?;
+    time(candidate.complete_through_ms)
+}
+
+fn time(ms: u64) -> Option<String> {
+    let ms = i64::try_from(ms).ok().filter(|ms| *ms > 0)?;
     Some(format_time(ms.saturating_mul(1_000)))
 }

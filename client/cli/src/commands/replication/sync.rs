@@ -125,7 +125,15 @@ pub(super) async fn resync(resync: Resync, context: &Context) -> Result<()> {
     let (table, peer) = (&resync.link.table, resolve_peer(&admin, &resync.link, false).await?);
     let plan = admin.plan_resync(table, &peer).await?;
     let action = format!("resyncing {table} with {peer}");
-    confirm(&action, &describe(&plan, table, &peer), resync.yes)?;
+    let mut consequences = describe(&plan, table, &peer);
+    if admin
+        .get_table(table)
+        .await
+        .is_ok_and(|info| info.history_window.is_some())
+    {
+        consequences.push("the table's history starts again, so undo any mistaken delete first".to_owned());
+    }
+    confirm(&action, &consequences, resync.yes)?;
     let done = admin.resync_replication(table, &peer, resync.options.into()).await?;
     print_warnings(done.notes.iter().filter(|note| !plan.notes.contains(note)));
     let mut fields = vec![

@@ -165,6 +165,7 @@ fn confirm_repair(request: &Verification, here: &str, source: &str, yes: bool) -
     let consequences = [
         format!("cells that only {other} has are deleted in all regions, even if they are acknowledged writes"),
         format!("cells that differ get the value from {source}, even if {other} has overwritten or deleted them"),
+        "if the table keeps history, that of the repaired tablets starts again".to_owned(),
         "writes made during the repair are kept; to list the differences first, omit --repair".to_owned(),
     ];
     confirm(&format!("repairing {table} from {source}"), &consequences, yes)

@@ -18,6 +18,7 @@ Examples:
   tidemark table alter telemetry --add-family events:ttl=7d
   tidemark table alter telemetry --set-family m:ttl=365d,max-versions=none
   tidemark table alter telemetry --drop-family events --yes
+  tidemark table alter telemetry --history 24h
   tidemark table alter telemetry --max-rpo 30s --on-max-rpo throttle",
     after_help = "\
 Run it in one region: the change also reaches the regions that the table is replicated with. Dropping a family, and \
@@ -43,6 +44,10 @@ pub(crate) struct Alter {
     /// Precision of the timestamps that the server assigns: us or ms
     #[arg(long, value_name = "UNIT", value_parser = precision_arg)]
     precision: Option<Precision>,
+    /// Keep deleted and overwritten cells for this long, for --as-of and undo: 1s to 30d, or none. Meanwhile the table
+    /// and its families cannot be dropped, and no ttl can be lowered
+    #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
+    history: Option<Limit>,
     /// The longest replication lag that the table tolerates, from 1s to 30d; none removes the limit
     #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
     max_rpo: Option<Limit>,
@@ -82,6 +87,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         .precision(alter.precision)
         .rpo_throttle(alter.on_max_rpo.map(|action| action == RpoAction::Throttle));
     change.max_rpo = alter.max_rpo.map(|limit| limit.0);
+    change.history = alter.history.map(|length| length.0);
     let named = families(&alter.set_family)?;
     if named.is_empty() && change == TableChange::default() {
         return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
@@ -96,7 +102,11 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         }
         change.set_families.push(set);
     }
-    let losses = losses(&before, &change)?;
+    let mut losses = losses(&before, &change)?;
+    if let Some(length) = change.history.filter(|length| *length < before.history_window) {
+        let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
+        losses.push(format!("deletes{} can no longer be undone", age.unwrap_or_default()));
+    }
     if !losses.is_empty() {
         confirm(&format!("altering {}", alter.table), &losses, alter.yes)?;
     }
@@ -176,6 +186,7 @@ mod tests {
             revision: 1,
             peers: vec!["west".into(), "north".into()],
             ownership: None,
+            history_window: None,
         };
         let loss = |text: &str| {
             let change =

@@ -246,7 +246,8 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
         ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
         ("state", table.state.to_string().into()),
-        ("history", table.history.as_str().into()),
+        ("history", table.history_window.map(format_duration).into()),
+        ("history_id", table.history.as_str().into()),
     ];
     print_record(context.format, fields)
 }

@@ -440,6 +440,10 @@ impl Node {
 
 #[tonic::async_trait]
 impl v1::data_server::Data for Node {
+    async fn undo(&self, _: Request<v1::UndoRequest>) -> Result<Response<v1::UndoResponse>, Status> {
+        Err(Status::unimplemented("undo"))
+    }
+
     async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let request = request.into_inner();
         let batch = PackedBatch::parse(request.packed).map_err(|e| Status::invalid_argument(e.to_string()))?;
@@ -474,6 +478,7 @@ impl v1::data_server::Data for Node {
             failures,
             redirect,
             peer: None,
+            committed: None,
         }))
     }
 

@@ -86,6 +86,7 @@ fn the_fence_and_schema_changes_follow_the_state() {
             max_future_micros: None,
             precision: None,
             max_rpo: Default::default(),
+            history_micros: None,
         };
         let refusal = fixture.run(alter).err().map(|error| error.reason());
         assert_eq!(

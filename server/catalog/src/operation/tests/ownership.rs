@@ -223,6 +223,7 @@ impl Fixture {
                 ms: Some(1_000),
                 throttle: Some(throttle),
             },
+            history_micros: None,
         };
         self.run(alter).unwrap();
     }
@@ -289,4 +290,60 @@ fn only_the_switchover_of_a_drill_is_recorded() {
         fixture.switch_to_west();
         assert_eq!(fixture.pending(), drill.then(|| ("east".into(), 0)));
     }
+}
+
+/// INV-114: the owner writes without a lease once the standby has released the term.
+#[test]
+fn a_released_term_is_never_taken_over() {
+    use crate::TermPhase::{Armed, Claiming, Closed};
+    use crate::{FailoverReport, Term, TermChange, TermId, Witness};
+    let mut fixture = Fixture::copying(first(ActivePassive, WEST));
+    fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
+    let witness = Witness {
+        url: "s3://witness".into(),
+        store_id: "id".into(),
+        regions: ["east".into(), "west".into()],
+        lag_max_ms: 1_000,
+    };
+    fixture
+        .run(change(OwnershipChange::SetWitness(Some(witness.clone()))))
+        .unwrap();
+    let epoch = fixture.ownership().epoch;
+    let id = |revision| TermId {
+        epoch,
+        token: 1,
+        revision,
+    };
+    let arm = |n| {
+        TermChange::Follow(Term {
+            id: id(n),
+            phase: Armed,
+            standby: EAST.0,
+            witness: witness.clone(),
+        })
+    };
+    let enter = |n, phase| TermChange::Advance(id(n), phase, String::new());
+    let promote = |n| TermChange::Promote(id(n), FailoverReport::default());
+    let mut owns_after = |changes: &[TermChange]| {
+        for change in changes.iter().cloned() {
+            fixture
+                .run(Command::ChangeTerm {
+                    table: TableId(1),
+                    change,
+                })
+                .unwrap();
+        }
+        fixture.allows(WriteKind::Plain)
+    };
+    assert!(
+        !owns_after(&[arm(1), enter(1, Claiming), enter(1, Closed), promote(1)]),
+        "promoted after its release"
+    );
+    assert!(
+        !owns_after(&[arm(1), enter(1, Claiming), promote(1)]),
+        "a released term was armed again"
+    );
+    assert!(!owns_after(&[arm(2), enter(2, Claiming), enter(1, Closed), promote(1)]));
+    assert!(owns_after(&[promote(2), promote(2)]));
+    assert_eq!(fixture.ownership().reports.len(), 1);
 }

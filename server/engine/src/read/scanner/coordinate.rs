@@ -32,8 +32,9 @@ impl<S: EntryIterator> Scanner<S> {
             };
             return Ok(Step::Continue);
         }
-        let is_visible = self.visibility.next_cell(timestamp, commit_ts) == Outcome::Visible;
-        let is_selected = is_visible && timestamp <= self.plan.timestamps.to;
+        self.cell.is_hidden = self.visibility.next_cell(timestamp, commit_ts) != Outcome::Visible;
+        let is_returned = !self.cell.is_hidden || self.visibility.undone.is_some();
+        let is_selected = is_returned && timestamp <= self.plan.timestamps.to;
         let copied = is_selected && self.needs_value();
         self.cell.value.clear();
         if copied {
@@ -87,7 +88,9 @@ impl<S: EntryIterator> Scanner<S> {
             }
             self.run.consumed += 1;
             self.visited += (self.run.key_bytes + self.cell.value.len()) as u64;
-            if self.visibility.ignores(commit_ts) || self.visibility.deleted_at(timestamp, commit_ts).is_some() {
+            self.cell.is_hidden =
+                self.visibility.ignores(commit_ts) || self.visibility.deleted_at(timestamp, commit_ts).is_some();
+            if self.cell.is_hidden && self.visibility.undone.is_none() {
                 continue;
             }
             self.column.latest += 1;
@@ -150,7 +153,8 @@ impl<S: EntryIterator> Scanner<S> {
                 )));
             }
             commit_ts = next;
-            if self.visibility.is_limited() {
+            // An entry of an earlier epoch can have a greater hlc than the winner.
+            if self.visibility.is_limited() && !self.visibility.ignores(commit_ts) {
                 self.visibility.next_cell(timestamp, commit_ts);
             }
         }

@@ -23,6 +23,7 @@ use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use crate::read::plan::{Column, Plan};
 use crate::read::selection::Selection;
+use crate::read::undo::Undone;
 use crate::read::visibility::Visibility;
 use position::{FamilyWalk, Resume};
 use std::sync::Arc;
@@ -103,6 +104,8 @@ struct CurrentCell {
     commit_ts: CommitTs,
     value: Vec<u8>,
     row_start: bool,
+    /// Only an undo returns such a cell.
+    is_hidden: bool,
     /// The key of the current coordinate, up to and including its timestamp.
     coordinate: Vec<u8>,
 }
@@ -134,10 +137,12 @@ impl<S: EntryIterator> Scanner<S> {
         }
         let rows_left = spec.rows_limit.unwrap_or(u64::MAX);
         let idle = plan.matches_nothing() || rows_left == 0;
+        let mut visibility = Visibility::new(range_entries, CommitTs::MAX);
+        visibility.as_of = plan.as_of;
         Ok(Scanner {
             iter,
             plan,
-            visibility: Visibility::new(range_entries, CommitTs::MAX),
+            visibility,
             now_micros,
             ranges,
             range: 0,
@@ -175,7 +180,13 @@ impl<S: EntryIterator> Scanner<S> {
 
     /// Makes the scan ignore all entries committed after `cut`.
     pub(crate) fn with_cut(mut self, cut: CommitTs) -> Scanner<S> {
-        self.visibility.set_as_of(cut);
+        self.visibility.set_cut(cut);
+        self
+    }
+
+    /// Implements [`crate::Access::Undo`].
+    pub(crate) fn with_undone(mut self, undone: Undone) -> Scanner<S> {
+        self.visibility.undone = Some(undone);
         self
     }
 
@@ -450,6 +461,10 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
 
     fn is_row_start(&self) -> bool {
         self.cell.row_start
+    }
+
+    fn is_restorable(&self) -> bool {
+        !self.cell.is_hidden && self.visibility.is_undeleted(self.cell.timestamp, self.cell.commit_ts)
     }
 
     fn column_versions(&self) -> u32 {

@@ -10,7 +10,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::ReplicationMode;
-use tidemark_catalog::Ownership;
+use tidemark_catalog::{FailoverReport, Ownership};
 use tidemark_proto::replication::{LinkFacts, Outage, TableFacts};
 use tidemark_proto::v1::{self, Candidate, TableDrStatus};
 
@@ -64,7 +64,46 @@ impl Survey<'_> {
             owner_reachable: self.is_owner_reachable(),
             candidates: regions.into_iter().map(|region| self.candidate(region)).collect(),
             max_rpo_ms: self.max_rpo_ms,
+            protection: self.protection(),
+            failovers: self.ownership.reports.iter().map(wire_report).collect(),
         }
+    }
+
+    /// A table counts as protected only if both regions say so, and the standby could take writes.
+    fn protection(&self) -> Option<v1::Protection> {
+        let Some(witness) = &self.ownership.witness else {
+            // It has been removed, but a region may not have finished with it.
+            let mut regions = self.responses.keys();
+            let cause = regions.find_map(|region| self.facts(region)?.unprotected.as_ref())?;
+            let cause = format!("automatic failover is being turned on or off; {cause}");
+            return Some(v1::Protection {
+                cause,
+                ..v1::Protection::default()
+            });
+        };
+        let objection = |region: &str| {
+            let Some(facts) = self.facts(region) else {
+                return Some(format!("{region} does not respond"));
+            };
+            match facts
+                .unprotected
+                .as_deref()
+                .filter(|_| facts.epoch == self.ownership.epoch)
+            {
+                Some("") => facts.problems.first().filter(|_| region != self.owner()).cloned(),
+                Some(cause) => Some(cause.to_owned()),
+                None => Some(format!("{region} has not learned of the current owner and witness")),
+            }
+        };
+        let standby = witness.partner(self.owner()).cloned().unwrap_or_default();
+        let cause = objection(self.owner()).or_else(|| objection(&standby));
+        Some(v1::Protection {
+            witness: witness.url.clone(),
+            standby,
+            max_lag_ms: witness.lag_max_ms,
+            protected: cause.is_none(),
+            cause: cause.unwrap_or_default(),
+        })
     }
 
     /// What has no leader in the owner now.
@@ -260,6 +299,19 @@ impl Survey<'_> {
         Some(format!(
             "{problem}; run in {region}: tidemark replication status {table}"
         ))
+    }
+}
+
+fn wire_report(report: &FailoverReport) -> v1::FailoverReport {
+    v1::FailoverReport {
+        epoch: report.epoch,
+        from: report.from.clone(),
+        to: report.to.clone(),
+        cause: report.cause.clone(),
+        at_ms: report.at_ms,
+        duration_ms: report.duration_ms,
+        complete_through_ms: report.complete_through_ms,
+        drill: report.drill,
     }
 }
 

@@ -61,11 +61,14 @@ pub(crate) fn table_facts(view: &CatalogView, table: &TableRecord, observed: Opt
         problems,
         links,
         outage,
+        unprotected: table
+            .check_protected((view.region, here))
+            .map(|checked| checked.err().unwrap_or_default()),
         departed: table.departed().cloned().collect(),
     }
 }
 
-pub(super) fn link_facts(here: &str, link: &LinkStatus, started_ms: u64) -> LinkFacts {
+pub(crate) fn link_facts(here: &str, link: &LinkStatus, started_ms: u64) -> LinkFacts {
     let (table, peer) = (&link.table, &link.peer);
     let explain = |problem: String| format!("{problem}; run in {here}: tidemark replication status {table}");
     let mut problems = Vec::new();

@@ -34,6 +34,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 const NODE: NodeId = NodeId(1);
 
 /// The system clock plus an adjustable skew.
+#[derive(Default)]
 pub struct SkewedClock {
     system: SystemClock,
     skew_micros: AtomicI64,
@@ -356,10 +357,7 @@ impl Region {
     ) -> Region {
         let dir = tempfile::tempdir().unwrap();
         let rng_source = wires.rng_source.fork();
-        let clock = Arc::new(SkewedClock {
-            system: SystemClock::new(),
-            skew_micros: AtomicI64::new(0),
-        });
+        let clock = Arc::new(SkewedClock::default());
         let shared: SharedClock = clock.clone();
         let network = MemoryNetwork::new();
         let host = Host::open(HostOptions {
@@ -412,6 +410,8 @@ impl Region {
         );
         tasks.spawn("schema-delivery", delivery);
         let replicator = Replicator::start(ReplicatorOptions {
+            system_clock: SystemClock::shared(),
+            witnesses: Arc::new(|_| Err("no witness".to_owned())),
             enforces_grants: false,
             address: format!("{name}.example:7311"),
             catalog: catalog.clone(),
@@ -537,6 +537,7 @@ impl Region {
             max_future_micros: None,
             precision: None,
             max_rpo: Default::default(),
+            history_micros: None,
         }
     }
 
@@ -702,6 +703,8 @@ impl Region {
     pub fn restart_replicator(&mut self, wires: &Arc<Wires>, address: &str) {
         self.replicator.stop();
         self.replicator = Replicator::start(ReplicatorOptions {
+            system_clock: SystemClock::shared(),
+            witnesses: Arc::new(|_| Err("no witness".to_owned())),
             enforces_grants: false,
             address: address.to_owned(),
             catalog: self.catalog.clone(),

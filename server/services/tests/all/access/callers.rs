@@ -162,3 +162,58 @@ async fn a_token_outranks_the_certificate_and_reaches_no_record() {
     let output = format!("{errors:?}{}", node.audit_log());
     assert!(!output.contains(&secret[4..]) && !output.contains(jwt.rsplit('.').next().unwrap()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_as_of_a_time_needs_the_history_permission() {
+    let security = Security::create();
+    let world = World::start_secure(&security, "east", RegionId(1), 1).await;
+    let node = &world.nodes[0];
+    node.tables().create_table(create("t", &[])).await.unwrap();
+    grant(node, "cert:app", Permission::Read, Some("t")).await;
+    let app = Client::new(&security, node, Some("test/client/app"));
+    let (table, as_of_micros) = (|| "t".to_owned(), Some(1));
+    let filter = || {
+        Some(v1::Filter {
+            as_of_micros,
+            ..v1::Filter::default()
+        })
+    };
+    for denial in [
+        app.denial(
+            "Data/Read",
+            v1::ReadRequest {
+                filter: filter(),
+                ..read("t", &["r"])
+            },
+        )
+        .await,
+        app.denial(
+            "Data/Scan",
+            v1::ScanRequest {
+                filter: filter(),
+                ..scan("t")
+            },
+        )
+        .await,
+        app.denial(
+            "Data/Count",
+            v1::CountRequest {
+                table: table(),
+                filter: filter(),
+                ..Default::default()
+            },
+        )
+        .await,
+        app.denial(
+            "Data/ReadBackupPage",
+            v1::ReadBackupPageRequest {
+                table: table(),
+                as_of_micros,
+                ..Default::default()
+            },
+        )
+        .await,
+    ] {
+        assert!(denial.next_action().contains("grant history"), "{denial}");
+    }
+}

@@ -53,7 +53,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),
-    ("Data", "Load", TABLE_ADMINS),
+    ("Data", "Load Undo", TABLE_ADMINS),
     (
         "Data",
         "CheckAndMutate ReadModifyWrite",
@@ -85,6 +85,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         "Switchover Failover SetMode SetFailback",
         TABLE_ADMINS,
     ),
+    ("DisasterRecovery", "SetWitness", &[ADMINS]),
     ("DisasterRecovery", "DrStatus", &[ADMINS, TABLE_USERS]),
     ("Review", "ListReview", READERS),
     ("Review", "ClearReview", TABLE_ADMINS),

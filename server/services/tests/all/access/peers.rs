@@ -186,7 +186,10 @@ async fn no_call_or_copy_reaches_another_table() {
         let mut request = Vec::new();
         prost::encoding::message::encode(number, &"t".to_owned(), &mut request);
         match region::CallRequest::decode(&request[..]).unwrap_or_default().peer_call {
-            None | Some(PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_)) => {}
+            None
+            | Some(
+                PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) | PeerCall::PollTerms(()),
+            ) => {}
             named => {
                 let denial = call(named.clone()).await;
                 assert_eq!(denial.reason(), Reason::AccessDenied, "{named:?}: {denial}");

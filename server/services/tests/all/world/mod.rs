@@ -18,6 +18,7 @@ use tidemark_access::AccessControl;
 use tidemark_base::{Error, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogOptions, Command, LeaderCache, Origin, TabletChange, TabletRecord};
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog, Role};
+use tidemark_control::schema_delivery;
 use tidemark_proto::Dialer;
 use tidemark_proto::v1::cluster_client::ClusterClient;
 use tidemark_proto::v1::data_client::DataClient;
@@ -212,6 +213,8 @@ impl Node {
             leaders: LeaderCache::new(),
         });
         let replicator = Replicator::start(ReplicatorOptions {
+            system_clock: clock.clone(),
+            witnesses: Arc::new(|_| Err("no witness".to_owned())),
             enforces_grants: security.is_some(),
             address: identity.address.clone(),
             catalog: catalog.clone(),
@@ -262,12 +265,7 @@ impl Node {
             metrics: metrics.clone(),
         };
         let replicas = tablets.clone();
-        let delivery = tidemark_control::schema_delivery::run(
-            context.catalog.clone(),
-            move || replicas.local(),
-            context.clock.clone(),
-            shutdown.clone(),
-        );
+        let delivery = schema_delivery::run(catalog, move || replicas.local(), clock, shutdown.clone());
         tasks.spawn("schema-delivery", delivery);
         tasks.spawn("tablets", tablets.clone().reconcile(deps, shutdown.clone()));
         Node {

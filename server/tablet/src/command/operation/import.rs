@@ -91,6 +91,9 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     ctx.import(&command.entries)?;
     if matches!(command.source, Source::Copy { .. }) {
         late::add_copied(ctx, &command.entries)?;
+    } else {
+        // INV-116: a repair or a rejection changes the past.
+        ctx.state.apply_state.forget_before(command.entries.greatest_hlc());
     }
     if matches!(command.source, Source::Copy { .. }) || !ctx.state.has_peers() {
         let mut regions = command.entries.greatest_hlc_by_region().map_err(fault)?;

@@ -52,5 +52,6 @@ pub(crate) fn apply(command: Load, ctx: &mut ApplyContext<'_>) -> Result<Bytes, 
         ));
     }
     ctx.import(&command.cells)?;
+    ctx.state.apply_state.forget_before(command.commit_ts.hlc);
     Ok(response::ok(&[]))
 }

@@ -97,6 +97,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     let shared_rows = batch.range.intersect(&ctx.state.range);
     for (_, entry_batch) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
         ctx.import(&entry_batch.clip(&shared_rows))?;
+        ctx.state.apply_state.forget_before(entry_batch.greatest_hlc());
     }
     let mut rows = 0;
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
@@ -106,6 +107,10 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     }
     for (_, change) in batch.retention.iter().filter(|(seq, _)| !before.has(*seq)) {
         ctx.put_remote_retention(stream, &shared_rows, change, &schema);
+        // INV-116: a stream begins with the report of the peer's freeze. Its copy lacks what it had purged until then.
+        if before.applied_hlc == Hlc::MIN {
+            ctx.state.apply_state.forget_before(change.report.commit_ts.hlc);
+        }
     }
     // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).
     let apply_state = &mut ctx.state.apply_state;

@@ -113,6 +113,14 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
         let entries = &mut ctx.state.apply_state.entries;
         entries.older_hlc = entries.hlc;
     }
+    match (old.history_ms, schema.history_ms) {
+        (None, Some(_)) => ctx
+            .state
+            .apply_state
+            .start_window(command.time.map_or(Hlc::MIN, |time| time.commit_ts.hlc)),
+        (_, None) => ctx.state.apply_state.window = None,
+        (Some(_), Some(_)) => {}
+    }
     sync::transitions::change_schema(ctx, &old, &schema);
     ctx.batch()
         .put_state(KEY_SCHEMA, &tidemark_records::schema::encode(&schema));

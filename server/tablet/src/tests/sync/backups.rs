@@ -37,6 +37,7 @@ impl Chain {
                 now_micros: 0,
             }),
             inside: None,
+            as_of: None,
         };
         let page = read_page(&east.engine, (shared_schema(east), 0), &request, &|| true).unwrap();
         self.cells.retain(|(row, _), _| {

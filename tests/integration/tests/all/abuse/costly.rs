@@ -117,6 +117,7 @@ async fn no_rpc_takes_a_small_node_down() {
         let types = types(&descriptors);
         for (path, request) in methods(&descriptors) {
             let cases = match path.strip_prefix("/tidemark.v1.Data/") {
+                Some("Undo") => worst_cases::undos(&cluster.clients[0]).await?,
                 Some(name) => {
                     worst_cases::data(name, &info, family_id).with_context(|| format!("add a case for {path}"))?
                 }

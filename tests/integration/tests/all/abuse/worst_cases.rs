@@ -10,10 +10,14 @@ use futures::{FutureExt, TryStreamExt};
 use prost::Message;
 use serde_json::json;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::limits::*;
 use tidemark_base::{FamilyId, RowRange, ValueType};
-use tidemark_client::{BackupPageOptions, Client, Family, Layout, RowMutation, TableInfo, TableSpec, Timestamp};
+use tidemark_client::{
+    BackupPageOptions, Client, Family, Layout, RowMutation, TableChange, TableInfo, TableSpec, Timestamp,
+    TimestampRange,
+};
 use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_proto::v1;
 
@@ -63,6 +67,34 @@ pub async fn prepare(client: &Client) -> Result<(TableInfo, u32)> {
         .find(|(_, family)| family.name == "m")
         .context("no family m")?;
     Ok((info, *id))
+}
+
+/// Deletes the largest cells, and many under the longest key. Returns the requests that undo that. They need a table of
+/// their own, because a table that has had a delete refuses `Load`.
+pub async fn undos(client: &Client) -> Result<Vec<Vec<u8>>> {
+    let (admin, table, now) = (client.admin(), client.table("undone"), Timestamp::now());
+    admin
+        .create_table(TableSpec::new(table.name(), [Family::new("m")]).if_not_exists(true))
+        .await?;
+    admin
+        .alter_table(table.name(), TableChange::default().history(Duration::from_secs(3_600)))
+        .await?;
+    let (long_key, mut requests) = ("d".repeat(ROW_BYTES_MAX), Vec::new());
+    for (key, columns, bytes) in [(WIDE, 2, VALUE_BYTES), (&long_key, COLUMNS, 0)] {
+        let add = |row: RowMutation, column: usize| row.put("m", column.to_string(), now, vec![b'a'; bytes]);
+        table.mutate_row((0..columns).fold(RowMutation::new(key), add)).await?;
+        let deleted = table
+            .delete_range(RowRange::prefix(&key.as_bytes()[..1]), TimestampRange::ALL)
+            .await?;
+        let committed = deleted.committed.context("the delete has no interval")?;
+        requests.push(v1::UndoRequest {
+            table: table.name().to_owned(),
+            from_micros: committed.start.as_micros(),
+            to_micros: committed.end.as_micros(),
+            ..Default::default()
+        });
+    }
+    Ok(requests.iter().map(Message::encode_to_vec).collect())
 }
 
 fn put(qualifier: usize, value_bytes: usize) -> v1::Mutation {

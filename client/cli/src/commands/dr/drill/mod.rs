@@ -27,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const RPO_DEFAULT: Duration = Duration::from_secs(5);
 /// How long the probes run before the first switchover and after the last one.
 const SETTLE: Duration = Duration::from_secs(2);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 const SWITCH_BACK_ATTEMPTS: u32 = 2;
 
 /// Rehearse a switchover and its return under live traffic; exit with code 1 unless every check passes
@@ -35,6 +36,7 @@ const SWITCH_BACK_ATTEMPTS: u32 = 2;
     before_help = "\
 Examples:
   tidemark dr drill telemetry
+  tidemark dr drill telemetry --automatic
   tidemark dr drill telemetry --to west --rto 2s --rpo 1s --report drill.json --yes",
     after_help = "\
 The drill writes probe rows to the family _drill, which it adds to the table, and deletes them at the end. After a \
@@ -47,8 +49,11 @@ pub(crate) struct Drill {
     /// The region to switch to [default: the table's only other region]
     #[arg(long, value_name = "REGION")]
     to: Option<String>,
-    /// Objective for the longest pause of writes
-    #[arg(long, value_parser = duration_arg, default_value = "5s")]
+    /// Rehearse automatic failover: the owner ships everything, and then acts as if it had failed
+    #[arg(long, conflicts_with = "to")]
+    automatic: bool,
+    /// Objective for the longest pause of writes; with --automatic, the default is 15s
+    #[arg(long, value_parser = duration_arg, default_value = "5s", default_value_if("automatic", "true", "15s"))]
     rto: Duration,
     /// Objective for the longest replication delay [default: the table's max-rpo, or 5s]
     #[arg(long, value_parser = duration_arg)]
@@ -81,8 +86,13 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
         );
         return Err(failed(message).hint(format!("tidemark dr failback {}", drill.table)));
     }
+    let pause = if drill.automatic {
+        "for about 6 s"
+    } else {
+        "briefly both times"
+    };
     let consequences = [
-        format!("{to} takes over from {from} and then gives the table back; writes pause briefly both times"),
+        format!("{to} takes over from {from} and then gives the table back; writes pause {pause}"),
         format!("clients that know only {from} cannot make the writes that need the owner meanwhile"),
         format!("probe rows are written to the family {}, and deleted", probes::FAMILY),
     ];
@@ -123,6 +133,15 @@ fn failed(message: String) -> Failure {
 }
 
 fn target(drill: &Drill, status: &TableDrStatus) -> Result<String> {
+    match status.protection.as_ref() {
+        _ if !drill.automatic => {}
+        Some(state) if state.protected => return Ok(state.standby.clone()),
+        Some(state) => return Err(failed(format!("{} is not protected: {}", drill.table, state.cause))),
+        None => {
+            let hint = format!("tidemark dr witness {} --at URL", drill.table);
+            return Err(failed(format!("{} has no witness", drill.table)).hint(hint));
+        }
+    }
     let names: Vec<&str> = status
         .candidates
         .iter()
@@ -189,8 +208,12 @@ async fn rehearse(drill: &Drill, client: &Client, epoch: u32, report: &mut Repor
     if !is_interrupted {
         // Never abandoned midway: a switchover that completed later would undo the return.
         switches.push(probes.elapsed());
-        let outcome = switch_away(&admin, table, &to, epoch).await;
-        if let Some(switched) = report.step("switch over", outcome, |_| format!("{to} is the owner")) {
+        let (step, outcome) = if drill.automatic {
+            ("fail over", fail_over(&admin, table, &from, epoch).await)
+        } else {
+            ("switch over", switch_away(&admin, table, &to, epoch).await)
+        };
+        if let Some(switched) = report.step(step, outcome, |_| format!("{to} is the owner")) {
             let away = async {
                 let (compared, ()) = tokio::join!(compare(&admin, drill, &to), tokio::time::sleep(drill.hold));
                 check_unchanged(&admin, table, &switched).await.and(compared)
@@ -231,6 +254,28 @@ async fn rehearse(drill: &Drill, client: &Client, epoch: u32, report: &mut Repor
 async fn switch_away(admin: &Admin, table: &str, to: &str, epoch: u32) -> Result<SwitchoverOutcome> {
     admin.begin_drill(table, epoch).await?;
     Ok(admin.switchover(table, to, None).await?)
+}
+
+/// Waits for longer than the owner yields, so that no failover follows the drill.
+async fn fail_over(admin: &Admin, table: &str, from: &str, epoch: u32) -> Result<SwitchoverOutcome> {
+    admin.begin_automatic_drill(table, epoch).await?;
+    let started = Instant::now();
+    while started.elapsed() < FAILOVER_TIMEOUT {
+        let ownership = admin.get_table(table).await.ok().and_then(|info| info.ownership);
+        if let Some(ownership) = ownership.filter(|now| now.owner != from) {
+            // Returns once the new owner's tablets have the epoch.
+            let confirmed = admin.switchover(table, &ownership.owner, None).await?;
+            return Ok(SwitchoverOutcome {
+                from: from.to_owned(),
+                ..confirmed
+            });
+        }
+        tokio::time::sleep(SETTLE / 10).await;
+    }
+    let cause = status_of(admin, table).await?.protection.unwrap_or_default().cause;
+    Err(failed(format!(
+        "the standby has not taken over within {FAILOVER_TIMEOUT:?}; {cause}"
+    )))
 }
 
 /// Resolves on SIGINT, SIGTERM, SIGHUP or SIGQUIT.

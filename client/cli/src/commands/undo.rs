@@ -1,0 +1,204 @@
+//! `tidemark undo`: brings back the cells that were deleted in an interval.
+
+use crate::confirm::quote;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::print_record;
+use crate::syntax::selection::Selection;
+use crate::syntax::time::{format_time, time_arg};
+use clap::Args;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+use tidemark_client::{RowRange, Table, Timestamp};
+
+/// How many tablets are restored at a time.
+const CONCURRENCY: usize = 4;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the command looks for later deletes, for a hint.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The options that choose the cluster and the credentials. Each has a value, which is no secret.
+const CONNECTION_OPTIONS: [&str; 9] = [
+    "--address",
+    "--region-addresses",
+    "--expect-region",
+    "--cluster",
+    "--profile",
+    "--ca",
+    "--cert",
+    "--key",
+    "--token-file",
+];
+
+/// Bring back the cells that were deleted in an interval, in all regions
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark undo telemetry --from -15m --dry-run
+  tidemark undo telemetry --from 2026-03-01T14:05:00Z --to 2026-03-01T14:06:00Z --prefix device-",
+    after_help = "\
+The table must have kept history since before --from: see tidemark table alter --history. The times are those at \
+which the deletes were made, not the timestamps of the cells. A cell stays as it is if it has been written again, \
+has expired, or was also deleted outside the interval. The command is safe to repeat."
+)]
+pub(crate) struct Undo {
+    /// Table name
+    table: String,
+    /// Undo the deletes at or after this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
+    from: Timestamp,
+    /// Undo the deletes before this time [default: now]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
+    to: Option<Timestamp>,
+    /// Only in rows whose key starts with this prefix
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    prefix: Option<String>,
+    /// Start key (inclusive)
+    #[arg(long)]
+    start: Option<String>,
+    /// End key (exclusive)
+    #[arg(long)]
+    end: Option<String>,
+    /// Count the cells, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Proceed although another region's writes may be missing; its corrections of the restored cells are then lost
+    #[arg(long)]
+    force: bool,
+    /// Accepted for scripts; an undo does not ask
+    #[arg(long, hide = true)]
+    yes: bool,
+}
+
+#[derive(Default)]
+struct Totals {
+    rows: u64,
+    cells: u64,
+    peer_pending: Option<String>,
+}
+
+pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
+    let committed = undo.from..undo.to.unwrap_or_else(Timestamp::now);
+    if committed.is_empty() {
+        return Err(Failure::usage("the interval is empty: --to must be after --from"));
+    }
+    let selection = Selection {
+        prefix: undo.prefix,
+        start: undo.start,
+        end: undo.end,
+        ..Selection::default()
+    };
+    let request = tidemark_client::Undo::new(committed.clone())
+        .dry_run(undo.dry_run)
+        .force(undo.force);
+    let (rows, client) = (selection.range()?, context.client().await?);
+    let (table, info) = (client.table(&undo.table), client.admin().get_table(&undo.table).await?);
+    let parts = by_tablet(&rows, &info.split_at).map(|rows| {
+        let mut last_row = None;
+        table.undo(request.clone().rows(&rows)).map_ok(move |mut page| {
+            page.rows
+                .retain(|row| last_row.replace(row.clone()).as_ref() != Some(row));
+            page
+        })
+    });
+    let mut pages = stream::iter(parts).flatten_unordered(CONCURRENCY);
+    let (mut totals, mut shown) = (Totals::default(), Instant::now());
+    let verb = if undo.dry_run { "found" } else { "restored" };
+    while let Some(page) = pages.next().await {
+        if page.is_err() && totals.cells > 0 && !undo.dry_run {
+            eprintln!(
+                "restored {} cells so far; to continue: {}",
+                totals.cells,
+                command(&undo.table, &selection, &committed)
+            );
+        }
+        let page = page?;
+        (totals.rows, totals.cells) = (totals.rows + page.rows.len() as u64, totals.cells + page.cells);
+        totals.peer_pending = totals.peer_pending.or(page.peer_pending);
+        if shown.elapsed() >= PROGRESS_INTERVAL {
+            eprintln!("{verb} {} cells in {} rows", totals.cells, totals.rows);
+            shown = Instant::now();
+        }
+    }
+    if undo.to.is_some() && !undo.dry_run {
+        report_later_deletes(&table, &selection, committed.start).await;
+    }
+    if totals.cells == 0 {
+        eprintln!(
+            "no cell is hidden by these deletes alone; if the rows were deleted twice, the interval must cover both"
+        );
+    }
+    let fields = [
+        ("table", undo.table.as_str().into()),
+        ("from", format_time(committed.start.as_micros()).into()),
+        ("to", format_time(committed.end.as_micros()).into()),
+        ("rows", totals.rows.into()),
+        ("cells", totals.cells.into()),
+        ("dry_run", undo.dry_run.into()),
+    ];
+    let printed = print_record(context.format, &fields);
+    totals.peer_pending.map_or(printed, |cause| {
+        let message = format!("the cells are restored here and still being replicated: {cause}");
+        Err(Failure::new(ExitStatus::Partial, message).hint(format!("tidemark replication wait {}", undo.table)))
+    })
+}
+
+/// A delete that was run twice has printed two commands, of which neither brings anything back.
+async fn report_later_deletes(table: &Table, selection: &Selection, from: Timestamp) {
+    let (Ok(rows), since) = (selection.range(), from..Timestamp::now()) else {
+        return;
+    };
+    let pages = table.undo(
+        tidemark_client::Undo::new(since.clone())
+            .rows(&rows)
+            .dry_run(true)
+            .force(true),
+    );
+    let search = pages.try_any(async |page| page.cells > 0);
+    if matches!(tokio::time::timeout(SEARCH_TIMEOUT, search).await, Ok(Ok(true))) {
+        eprintln!(
+            "later deletes still hide cells of these rows; to undo them too: {}",
+            command(table.name(), selection, &since)
+        );
+    }
+}
+
+fn by_tablet(rows: &RowRange, split_at: &[Vec<u8>]) -> impl Iterator<Item = RowRange> {
+    let starts = std::iter::once(Vec::new()).chain(split_at.iter().cloned());
+    let ends = split_at.iter().map(|key| Some(key.clone().into())).chain([None]);
+    let tablets = starts.zip(ends).map(|(start, end)| RowRange {
+        start: start.into(),
+        end,
+    });
+    tablets
+        .map(|tablet| tablet.intersect(rows))
+        .filter(|part| !part.is_empty())
+}
+
+/// The command that undoes the deletes of an interval in the selected rows, with this process's connection.
+pub(super) fn command(table: &str, rows: &Selection, committed: &Range<Timestamp>) -> String {
+    let [from, to] = [committed.start, committed.end].map(|time| format_time(time.as_micros()));
+    let mut words = ["tidemark", "undo", table, "--from", &from, "--to", &to]
+        .map(str::to_owned)
+        .to_vec();
+    for (flag, key) in [
+        ("--prefix", &rows.prefix),
+        ("--start", &rows.start),
+        ("--end", &rows.end),
+    ] {
+        words.extend(key.as_ref().map(|key| format!("{flag}={key}")));
+    }
+    let mut given = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+    while let Some(argument) = given.next() {
+        match argument.split_once('=') {
+            Some((name, _)) if CONNECTION_OPTIONS.contains(&name) => words.push(argument),
+            None if argument == "--load-balanced" => words.push(argument),
+            None if CONNECTION_OPTIONS.contains(&&argument[..]) => {
+                words.extend([argument].into_iter().chain(given.next()))
+            }
+            _ => {}
+        }
+    }
+    words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
+}

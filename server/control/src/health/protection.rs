@@ -1,0 +1,61 @@
+//! Health and automatic failover: which tables are not protected, and which the region cannot write (R27).
+
+use super::{Finding, GroupHealth, Groups, Kind, OBSERVATIONS_AGE_MAX};
+use crate::region::Observations;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidemark_base::{NodeId, TableId};
+use tidemark_catalog::CatalogView;
+
+pub(super) fn check(view: &CatalogView) -> Option<Finding> {
+    let here = (view.region, &view.region_name[..]);
+    let mut unprotected = view
+        .tables
+        .values()
+        .filter_map(|table| Some((&table.name, table.check_protected(here)?.err()?)));
+    let (table, cause) = unprotected.next()?;
+    let others = match unprotected.count() {
+        0 => String::new(),
+        others => format!(" and {others} more"),
+    };
+    let message = format!("table {table}{others} would not fail over automatically: {cause}");
+    Some(Finding::new(Kind::LinkUnprotected, "witness", message).action("tidemark dr status"))
+}
+
+/// The tables with a witness of which some tablet cannot take writes, and why. An election, a move or the loss of a
+/// minority is no reason, and neither is a lack of observations.
+pub fn unwritable_tables(
+    view: &CatalogView,
+    observed: &Observations,
+    observed_ago: Duration,
+) -> BTreeMap<TableId, String> {
+    let mut tables = view
+        .tables
+        .values()
+        .filter(|table| table.witness().is_some())
+        .peekable();
+    if tables.peek().is_none() || observed.nodes.is_empty() || observed_ago > OBSERVATIONS_AGE_MAX {
+        return BTreeMap::new();
+    }
+    let groups = Groups::of(view, observed);
+    let may_write = |node: &NodeId| {
+        observed
+            .pong(*node)
+            .is_some_and(|pong| !pong.disk_low && pong.health.clock_error.is_empty())
+    };
+    let problem = |group: &GroupHealth| {
+        if group.leader.is_none() && !group.has_quorum() {
+            Some("has lost the quorum of a tablet")
+        } else {
+            (!group.voters.iter().any(may_write))
+                .then_some("has a tablet whose nodes all have a full disk or a wrong clock")
+        }
+    };
+    let verdicts = tables.filter_map(|table| {
+        let problem = view
+            .tablets_of(table.id)
+            .find_map(|tablet| problem(groups.tablets.get(&tablet.id)?))?;
+        Some((table.id, format!("{} {problem}", view.region_name)))
+    });
+    verdicts.collect()
+}

@@ -1,0 +1,213 @@
+//! The clients of the protected table. Each stays in its region, so an old owner is asked to write until the end.
+//!
+//! ```text
+//! n/REGION/COUNT   one restricted write each: a conditional one, or a put if the table is active-passive
+//! r0 to r5         puts, corrections and deletes of all kinds; read as of random times
+//! ```
+
+use super::ledger::{Cells, Ledger, PEER_AWAITED, PREFIX, TOO_OLD, UNDONE};
+use super::{LAG_MAX, TABLE};
+use crate::audit::{connect_all, register_peers, until_done};
+use crate::site::REGIONS;
+use crate::workload::{ADMIN_HOST, connect_single_attempt};
+use crate::{failover, rng, time};
+use futures::TryStreamExt;
+use futures::future::try_join;
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+use tidemark_base::{Reason, ReplicationMode, RowRange};
+use tidemark_client::{
+    ClientError, Family, Filter, LinkOptions, Row, RowMutation, Rule, ScanRequest, Table, TableChange, TableSpec,
+    Timestamp, TimestampRange, Undo, Witness,
+};
+use tokio::task::JoinSet;
+
+const FAMILIES: [&str; 2] = ["a", "b"];
+/// Shorter than a run, so that GC follows the window.
+const HISTORY: Duration = Duration::from_secs(5);
+/// How far back a read may ask.
+const PAST_MS_MAX: u64 = 9_000;
+/// More than the skew of two clocks.
+const SKEW: Duration = Duration::from_millis(500);
+/// See [`crate::network::drop_large_messages`].
+const LARGE_BYTES: usize = 3_000;
+
+type Shared = Rc<RefCell<Ledger>>;
+
+pub(super) async fn run(seed: u64, ledger: Shared) -> turmoil::Result {
+    let is_active_active = rng::stream(seed, "protected mode").random_ratio(1, 3);
+    set_up(if is_active_active {
+        ReplicationMode::ActiveActive
+    } else {
+        ReplicationMode::ActivePassive
+    })
+    .await?;
+    let work = |region| work(rng::stream(seed, REGIONS[region]), region, is_active_active, &ledger);
+    try_join(work(0), work(1)).await?;
+    audit(&ledger).await?;
+    ledger.borrow_mut().is_audited = true;
+    Ok(())
+}
+
+async fn set_up(mode: ReplicationMode) -> turmoil::Result {
+    let clients = connect_all(ADMIN_HOST, 2).await;
+    for (region, client) in clients.iter().enumerate() {
+        register_peers(client, region, 2).await?;
+    }
+    let (admin, options) = (clients[0].admin(), LinkOptions::default().mode(Some(mode)));
+    let spec = TableSpec::new(TABLE, FAMILIES.map(Family::new)).if_not_exists(true);
+    until_done("table create", || admin.create_table(spec.clone())).await?;
+    until_done("history", || {
+        admin.alter_table(TABLE, TableChange::default().history(HISTORY))
+    })
+    .await?;
+    until_done("replication enable", || {
+        admin.enable_replication_with(TABLE, REGIONS[1], options)
+    })
+    .await?;
+    until_done("witness", || {
+        admin.set_witness(TABLE, Some(Witness::at("s3://witness").max_lag(LAG_MAX)))
+    })
+    .await
+}
+
+/// No operation waits for the previous one.
+async fn work(mut rng: ChaCha8Rng, region: usize, is_active_active: bool, ledger: &Shared) -> turmoil::Result {
+    let (client, mut pending) = (connect_single_attempt(region).await?, JoinSet::new());
+    let split_at = rng.random_range(0..600);
+    for count in (0..).take_while(|_| !ledger.borrow().is_quiet) {
+        let (table, ledger) = (client.table(TABLE), ledger.clone());
+        let past_ms = time::wall_micros() as u64 / 1_000 - rng.random_range(0..PAST_MS_MAX);
+        ledger.borrow_mut().asked += u64::from(count % 4 != 1);
+        match count % 4 {
+            _ if count == split_at => {
+                let admin = client.admin();
+                pending.spawn_local(async move { drop(admin.split_table(TABLE, ["r3"]).await) })
+            }
+            1 => pending.spawn_local(change(table, rng::stream(rng.random(), "change"), past_ms)),
+            3 => pending.spawn_local(async move { drop(read(&table, region, past_ms, &ledger).await) }),
+            _ => {
+                let value: Vec<u8> = (0..LARGE_BYTES * usize::from(count % 4 == 0))
+                    .map(|_| rng.random())
+                    .collect();
+                let (row, is_conditional) = (format!("n/{region}/{count}"), is_active_active || rng.random_bool(0.5));
+                pending.spawn_local(async move {
+                    if write(&table, &row, value, is_conditional).await.is_ok() {
+                        ledger.borrow_mut().acknowledge(region, row);
+                    }
+                })
+            }
+        };
+        tokio::time::sleep(Duration::from_millis(rng.random_range(40..240))).await;
+    }
+    pending.join_all().await;
+    Ok(())
+}
+
+async fn write(table: &Table, row: &str, value: Vec<u8>, is_conditional: bool) -> Result<(), ClientError> {
+    if !is_conditional {
+        return table
+            .put(row, FAMILIES[0], "q", Timestamp::from_micros(1), &value[..])
+            .await
+            .map(drop);
+    }
+    let rule = Rule::Append {
+        family: FAMILIES[0].to_owned(),
+        qualifier: "q".into(),
+        value: value.into(),
+    };
+    table.read_modify_write(row, vec![rule]).await.map(drop)
+}
+
+/// Its outcome does not matter, because the oracle is fed with what was committed.
+async fn change(table: Table, mut rng: ChaCha8Rng, past_ms: u64) {
+    let (row, family) = (
+        RowMutation::new(format!("{PREFIX}{}", rng.random_range(0..6))),
+        FAMILIES[rng.random_range(0..2)],
+    );
+    let (timestamp, value) = (
+        Timestamp::from_micros(rng.random_range(1..3)),
+        time::nanos().to_string(),
+    );
+    let mutation = match rng.random_range(0..16) {
+        0 => {
+            return drop(
+                table
+                    .delete_range(RowRange::prefix(PREFIX.as_bytes()), TimestampRange::ALL)
+                    .await,
+            );
+        }
+        1 => return drop(undo(&table, Undo::new(at(past_ms)..at(past_ms + 3_000))).await),
+        2 => row.delete_row(TimestampRange::ALL),
+        3 => row.delete_family(family, TimestampRange::ALL),
+        4 => row.delete_cell(family, "q", timestamp),
+        _ => row
+            .put(family, "q", timestamp, &value)
+            .put(FAMILIES[0], "q", Timestamp::from_micros(0), &value),
+    };
+    drop(table.mutate_row(mutation).await);
+}
+
+fn at(ms: u64) -> Timestamp {
+    Timestamp::from_micros(ms as i64 * 1_000)
+}
+
+async fn undo(table: &Table, undo: Undo) -> Result<u64, ClientError> {
+    table
+        .undo(undo)
+        .try_fold(0, async |cells, page| Ok(cells + page.cells))
+        .await
+}
+
+async fn read(table: &Table, region: usize, ms: u64, ledger: &Shared) -> Result<Cells, ClientError> {
+    let request = ScanRequest::prefix(PREFIX).filter(Filter::new().as_of(at(ms)));
+    let rows: Result<Vec<Row>, _> = table.scan(request).try_collect().await;
+    let (mut ledger, reason) = (ledger.borrow_mut(), rows.as_ref().err().map(ClientError::reason));
+    ledger.mark(TOO_OLD, reason == Some(Reason::HistoryUnavailable));
+    ledger.mark(PEER_AWAITED, reason == Some(Reason::LinkNotReady));
+    let mut cells = Cells::new();
+    for Row { key, cells: of_row, .. } in rows? {
+        cells.extend(of_row.into_iter().map(|cell| {
+            (
+                key.clone(),
+                cell.family.to_string(),
+                cell.timestamp.as_micros(),
+                cell.value,
+            )
+        }));
+    }
+    ledger.reads.push((region, ms, cells.clone()));
+    Ok(cells)
+}
+
+/// Deletes all rows, and undoes that. Both regions must then be as they were.
+async fn audit(ledger: &Shared) -> turmoil::Result {
+    let table = failover::connect(ADMIN_HOST, 0, 2).await?.table(TABLE);
+    let settled = async || {
+        tokio::time::sleep(SKEW).await;
+        let (now, east, west) = (
+            time::wall_micros() as u64 / 1_000,
+            table.in_region_at(0)?,
+            table.in_region_at(1)?,
+        );
+        try_join(read(&east, 0, now, ledger), read(&west, 1, now, ledger)).await
+    };
+    let before = settled().await?;
+    let deleted = table
+        .delete_range(RowRange::prefix(PREFIX.as_bytes()), TimestampRange::ALL)
+        .await?;
+    let cells = undo(
+        &table,
+        Undo::new(deleted.committed.ok_or("a delete without its interval")?),
+    )
+    .await?;
+    ledger.borrow_mut().mark(UNDONE, cells > 0);
+    let after = settled().await?;
+    if after != before {
+        return Err(format!("the undo has left {after:?}, and not {before:?}").into());
+    }
+    Ok(())
+}
