@@ -198,6 +198,42 @@ tests:
               summary: Replication of t between east and p lags by more than the table's max-rpo.
               runbook_url: docs/operations/disaster-recovery.md#when-the-limit-is-exceeded
 
+  - name: TidemarkTableUnprotected
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_protected{region="east",instance="1",table="t"}'
+        values: '1x4 0x35'
+      - series: 'tidemark_replication_protected{region="west",instance="1",table="t"}'
+        values: '1x9 0 1x30'
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkTableUnprotected",alertstate="firing"}'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: TidemarkTableUnprotected
+        exp_alerts:
+          - exp_labels: {severity: warning, region: east, table: t}
+            exp_annotations:
+              summary: t has a witness, but would not fail over by itself now.
+              runbook_url: docs/operations/automatic-failover.md#when-a-table-is-not-protected
+
+  - name: TidemarkFailedOver
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_last_failover_timestamp_seconds{region="east",instance="1",table="t"}'
+        values: '_x5 300x35'
+      - series: 'tidemark_replication_last_failover_timestamp_seconds{region="west",instance="1",table="t"}'
+        values: '-3600x40'
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkFailedOver",alertstate="firing"}'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: TidemarkFailedOver
+        exp_alerts:
+          - exp_labels: {severity: critical, region: east, table: t}
+            exp_annotations:
+              summary: t failed over 5m 0s ago.
+              runbook_url: docs/operations/automatic-failover.md#after-a-failover
+
   - name: TidemarkReplicationLagging
     interval: 1m
     input_series:

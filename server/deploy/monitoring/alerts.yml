@@ -149,6 +149,21 @@ groups:
             the table's max-rpo.
           runbook_url: docs/operations/disaster-recovery.md#when-the-limit-is-exceeded
 
+      - alert: TidemarkTableUnprotected
+        expr: min by (cluster, region, table) (tidemark_replication_protected) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.table }} has a witness, but would not fail over by itself now."
+          runbook_url: docs/operations/automatic-failover.md#when-a-table-is-not-protected
+
+      - alert: TidemarkFailedOver
+        expr: time() - max by (cluster, region, table) (tidemark_replication_last_failover_timestamp_seconds) < 1800
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.table }} failed over {{ $value | humanizeDuration }} ago."
+          runbook_url: docs/operations/automatic-failover.md#after-a-failover
+
       - alert: TidemarkReplicationLagging
         expr: max by (cluster, region, table, peer) (tidemark_replication_lag_seconds) > 30
         for: 5m

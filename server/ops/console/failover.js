@@ -12,15 +12,25 @@ function verdict({ safe, problems }, isStale) {
   return [safe ? badge('ok', 'Safe') : badge('danger', 'Not safe'), problems.map((text) => h('p.note', {}, text))];
 }
 
-function rows({ table: name, ownership: { mode, owner, epoch }, owner_reachable, max_rpo_ms, candidates }, isStale) {
+function automatic({ protection, failovers }, isStale) {
+  const last = failovers.at(-1);
+  const report = last && h('p.note', {}, `${last.to} took over at ${time(last.at_ms)}: ${last.cause}`);
+  if (!protection) return [muted('off'), report];
+  if (isStale) return [badge('unknown', 'Unknown'), report];
+  if (protection.protected) return [badge('ok', 'Protected'), muted(` by ${protection.standby}`), report];
+  return [badge('danger', 'Not protected'), h('p.note', {}, protection.cause), report];
+}
+
+function rows(status, isStale) {
+  const { table: name, ownership: { mode, owner, epoch }, owner_reachable, max_rpo_ms, candidates } = status;
   const first = [
     tableLink(name), mode,
     [owner, muted(` epoch ${epoch}`), !owner_reachable && h('p.note', {}, 'does not respond or has no quorum')],
-    max_rpo_ms === null ? muted('none') : duration(max_rpo_ms),
+    automatic(status, isStale), max_rpo_ms === null ? muted('none') : duration(max_rpo_ms),
   ];
   if (candidates.length === 0) return [[...first, muted('none'), badge('danger', 'Not safe'), '', '']];
   return candidates.map((candidate, index) => [
-    ...(index === 0 ? first : ['', '', '', '']), candidate.region, verdict(candidate, isStale),
+    ...(index === 0 ? first : first.map(() => '')), candidate.region, verdict(candidate, isStale),
     candidate.rpo_ms === null ? 'unknown' : duration(candidate.rpo_ms),
     candidate.complete_through_ms ? time(candidate.complete_through_ms) : 'unknown',
   ]);
@@ -33,7 +43,9 @@ export function failoverCard() {
   function draw() {
     if (!status) return error && fill(body, failure(error));
     const isStale = isOverviewStale || Boolean(error) || Date.now() - status.measuredAt > AGE_MAX_MS;
-    const headings = ['Table', 'Mode', 'Owner', '>Max RPO', 'Candidate', 'Failover', '>RPO', 'Complete through (UTC)'];
+    const headings = [
+      'Table', 'Mode', 'Owner', 'Automatic', '>Max RPO', 'Candidate', 'Failover', '>RPO', 'Complete through (UTC)',
+    ];
     fill(body, error && error.status !== 0 && failure(error), status.tables.length === 0
       ? empty('No table is replicated.')
       : table(headings, status.tables.flatMap((one) => rows(one, isStale))));

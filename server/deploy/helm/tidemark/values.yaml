@@ -31,6 +31,9 @@ tls:
     # More names for the certificate, such as that of the load balancer.
     dnsNames: []
 
+# A Secret with the variables for the witness of automatic failover, such as AWS_ACCESS_KEY_ID.
+witnessSecretName: ""
+
 zones:
   # The label of Kubernetes nodes whose value becomes node.zone. It needs three values.
   # In a cluster with one zone, use kubernetes.io/hostname.
