@@ -32,3 +32,4 @@ pub mod progress;
 pub mod report;
 pub mod run;
 pub mod sensors;
+mod witness;

@@ -26,6 +26,8 @@ pub struct Report {
     pub quorum_rto_ms: u64,
     /// Time from killing east to west's first acknowledgement, for the slowest tablet.
     pub rto_ms: u64,
+    /// Time from killing the owner of a table with a witness to the next increment.
+    pub automatic_rto_ms: u64,
     /// Age of the oldest acknowledged write that west lacked when east was killed.
     pub rpo_ms: u64,
     /// Row mutations that east had acknowledged but not replicated when it was killed. They replicate after its
@@ -206,6 +208,10 @@ impl Report {
             ),
         );
         line("disks destroyed: rebuilt in", format!("{} ms", self.rebuild_ms));
+        line(
+            "owner killed: counters resumed in",
+            format!("{} ms, without an operator", self.automatic_rto_ms),
+        );
         let verdict = if self.verified { "equal" } else { "different" };
         line(
             "rebuilt region: verify",

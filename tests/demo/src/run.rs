@@ -8,9 +8,9 @@
 //! restart  east restarts ─────────────── converge_ms: until both regions have all writes from before the restart
 //! audit    scan both regions and compare them with every acknowledged cell
 //! rebuild  east loses its disks ──────── rebuild_ms: resync from west; verify, and audit east again
+//! witness  kill -9 of the owner ──────── automatic_rto_ms: first increment after an automatic failover
 //! ```
 
-use crate::audit;
 use crate::cluster::{DemoCluster, EAST, REGIONS, TABLE, TABLETS, WEST};
 use crate::fleet::{Fleet, METRICS};
 use crate::load::{LoadState, drive, load_series, probe, probe_row};
@@ -19,6 +19,7 @@ use crate::probes::ProbeLog;
 use crate::progress::{Progress, Status};
 use crate::report::{RegionReport, Report, SettingsReport};
 use crate::sensors::read_directory;
+use crate::{audit, witness};
 use anyhow::{Context, Result, ensure};
 use std::path::Path;
 use std::sync::Arc;
@@ -63,6 +64,7 @@ pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Resu
         // The audit comes first, because a rebuild would hide a write that east had lost.
         run.audit().await?;
         run.rebuild().await?;
+        run.report.automatic_rto_ms = millis(witness::fail_over(&mut run.cluster, &run.progress).await?);
         run.report.evaluate();
         anyhow::Ok((run.report, run.cluster))
     };

@@ -59,7 +59,7 @@ async fn the_demo_loses_a_leader_a_quorum_and_a_region_and_no_write() {
             "vacuous test: no point was acknowledged:\n{}",
             output()
         );
-        for cells in ["bootstrap_cells", "verified_cells"] {
+        for cells in ["bootstrap_cells", "verified_cells", "automatic_rto_ms"] {
             ensure!(report[cells].as_u64() > Some(0), "vacuous test: {cells} is 0: {report}");
         }
         ensure!(report["ok"] == true && report["lost"] == 0, "{report}");
