@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! plan ─> steps     faults and commands    shell: runs `tidemark`      load: clients ─> ledger: their promises
-//!           ├─ backups
+//!           ├─ backups, protected
 //!           └─ recover   follows the advice of errors until all regions are healthy, and audits the ledger
 //! ```
 //! A command may be refused while anything is wrong. A run fails if the advice does not lead back to healthy and equal
@@ -13,6 +13,7 @@ mod backups;
 mod ledger;
 mod load;
 mod plan;
+mod protected;
 mod recover;
 mod shell;
 mod steps;
@@ -101,6 +102,8 @@ struct Run<'a> {
     backups: Vec<Backup>,
     /// Numbers new tables and families.
     names_used: u32,
+    /// The automatic failovers to each region.
+    takeovers: [usize; 3],
 }
 
 impl<'a> Run<'a> {
@@ -140,6 +143,7 @@ impl<'a> Run<'a> {
             cuts: BTreeSet::new(),
             backups: Vec::new(),
             names_used: 0,
+            takeovers: [0; 3],
         })
     }
 
@@ -176,6 +180,9 @@ impl<'a> Run<'a> {
         for peer in &REGIONS[1..self.script.regions] {
             let enable = format!("replication enable {TABLE} --peer {peer} --mode {}", self.script.mode);
             self.shell.require(0, &enable).await?;
+        }
+        if self.script.has_witness {
+            self.protect(1).await?;
         }
         let load = Load::start(self.shared.clone(), &self.shell.addresses, self.options.seed).await?;
         load.wait_for_confirmations().await?;

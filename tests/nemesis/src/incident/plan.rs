@@ -59,6 +59,10 @@ pub(super) enum Action {
     Backup(Role),
     Prune,
     Restore(Role),
+    /// Stops the owner until its standby has taken over, if the table has a witness.
+    LoseOwner(Role),
+    /// Deletes all readings, and undoes that.
+    Undo(Role),
     Recover,
 }
 
@@ -74,19 +78,24 @@ pub(super) struct Step {
 pub struct Script {
     pub(super) regions: usize,
     pub(super) mode: &'static str,
+    pub(super) has_witness: bool,
     pub(super) steps: Vec<Step>,
 }
 
 impl Script {
     /// Generates `count` steps, of which the last is a recovery. Any six consecutive seeds cover both modes with two
-    /// and with three regions.
+    /// and with three regions. Half of the seeds have a witness.
     pub fn of(seed: u64, count: Option<u32>) -> Script {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let regions = if seed.is_multiple_of(3) { 3 } else { 2 };
+        let has_witness = seed % 4 < 2;
         let count = count.unwrap_or(STEPS) as usize;
         let mut steps = Vec::new();
         while steps.len() < count {
-            let mut situation = Situation::default();
+            let mut situation = Situation {
+                has_witness,
+                ..Situation::default()
+            };
             for _ in 0..rng.random_range(INCIDENT_STEPS).min(count - steps.len() - 1) {
                 let action = situation.choose(regions, &mut rng);
                 situation.apply(action);
@@ -97,13 +106,19 @@ impl Script {
             steps.push(Step { action, writes: 2 });
         }
         let mode = ["active-active", "active-passive"][(seed % 2) as usize];
-        Script { regions, mode, steps }
+        Script {
+            regions,
+            mode,
+            has_witness,
+            steps,
+        }
     }
 }
 
 /// What the steps of an incident have done so far, if all of them succeeded.
 #[derive(Debug, Default)]
 struct Situation {
+    has_witness: bool,
     owner: Role,
     down: BTreeSet<Role>,
     cut_off: BTreeSet<Role>,
@@ -129,6 +144,7 @@ impl Situation {
         let is_damaged = self.damaged.is_some();
         let is_owner_lost =
             self.down.contains(&self.owner) || self.cut_off.contains(&self.owner) || self.damaged == Some(self.owner);
+        let is_calm = !(has_fault || is_damaged || self.is_unlinked || self.has_failed_over);
         let either = |condition: bool, then: u32, otherwise: u32| if condition { then } else { otherwise };
         let damage = either(is_damaged, 1, 4);
         let choices = [
@@ -157,6 +173,11 @@ impl Situation {
             (Action::ChangeFamily(here), 5),
             (Action::Backup(here), 5),
             (Action::Prune, 2),
+            (
+                Action::LoseOwner(self.owner),
+                either(self.has_witness && is_calm, 30, 0),
+            ),
+            (Action::Undo(self.owner), either(is_calm, 12, 0)),
             (Action::Restore(here), 3),
         ];
         let chosen = choices.choose_weighted(rng, |choice| choice.1);
@@ -166,6 +187,10 @@ impl Situation {
     fn apply(&mut self, action: Action) {
         match action {
             Action::Stop(role) => self.down.extend([role]),
+            Action::LoseOwner(role) => {
+                self.down.insert(role);
+                (self.owner, self.has_failed_over) = (usize::from(role == 0), true);
+            }
             Action::Cut(_, role) | Action::Isolate(role) => self.cut_off.extend([role]),
             Action::Heal => (self.down, self.cut_off) = Default::default(),
             Action::Failover(role) | Action::ForceFailover(role) => (self.owner, self.has_failed_over) = (role, true),
@@ -218,6 +243,8 @@ impl Action {
             Action::Backup(role) => ("backup", at(role)),
             Action::Prune => ("prune", "the backups".to_owned()),
             Action::Restore(role) => ("restore", format!("{}, under another name", at(role))),
+            Action::LoseOwner(role) => ("lose-owner", names[role].to_owned()),
+            Action::Undo(role) => ("undo", format!("a delete of all readings, {}", at(role))),
             Action::Recover => ("recover", "and audit".to_owned()),
         }
     }
@@ -259,6 +286,6 @@ mod tests {
     fn thirty_seeds_have_every_kind_of_step() {
         let steps = (1..=30).flat_map(|seed| Script::of(seed, None).steps);
         let kinds: BTreeSet<_> = steps.map(|step| step.action.describe(&["A", "B", "C"]).0).collect();
-        assert_eq!(kinds.len(), 24, "{kinds:?}");
+        assert_eq!(kinds.len(), 26, "{kinds:?}");
     }
 }

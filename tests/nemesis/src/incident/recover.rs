@@ -38,6 +38,7 @@ enum Response {
 impl Run<'_> {
     /// Runs a command with a timeout, which is short if it may well be waiting for a region that is away.
     pub(super) async fn command(&mut self, region: usize, line: &str) -> Result<Output> {
+        self.notice_failovers();
         let mut line = line.to_owned();
         if line.starts_with("dr failback") {
             if !line.contains("--late-writes") {
@@ -149,7 +150,7 @@ impl Run<'_> {
                 .damaged
                 .filter(|at| self.is_up(*at) && (*at == advice.region || !advice.follows_conditional_writes))
                 .map(Response::SetAside),
-            ["table", "alter", TABLE, "--add-family", ..] => Some(Response::Run),
+            ["table", "alter", TABLE, "--add-family" | "--history", ..] => Some(Response::Run),
             ["table", "alter", TABLE, "--set-family", setting, ..] if setting.ends_with(LONG_TTL) => {
                 Some(Response::RunEverywhere)
             }
@@ -164,6 +165,7 @@ impl Run<'_> {
     /// Ends the incident. The load continues until the audit.
     pub(super) async fn recover(&mut self, load: &Load) -> Result<String> {
         self.heal().await?;
+        self.notice_failovers();
         let began = Instant::now();
         let mut has_failed_back = false;
         while let Some(problem) = self.repair(&mut has_failed_back).await? {
@@ -225,6 +227,11 @@ impl Run<'_> {
         }
         for &region in &regions {
             self.clear_lists(region).await?;
+        }
+        if self.script.has_witness && self.script.regions > 2 && problem.is_none() {
+            // A witness is for two regions, and the owner may be the third one now.
+            let owner = self.describe(survivor).await?.field("owner");
+            self.protect(usize::from(owner.as_deref() == Some(REGIONS[0]))).await?;
         }
         for line in ["cluster health", "dr status"] {
             for &region in &regions {

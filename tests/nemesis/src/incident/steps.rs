@@ -13,7 +13,7 @@ use tidemark_harness::ready::wait_for;
 /// Timeout for a node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a command may be refused although nothing is wrong, for example while a link reconnects.
-const REFUSED_MAX: Duration = Duration::from_secs(45);
+pub(super) const REFUSED_MAX: Duration = Duration::from_secs(45);
 /// A port of the nodes' addresses on which nothing listens.
 const CLOSED_PORT: &str = ":7319";
 pub(super) const LONG_TTL: &str = "ttl=1h";
@@ -46,6 +46,8 @@ impl Run<'_> {
             Action::Prune => self.prune().await?,
             Action::Restore(role) => self.restore_aside(regions[role]).await?,
             Action::RestoreInPlace(role) => self.restore_in_place(regions[role]).await?,
+            Action::LoseOwner(role) => return self.lose_owner(regions[role], regions[usize::from(role == 0)]).await,
+            Action::Undo(role) => self.delete_and_undo(regions[role]).await?,
             Action::Recover => return self.recover(load).await,
             fault => return self.inject(fault, &regions).await.map(|()| "done".to_owned()),
         };
@@ -79,7 +81,7 @@ impl Run<'_> {
         }
     }
 
-    async fn kill(&mut self, region: usize) -> Result<()> {
+    pub(super) async fn kill(&mut self, region: usize) -> Result<()> {
         // The region may never return with its lists.
         self.read_lists(region).await?;
         self.node(region).kill()
