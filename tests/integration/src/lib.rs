@@ -11,6 +11,7 @@
 //! | [`nodes`] | Adds and removes nodes, and waits for the replicas to settle |
 //! | [`scan`] | Collects a table's cells |
 //! | [`history`] | Last-writer-wins checker |
+//! | [`protected`] | A table with a witness, and clients that outlive its owner |
 //! | [`proxy`] | A TCP proxy that limits bandwidth and can be redirected |
 //! | [`mount`] | A small tmpfs for disk-full tests |
 //!
@@ -23,5 +24,6 @@ pub mod history;
 pub mod load;
 pub mod mount;
 pub mod nodes;
+pub mod protected;
 pub mod proxy;
 pub mod scan;

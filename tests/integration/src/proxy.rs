@@ -1,4 +1,4 @@
-//! A TCP proxy for the path from one region to another. It limits bandwidth, counts bytes and can be redirected.
+//! A TCP proxy between regions. It limits bandwidth, counts bytes and can be cut or redirected.
 
 use anyhow::Result;
 use std::sync::Arc;
@@ -24,6 +24,7 @@ struct Wire {
     bytes_per_second: u32,
     in_use: Mutex<()>,
     bytes: AtomicU64,
+    is_cut: watch::Sender<bool>,
 }
 
 impl Proxy {
@@ -35,6 +36,7 @@ impl Proxy {
             bytes_per_second,
             in_use: Mutex::new(()),
             bytes: AtomicU64::new(0),
+            is_cut: watch::Sender::new(false),
         });
         Ok(Proxy {
             address: listener.local_addr()?.to_string(),
@@ -52,6 +54,11 @@ impl Proxy {
     /// Closes all connections and forwards new ones to `target`.
     pub fn redirect(&self, target: &str) {
         self.target.send_replace(target.to_owned());
+    }
+
+    /// Holds back all bytes towards the target without closing a connection, or lets them pass again.
+    pub fn set_cut(&self, is_cut: bool) {
+        self.wire.is_cut.send_replace(is_cut);
     }
 
     /// The bytes forwarded towards the target so far.
@@ -106,6 +113,7 @@ async fn forward(mut near: TcpStream, target: String, wire: Arc<Wire>) -> Result
 
 impl Wire {
     async fn transmit(&self, bytes: u64) {
+        drop(self.is_cut.subscribe().wait_for(|is_cut| !is_cut).await);
         // The lock is fair, so connections take turns.
         let _turn = self.in_use.lock().await;
         tokio::time::sleep(Duration::from_secs(bytes) / self.bytes_per_second).await;

@@ -213,3 +213,29 @@ async fn no_reading_is_lost_with_the_active_region() -> Result<()> {
 async fn no_reading_is_lost_with_the_primary() -> Result<()> {
     destroy_the_active_region("active-passive").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ingest_resumes_without_an_operator() -> Result<()> {
+    let mut pipeline = Pipeline::start("active-passive").await?;
+    let root = pipeline.cluster.world.root().to_owned();
+    let [before, during, rest] = &sensors::stages(&sensors::directory(&root)?, [35, 50, 100])?;
+    let mut ingester = pipeline.start_ingester()?;
+    pipeline.produce(before).await?;
+    pipeline
+        .run(EAST, &format!("dr witness {TABLE} --at {}/witness", root.display()))
+        .await?;
+    pipeline.produce(during).await?;
+    pipeline.destroy_east()?;
+    let destroyed = std::time::Instant::now();
+    pipeline.produce(rest).await?;
+    pipeline.wait_cells(WEST, rest.cells).await?;
+    report(&format!(
+        "\n  west had all {} readings {:.1?} after east was destroyed",
+        rest.cells,
+        destroyed.elapsed()
+    ))?;
+    pipeline.rebuild_east().await?;
+    ensure!(pipeline.cluster.wait_protected().await? == WEST);
+    pipeline.broker.wait_committed(GROUP, &pipeline.readings).await?;
+    ingester.stop().await.map(drop)
+}

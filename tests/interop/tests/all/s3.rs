@@ -1,5 +1,7 @@
 //! Backs up to the S3 API of SeaweedFS, and restores from it; exports Parquet to it, and imports that.
 
+mod witness;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::path::Path;

@@ -19,7 +19,9 @@ mod slow_link;
 mod splits;
 mod status;
 mod switchover;
+mod undo;
 mod verify;
+mod witness;
 
 use anyhow::{Result, ensure};
 use std::time::Duration;
