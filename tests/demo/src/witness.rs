@@ -52,6 +52,7 @@ pub(crate) async fn fail_over(cluster: &mut DemoCluster, progress: &Progress) ->
     cluster.world.start_all().await?;
     let switch_back = || async { Ok(Some(admin.switchover(TABLE, &owner, None).await?)) };
     wait_for("the switchover", TIMEOUT, switch_back).await?;
+    wait_for("the table to be protected again", TIMEOUT, protected).await?;
     Ok(took)
 }
 

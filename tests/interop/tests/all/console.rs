@@ -3,7 +3,9 @@
 use anyhow::{Result, ensure};
 use std::path::Path;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Family, Peer, Permission, RowMutation, TableSpec, Timestamp, ValueType};
+use tidemark_client::{
+    Client, ClientOptions, Family, Peer, Permission, RowMutation, TableSpec, Timestamp, ValueType, Witness,
+};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions};
 use tidemark_interop::browser::Browser;
@@ -151,7 +153,11 @@ async fn readings(browser: &Browser, east: &Client) -> Result<()> {
 
 async fn broken_states(browser: &Browser, world: &mut World, east: &Client) -> Result<()> {
     browser.click("Overview").await?;
+    let witness = Witness::at(format!("file://{}/witness", world.root().display()));
+    east.admin().set_witness(TABLE, Some(witness)).await?;
+    browser.wait_text("td .ok", "Protected").await?;
     world.region("west")?.kill_all()?;
+    browser.wait_text("td .danger", "Not protected").await?;
     write_readings(east, "device-18").await?;
     browser
         .wait_text(".verdict.danger", "of writes to table telemetry")

@@ -242,8 +242,11 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
     for node in 0..demo.nodes().len() {
         promtool(&["check", "metrics"], &demo.scrape(node).await?)?;
     }
-    prometheus.wait_for_alerts(&[]).await?;
-    let fired = format!("count_over_time(ALERTS{{alertstate=\"firing\", alertname!~\"{OF_THE_MACHINE}\"}}[1h])");
+    // The demo has ended with a failover.
+    let failed_over = ["TidemarkFailedOver in east", "TidemarkFailedOver in west"];
+    prometheus.wait_for_alerts(&failed_over).await?;
+    let expected = format!("{OF_THE_MACHINE}|TidemarkFailedOver");
+    let fired = format!("count_over_time(ALERTS{{alertstate=\"firing\", alertname!~\"{expected}\"}}[1h])");
     assert_eq!(prometheus.query(&fired)?, Vec::<Value>::new());
 
     demo.kill(5);
@@ -253,13 +256,16 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
         "TidemarkNodeNotScraped in west",
         "TidemarkRedundancyLost in west",
     ];
-    prometheus.wait_for_alerts(&node_lost).await?;
+    prometheus
+        .wait_for_alerts(&[&failed_over[..], &node_lost].concat())
+        .await?;
 
     demo.kill(4);
     demo.kill(3);
     for alert in [
         "ALERTS{alertname='TidemarkRegionSilent', region='west'}",
         "ALERTS{alertname='TidemarkLinkDown', region='east', peer='west', table='telemetry'}",
+        "ALERTS{alertname='TidemarkTableUnprotected', region='east', table='telemetry'}",
         "ALERTS{alertname='TidemarkRpoHigh', region='east', peer='west', table='telemetry'}",
     ] {
         prometheus.wait_for_series(alert).await?;
