@@ -241,12 +241,12 @@ mod tests {
     async fn a_term_has_one_winner() {
         let ((fake, stores), mut term) = (stores(Flaw::None), term(1, TermPhase::Closing));
         term.witness.store_id = stores.set_up("url", 1).await.unwrap();
-        assert_eq!(stores.set_up("url", 2).await.unwrap(), term.witness.store_id);
         for flaw in [Flaw::LosesResponses, Flaw::None] {
             *fake.1.lock() = flaw;
             assert!(stores.contend("h", &term, "east").await.unwrap());
             assert!(!stores.contend("h", &term, "west").await.unwrap(), "two winners");
         }
+        assert_eq!(stores.set_up("url", 2).await.unwrap(), term.witness.store_id);
         for flaw in [Flaw::Full, Flaw::IgnoresCondition, Flaw::None] {
             *fake.1.lock() = flaw;
             assert_eq!(
