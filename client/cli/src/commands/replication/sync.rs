@@ -105,8 +105,12 @@ pub(super) async fn enable(enable: Enable, context: &Context) -> Result<()> {
     let admin = context.admin_with_timeout(context.timeout_or(START_TIMEOUT)).await?;
     let (table, peer) = (&enable.link.table, resolve_peer(&admin, &enable.link, false).await?);
     let options = LinkOptions::from(enable.options).mode(enable.mode.map(tidemark_client::ReplicationMode::from));
+    let before = admin.get_table(table).await;
     let outcome = admin.enable_replication_with(table, &peer, options).await?;
     print_warnings(&outcome.warnings);
+    if before.is_ok_and(|info| info.history_window.is_some() && !info.peers.contains(&peer)) {
+        eprintln!("warning: the history of {table} starts again with this link, so earlier deletes cannot be undone");
+    }
     let mut fields = vec![
         ("table", table.as_str().into()),
         ("peer", peer.as_str().into()),
