@@ -42,6 +42,9 @@ impl Replicator {
         if ours.epoch != assessed_epoch {
             assessment = self.assess_failover(table).await?;
         }
+        if record.term().is_some_and(|term| term.phase == TermPhase::Closing) {
+            self.inner.protector.leases.check_standby_lapsed(record.id)?;
+        }
         let doubt = doubt(&view, record, &responded, owners.started_ms);
         let is_needed =
             ours.owner != view.region || !record.state(view.region).allows(CopyUse::Read) || doubt.is_some();
@@ -204,7 +207,7 @@ fn doubt(
         let risk = format!("neither {standby} nor the witness confirms that {here} still owns table {name}");
         return Some((
             risk,
-            format!("restore one of them, or make sure that {standby} has been down for 30 s"),
+            format!("restore one of them, or make sure that {standby} is down"),
         ));
     }
     let silent = table.links.keys().find(|peer| !responded.contains(*peer))?;

@@ -15,6 +15,8 @@ use tidemark_tablet::Tablet;
 
 /// How long a committed write waits for the next lease or the end of the term. Either saves the client a doubt.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// A standby takes over for 30 s after its last contact, and its request to the witness then takes up to 5 s.
+const STANDBY_LAPSE: Duration = Duration::from_secs(40);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A reading of both clocks. The monotonic clock may stand still while a machine is suspended.
@@ -36,6 +38,7 @@ pub struct Admitted {
 /// The leases of one node.
 pub(crate) struct Leases {
     clock: SharedClock,
+    started: Duration,
     /// The standby and the epoch of each table's latest lease, and when it was requested.
     tables: RwLock<BTreeMap<TableId, (RegionId, u32, Reading)>>,
 }
@@ -43,6 +46,7 @@ pub(crate) struct Leases {
 impl Leases {
     pub(super) fn new(clock: SharedClock) -> Leases {
         Leases {
+            started: clock.monotonic(),
             clock,
             tables: RwLock::default(),
         }
@@ -62,6 +66,25 @@ impl Leases {
 
     pub(super) fn retain(&self, is_kept: impl Fn(&TableId) -> bool) {
         self.tables.write().retain(|table, _| is_kept(table));
+    }
+
+    /// Fails with `FAILOVER_UNSAFE` while a standby that is only frozen could wake up and take over. An operator must
+    /// not let the owner continue without the witness until then.
+    pub(crate) fn check_standby_lapsed(&self, table: TableId) -> Result<()> {
+        let heard = self
+            .tables
+            .read()
+            .get(&table)
+            .map_or(self.started, |(.., from)| from.monotonic);
+        let Some(left) = (heard + STANDBY_LAPSE).checked_sub(self.clock.monotonic()) else {
+            return Ok(());
+        };
+        let message = "the standby could still return and take over, and both regions would then take writes";
+        let action = format!(
+            "restore the link or the witness, or repeat the command in {} s",
+            left.as_secs() + 1
+        );
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, message).action(action))
     }
 
     /// Fails with `WRITES_FENCED` if writes of this kind need a lease under `schema`, and this node has none.
@@ -192,5 +215,10 @@ mod tests {
         leases.renew(table, west, 7, leases.now());
         clock.set_micros(60_000_000);
         assert!(!holds(), "the lease outlasts a suspension");
+
+        clock.advance(STANDBY_LAPSE);
+        assert!(leases.check_standby_lapsed(table).is_err());
+        clock.advance(LEASE);
+        assert!(leases.check_standby_lapsed(table).is_ok());
     }
 }
