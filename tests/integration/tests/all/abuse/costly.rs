@@ -31,7 +31,9 @@ const FLIGHT: &str = "/arrow.flight.protocol.FlightService/";
 /// The gRPC codes of a node that is busy: DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE.
 const BUSY: [u8; 3] = [4, 8, 14];
 /// How a conditional write fails on a machine that is busy with other tests.
-const OUT_OF_TIME: [&str; 2] = ["may read its row for at most", "the proposal timed out"];
+const OUT_OF_TIME: &str = "the proposal timed out";
+/// A conditional write was accepted and has used all its time, which is the most that one can cost.
+const BUDGET_SPENT: &str = "may read its row for at most";
 
 struct Bystander {
     victim: Victim,
@@ -84,16 +86,17 @@ impl Bystander {
         }
     }
 
-    /// Repeats a request until the node has served it, which shows that it is legal.
+    /// Repeats a request until the node has run it, which shows that it is legal.
     async fn survive_legal(&self, path: &str, messages: &[Vec<u8>]) -> Result<()> {
         for _ in 0..20 {
             let statuses = self.survive(path, messages).await?;
-            if statuses.iter().any(|(code, _)| *code == 0) {
+            if statuses
+                .iter()
+                .any(|(code, message)| *code == 0 || message.contains(BUDGET_SPENT))
+            {
                 return Ok(());
             }
-            let is_busy = |(code, message): &(u8, String)| {
-                BUSY.contains(code) || OUT_OF_TIME.iter().any(|text| message.contains(text))
-            };
+            let is_busy = |(code, message): &(u8, String)| BUSY.contains(code) || message.contains(OUT_OF_TIME);
             ensure!(statuses.iter().all(is_busy), "{path}: {statuses:?}");
         }
         bail!("{path} is never served")
