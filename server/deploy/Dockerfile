@@ -1,6 +1,6 @@
-# From the root of the repository: docker build --file server/deploy/Dockerfile --tag tidemark:0.0.0 .
+# From the root of the repository: docker build --file server/deploy/Dockerfile --tag tidemark:0.1.0 .
 
-FROM rust:1-trixie AS build
+FROM rust:1.95.0-trixie AS build
 WORKDIR /source
 COPY . .
 # Links RocksDB statically, so that the image needs only the binaries.

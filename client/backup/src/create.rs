@@ -167,8 +167,12 @@ pub(crate) fn choose_base<'a>(
         notes.push(format!("this is a full backup, because {file} {problem}"));
         return None;
     }
-    if newest.state == State::Partial {
-        notes.push(format!("this is a full backup, because {} is partial", newest.id));
+    if newest.state != State::Complete {
+        notes.push(format!(
+            "this is a full backup, because {} is {}",
+            newest.id,
+            newest.state.name()
+        ));
         return None;
     }
     if newest.chain.len() + 1 >= chain_max {

@@ -16,6 +16,12 @@ pub enum BackupError {
         /// What is wrong, such as `is missing`.
         problem: String,
     },
+    /// A file of a backup is intact, and another release wrote it (INV-119).
+    #[error("VERSION_UNSUPPORTED: backup file {file} has a format that this release does not know")]
+    Unsupported {
+        /// The file's URL or path.
+        file: String,
+    },
     /// The location could not be read or written. This says nothing about the backups in it.
     #[error("cannot access {file}: {cause}")]
     Store {
@@ -61,6 +67,7 @@ impl BackupError {
                 "replace the file from a copy, or use a backup that tidemark backup verify accepts; \
                  take a new one with tidemark backup create"
             }
+            BackupError::Unsupported { .. } => "keep the backup, and use the release of tidemark that took it",
             BackupError::Store { .. } => {
                 "check the location, its free space, and the AWS_*, AZURE_* or GOOGLE_* environment variables"
             }

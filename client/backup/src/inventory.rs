@@ -22,6 +22,11 @@ pub enum State {
     Running,
     /// It has no manifest, and has failed or stopped.
     Incomplete,
+    /// Another release took it, or is taking it.
+    Unsupported {
+        /// The file that this release cannot read.
+        file: String,
+    },
     /// It has a manifest, but cannot be restored.
     Damaged {
         /// The first file that is missing or damaged. It may belong to an earlier backup of the chain.
@@ -39,6 +44,7 @@ impl State {
             State::Partial => "partial",
             State::Running => "running",
             State::Incomplete => "incomplete",
+            State::Unsupported { .. } => "unsupported",
             State::Damaged { .. } => "damaged",
         }
     }
@@ -73,6 +79,7 @@ impl Backup {
     pub fn complete(&self) -> Result<&Manifest> {
         match (&self.state, &self.manifest) {
             (State::Complete | State::Partial, Some(manifest)) => Ok(manifest),
+            (State::Unsupported { file }, _) => Err(BackupError::Unsupported { file: file.clone() }),
             (State::Damaged { file, problem }, _) => Err(BackupError::Damaged {
                 file: file.clone(),
                 problem: problem.clone(),
@@ -89,6 +96,7 @@ impl Backup {
 fn damage(error: BackupError) -> Result<State> {
     match error {
         BackupError::Damaged { file, problem } => Ok(State::Damaged { file, problem }),
+        BackupError::Unsupported { file } => Ok(State::Unsupported { file }),
         other => Err(other),
     }
 }
@@ -123,7 +131,7 @@ pub(crate) async fn list_at(
         }
         let flaw = |id: &BackupId| match backups.iter().find(|other| other.id == *id).map(|other| &other.state) {
             Some(State::Complete) => None,
-            Some(damaged @ State::Damaged { .. }) => Some(Ok(damaged.clone())),
+            Some(flawed @ (State::Damaged { .. } | State::Unsupported { .. })) => Some(Ok(flawed.clone())),
             _ => Some(damage(store.damaged(id, MANIFEST, "is missing"))),
         };
         let found = backups[at].chain.iter().find_map(flaw);
@@ -154,8 +162,10 @@ fn sort(backups: &mut [Backup]) {
 
 /// Prefers the lease, which is small.
 async fn history_of(store: &Store, id: &BackupId) -> Result<Option<String>> {
-    if let (Some(lease), _) = Lease::load(store, id, 0).await? {
-        return Ok(Some(lease.source.history));
+    match Lease::load(store, id, 0).await {
+        Ok((Some(lease), _)) => return Ok(Some(lease.source.history)),
+        Ok(_) => {}
+        Err(error) => return damage(error).map(|_| None),
     }
     match Manifest::load(store, id).await {
         Ok(manifest) => Ok(manifest.map(|manifest| manifest.source.history)),
@@ -190,7 +200,13 @@ async fn inspect(store: &Store, id: BackupId, now_ms: i64) -> Result<Option<Back
         Some(manifest) => (Some(manifest.source.clone()), manifest.sequence, manifest.chain.clone()),
         None => {
             // The lease is written first, and read after the other files. If it is missing, a prune has removed it.
-            let (lease, is_held) = Lease::load(store, &id, now_ms).await?;
+            let (lease, is_held) = match Lease::load(store, &id, now_ms).await {
+                Ok(loaded) => loaded,
+                Err(error) => {
+                    state = damage(error)?;
+                    (None, false)
+                }
+            };
             if state == State::Incomplete && is_held {
                 state = State::Running;
             }

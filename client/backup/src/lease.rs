@@ -40,7 +40,10 @@ impl Lease {
         let Some((bytes, modified_ms)) = store.get(id, LEASE).await? else {
             return Ok((None, false));
         };
-        let lease = open::<Lease>(&bytes).ok();
+        let lease = match open::<Lease>(&bytes) {
+            Err(why @ crate::manifest::Unreadable::Unsupported) => return Err(why.of_file(store, id, LEASE)),
+            opened => opened.ok(),
+        };
         let is_held = now_ms - modified_ms < LEASE_MS && lease.as_ref().is_none_or(|lease| !lease.released);
         Ok((lease, is_held))
     }

@@ -214,7 +214,10 @@ impl Manifest {
         let Some((bytes, _)) = store.get(id, MANIFEST).await? else {
             return Ok(None);
         };
-        let manifest: Manifest = open(&bytes).map_err(|problem| store.damaged(id, MANIFEST, problem))?;
+        let manifest: Manifest = open(&bytes).map_err(|why| why.of_file(store, id, MANIFEST))?;
+        if manifest.families.iter().any(|family| family.settings().is_none()) {
+            return Err(Unreadable::Unsupported.of_file(store, id, MANIFEST));
+        }
         if manifest.id != *id {
             return Err(store.damaged(id, MANIFEST, format!("belongs to backup {}", manifest.id)));
         }
@@ -237,7 +240,7 @@ impl Manifest {
     /// Reads the index of one of this backup's parts.
     pub(crate) async fn index(&self, store: &Store, part: &Part) -> Result<Index> {
         let bytes = store.read(&self.id, &part.index).await?;
-        let index: Index = open(&bytes).map_err(|problem| store.damaged(&self.id, &part.index.name, problem))?;
+        let index: Index = open(&bytes).map_err(|why| why.of_file(store, &self.id, &part.index.name))?;
         if part.rows.is_covered_by(index.newest().iter().map(|piece| &piece.rows)) {
             Ok(index)
         } else {
@@ -281,19 +284,42 @@ pub(crate) fn frame_checked(json: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// The inverse of [`encode_checked`]. The error completes a sentence about the file.
-pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, String> {
+/// Why a file cannot be opened.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Unreadable {
+    /// The text completes a sentence about the file.
+    Damaged(String),
+    /// Its checksum is valid, and its format or one of its fields is unknown.
+    Unsupported,
+}
+
+impl Unreadable {
+    pub(crate) fn of_file(self, store: &Store, id: &BackupId, name: &str) -> BackupError {
+        match self {
+            Unreadable::Damaged(problem) => store.damaged(id, name, problem),
+            Unreadable::Unsupported => BackupError::Unsupported {
+                file: format!("{}/{id}/{name}", store.url()),
+            },
+        }
+    }
+}
+
+/// The inverse of [`encode_checked`].
+pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, Unreadable> {
     let split = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
     let (header, json) = split.unwrap_or_default();
-    match header.split(' ').collect::<Vec<_>>()[..] {
-        ["tidemark-backup", format, sum] if sum == checksum(json.as_bytes()) => {
-            if format == FORMAT.to_string() {
-                serde_json::from_str(json).map_err(|error| format!("is malformed: {error}"))
-            } else {
-                Err(format!("has format {format}, which this release cannot read"))
-            }
-        }
-        _ => Err("does not match its checksum".to_owned()),
+    let format = match header.split(' ').collect::<Vec<_>>()[..] {
+        ["tidemark-backup", format, sum] if sum == checksum(json.as_bytes()) => format.parse::<u32>().ok(),
+        _ => None,
+    };
+    let format = format.ok_or_else(|| Unreadable::Damaged("does not match its checksum".to_owned()))?;
+    // A restore that skipped a field could build another table than the one that was backed up.
+    let mut is_known = format == FORMAT;
+    let value = serde_ignored::deserialize(&mut serde_json::Deserializer::from_str(json), |_| is_known = false);
+    match value {
+        _ if !is_known => Err(Unreadable::Unsupported),
+        Err(error) if error.to_string().starts_with("unknown variant") => Err(Unreadable::Unsupported),
+        value => value.map_err(|error| Unreadable::Damaged(format!("is malformed: {error}"))),
     }
 }
 

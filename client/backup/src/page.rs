@@ -13,6 +13,7 @@
 use crate::error::{self, blocking};
 use crate::id::BackupId;
 use crate::manifest::FileRef;
+use crate::manifest::Unreadable;
 use crate::store::Store;
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
@@ -176,7 +177,10 @@ impl Page {
     pub(crate) async fn read(store: &Store, id: &BackupId, page: &FileRef) -> error::Result<Page> {
         let bytes = store.read(id, page).await?;
         let opened = blocking(move || Page::open(&bytes)).await?;
-        opened.map_err(|error| store.damaged(id, &page.name, format!("has {error}")))
+        opened.map_err(|error| match error {
+            Malformed::NEWER => Unreadable::Unsupported.of_file(store, id, &page.name),
+            _ => store.damaged(id, &page.name, format!("has {error}")),
+        })
     }
 
     /// Decompresses a page. The cursor is before the first cell.
@@ -187,8 +191,10 @@ impl Page {
         read.map_err(|_| Malformed("not a Zstandard frame"))?;
         let bytes = Bytes::from(bytes);
         let mut r = Reader::new(&bytes);
-        if r.take(2)? != MAGIC {
-            return Err(Malformed("not a page of format 2"));
+        match r.array()? {
+            MAGIC => {}
+            [b'B', format] if format > MAGIC[1] => return Err(Malformed::NEWER),
+            _ => return Err(Malformed("not a page of format 2")),
         }
         let replaced = Replaced::read(&mut r)?;
         let mut stream = || {

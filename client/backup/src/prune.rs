@@ -46,6 +46,7 @@ fn lineage_of(backup: &Backup) -> Option<(&str, &str, u64)> {
 
 /// Decides what to remove from a listing. Fails if a named backup is absent, in use, or needed by another.
 pub fn plan_prune(backups: &[Backup], retention: &Retention) -> Result<PrunePlan> {
+    check_supported(backups)?;
     let wanted = match retention {
         Retention::Policy { newest, since_ms } => by_policy(backups, (*newest).max(1), *since_ms),
         Retention::AllExcept(ids) => all_except(backups, ids)?,
@@ -74,6 +75,14 @@ pub fn plan_prune(backups: &[Backup], retention: &Retention) -> Result<PrunePlan
         }
     }
     Ok(plan)
+}
+
+/// INV-119: a backup that this release cannot read may build on any other.
+fn check_supported(backups: &[Backup]) -> Result<()> {
+    let unsupported = backups
+        .iter()
+        .find(|backup| matches!(backup.state, State::Unsupported { .. }));
+    unsupported.map_or(Ok(()), |backup| backup.complete().map(drop))
 }
 
 fn by_policy(backups: &[Backup], newest: usize, since_ms: Option<i64>) -> Vec<&Backup> {
@@ -147,6 +156,10 @@ pub async fn prune(
     if remaining.filter(|backup| backup.state == State::Complete).count() < plan.relies_on.len() {
         let message = "nothing was removed, because a backup that was to remain has been removed or damaged";
         return Err(BackupError::rejected(message, "run it again"));
+    }
+    if table.is_some() {
+        // The table may have had another name.
+        check_supported(&list_at(store, None, None, now_ms).await?)?;
     }
     let allowed = plan_prune(&all, retention)?.remove;
     let is_doomed = |backup: &&Backup| allowed.contains(&backup.id) && plan.remove.contains(&backup.id);

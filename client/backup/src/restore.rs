@@ -187,13 +187,7 @@ pub(crate) fn table_spec(
     name: String,
 ) -> Result<TableSpec> {
     let families: Option<Vec<Family>> = manifest.families.iter().map(|family| family.settings()).collect();
-    let unknown = || {
-        store.damaged(
-            &manifest.id,
-            MANIFEST,
-            "has a family setting that this release does not know",
-        )
-    };
+    let unknown = || crate::manifest::Unreadable::Unsupported.of_file(store, &manifest.id, MANIFEST);
     let mut families = families.ok_or_else(unknown)?;
     for family in &mut families {
         family.ttl = family.ttl.filter(|_| !options.without_ttl);

@@ -6,6 +6,12 @@
 #[error("malformed bytes: {0}")]
 pub struct Malformed(pub &'static str);
 
+impl Malformed {
+    /// The input has a format number, a kind or a field that this release does not know. Behind a valid checksum, that
+    /// is no damage (INV-119).
+    pub const NEWER: Malformed = Malformed("it has a format that this release does not know");
+}
+
 /// A cursor over borrowed bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {

@@ -12,6 +12,7 @@
 //! | [`limits`] | the size limits of the data model |
 //! | [`error`], [`reason`] | the error type, its kinds and its machine-readable reasons |
 //! | [`names`] | validation of table, family, region and peer names |
+//! | [`version`] | cluster versions, which gate changes of formats |
 //! | [`hlc`] | a value of the hybrid logical clock |
 //! | [`commit_ts`] | the commit timestamp, which decides conflicts (R2) |
 //! | [`range`] | row ranges and timestamp ranges |
@@ -54,6 +55,7 @@ pub mod resume;
 pub mod row_entry;
 pub mod schema;
 pub mod value;
+pub mod version;
 
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, PointRef, PointShape, RowRef};
 pub use cells_hash::CellsHash;
@@ -69,3 +71,4 @@ pub use schema::{
     CopyState, CopyUse, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer,
 };
 pub use value::{ColumnTypes, Value, ValueType};
+pub use version::{ClusterVersion, TableVersions, VersionRange};

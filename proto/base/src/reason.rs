@@ -28,8 +28,11 @@ pub enum Reason {
     /// A request or response does not decode, or fails its checksum. Send it again. If it persists, check the network,
     /// and that both sides are Tidemark in compatible releases.
     MessageMalformed,
-    /// The other side does not implement the RPC, command or codec. Upgrade it.
+    /// The other side does not implement the RPC, field, command or codec. Upgrade it.
     Unsupported,
+    /// A node's release does not support the cluster version of its region, or intact data needs a newer release.
+    /// Keep the data, and run that release.
+    VersionUnsupported,
 
     // Limits
     /// A row key exceeds 4 KiB, a qualifier 16 KiB, a value 8 MiB, or a row mutation 16 MiB or 100,000 puts and

@@ -1383,6 +1383,22 @@ pub struct ReplicaSet {
     pub tablets: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeRequest {
+    /// Only checks and reports.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeResponse {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The cluster versions before and after. They are equal if no node supports a later one.
+    #[prost(uint32, tag = "2")]
+    pub from_version: u32,
+    #[prost(uint32, tag = "3")]
+    pub to_version: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmMoveRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmMoveResponse {}
@@ -1509,6 +1525,9 @@ pub struct ClusterStatusResponse {
     /// The node ID of the catalog's leader; 0 = none that reaches a quorum.
     #[prost(uint64, tag = "6")]
     pub catalog_leader: u64,
+    /// The formats that the region uses. Finalize raises it.
+    #[prost(uint32, tag = "7")]
+    pub cluster_version: u32,
 }
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2788,6 +2807,32 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.Cluster", "ClusterHealth"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends an upgrade: raises the cluster version by one, after which the previous release no longer starts. Fails with
+        /// VERSION_UNSUPPORTED while a node, running or not, lacks the new release. Without an upgrade it changes nothing.
+        pub async fn finalize(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinalizeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Cluster/Finalize",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Cluster", "Finalize"));
             self.inner.unary(req, path, codec).await
         }
         /// Confirms that the cluster has moved to its current addresses and is not a copy, which releases its links.

@@ -48,6 +48,8 @@ pub struct CatalogOptions {
     pub bootstrap_delay: Duration,
     /// The [`CatalogView::catalog_id`] that this node was given when it joined.
     pub joined: Option<String>,
+    /// The cluster version of the node's data directory.
+    pub version_gate: Arc<crate::VersionGate>,
 }
 
 /// This node's replica of the catalog. Clones share it.
@@ -73,7 +75,7 @@ impl Catalog {
             if is_log_purged {
                 crate::store::check_present(&dir)?;
             }
-            Machine::open(&dir, &expected)
+            Machine::open(&dir, &expected, options.version_gate)
         };
         let machine = tidemark_runtime::spawn_blocking(opening)
             .await

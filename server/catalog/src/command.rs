@@ -20,6 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::TabletId;
+use tidemark_base::{ClusterVersion, VersionRange};
 use tidemark_base::{FamilyId, NodeId, Precision, TableId, ValueType};
 
 /// How [`Command::MergeFamilies`] treats the given families.
@@ -126,6 +127,9 @@ pub enum Command {
         zone: String,
         /// The release that it runs, at most 128 bytes.
         version: String,
+        /// The cluster versions of that release, which must include that of the region.
+        #[serde(default, skip_serializing_if = "serde_adapter::is_default", with = "serde_adapter")]
+        supported: VersionRange,
         /// Its wall clock, in milliseconds since the Unix epoch.
         now_ms: u64,
         /// See [`crate::NodeRecord::incarnation`]; at most 64 bytes.
@@ -144,6 +148,9 @@ pub enum Command {
         zone: String,
         /// The release that it runs.
         version: String,
+        /// The cluster versions of that release, which must include that of the region.
+        #[serde(default, skip_serializing_if = "serde_adapter::is_default", with = "serde_adapter")]
+        supported: VersionRange,
         /// See [`crate::NodeRecord::incarnation`].
         incarnation: String,
     },
@@ -333,6 +340,16 @@ pub enum Command {
     ChangeAccess(AccessChange),
     /// Records an unsafe recovery.
     Recover(Recovery),
+    /// Raises the cluster version by one, for good. Rejected (`VERSION_UNSUPPORTED`) if a node does not support it.
+    Finalize(#[serde(with = "serde_adapter")] ClusterVersion),
+    /// Records that a peer has been finalized.
+    SetPeerVersion {
+        /// The peer.
+        peer: String,
+        /// The version that it has reached.
+        #[serde(with = "serde_adapter")]
+        version: ClusterVersion,
+    },
     /// A follower's read barrier. It is logged, as a no-op, only if the leader cannot obtain a read index.
     Barrier,
 }
@@ -372,6 +389,8 @@ impl Command {
             Command::ChangeTablet { .. } => "change_tablet",
             Command::ChangeAccess(_) => "change_access",
             Command::Recover(_) => "recover",
+            Command::Finalize(_) => "finalize",
+            Command::SetPeerVersion { .. } => "set_peer_version",
             Command::Barrier => "barrier",
         }
     }
@@ -408,6 +427,7 @@ pub(crate) struct BootstrapConfig {
     pub(crate) identity: Identity,
     /// Nodes that must have registered before the first table is placed.
     pub(crate) seeds: Vec<NodeId>,
+    pub(crate) version: ClusterVersion,
 }
 
 /// The response of apply: the outcome, and the resulting revision, which a follower waits for before it responds.

@@ -43,6 +43,7 @@ fn commands() {
                 version: "0.1".into(),
                 now_ms: 6,
                 incarnation: "life".into(),
+                supported: Default::default(),
             },
         ),
         proposed(

@@ -85,6 +85,7 @@ impl Executor {
         let bootstrap = matches!(command, Command::Bootstrap { .. }).then(|| BootstrapConfig {
             identity: self.identity.clone(),
             seeds: self.seeds.iter().copied().collect(),
+            version: tidemark_runtime::release::supported().newest,
         });
         Envelope {
             request: command.request_id().unwrap_or_else(|| self.fresh_request()),

@@ -23,11 +23,12 @@
 //! | `placement` | replica and leader placement for a new table |
 //! | `machine`, `store` | the Raft state machine and its state file |
 //! | `codec`, `serde_adapter` | the JSON formats |
+//! | `version_gate` | the cluster version of the node's data directory |
 //! | `leader_cache` | each group's last reported leader, for routing |
 //! | `limits` | size limits |
 //!
 //! To add a command, change `command`, add a file to `operation`, a golden example to `codec` and a case to the
-//! property test in `machine_tests.rs`. When you change a record, existing state files must remain readable.
+//! property test in `machine_tests.rs`. A new command or field needs a new cluster version.
 
 pub mod access;
 mod bootstrap;
@@ -59,6 +60,7 @@ mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod topology;
+mod version_gate;
 mod view;
 
 pub use catalog::{Catalog, CatalogOptions};
@@ -80,5 +82,7 @@ pub use record::{LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, R
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
+pub use store::check_format;
 pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};
+pub use version_gate::VersionGate;
 pub use view::CatalogView;

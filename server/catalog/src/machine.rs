@@ -4,6 +4,7 @@
 //! entries of the log only once a quorum confirms them, and until then the node would act on a view that it had left.
 //! The exception is a disk that rejects the file: the view is published anyway, so that a table can be dropped.
 
+use crate::VersionGate;
 use crate::codec;
 use crate::command::Response;
 use crate::operation::bootstrap;
@@ -15,6 +16,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tidemark_base::version::newer_data;
 use tidemark_base::{ErrorKind, Result};
 use tidemark_consensus::{
     AppliedState, ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, Entry, Payload, StateMachine,
@@ -67,11 +69,12 @@ pub(crate) struct Machine {
     durable_revision: u64,
     /// The error of a write with an unknown outcome. The next apply reports it, which stops this replica.
     poison: Option<String>,
+    gate: Arc<VersionGate>,
 }
 
 impl Machine {
     /// Loads the last flushed state. Fails if the file is corrupt or belongs to another cluster.
-    pub(crate) fn open(dir: &Path, identity: &Identity) -> Result<Machine> {
+    pub(crate) fn open(dir: &Path, identity: &Identity, gate: Arc<VersionGate>) -> Result<Machine> {
         store::prepare(dir)?;
         let (applied, state) = match store::load(dir)? {
             Some(stored) => (stored.applied, stored.state),
@@ -90,6 +93,7 @@ impl Machine {
             durable_revision: state.view.revision,
             state,
             poison: None,
+            gate,
         })
     }
 
@@ -100,10 +104,19 @@ impl Machine {
     fn apply_command(&mut self, bytes: &[u8]) -> std::result::Result<Response, StateMachineFault> {
         // Skipping an undecodable command would make this replica diverge permanently.
         let envelope = codec::decode_envelope(bytes).map_err(|malformed| {
-            StateMachineFault(format!("cannot decode a catalog command in the log: {malformed}"))
+            let message = format!("cannot decode a catalog command in the log: {malformed}");
+            StateMachineFault(if malformed.is_newer() {
+                newer_data(message).to_string()
+            } else {
+                message
+            })
         })?;
         let response = self.state.execute(&envelope);
         self.check_identity()?;
+        if let Err(error) = self.gate.admit(self.state.view.version) {
+            self.poison = Some(error.to_string());
+            self.check_poison()?;
+        }
         tracing::debug!(
             name = envelope.command.name(),
             revision = response.revision,

@@ -34,6 +34,7 @@ fn envelope(request: u8, command: Command) -> Envelope {
     let bootstrap = matches!(command, Command::Bootstrap { .. }).then(|| BootstrapConfig {
         identity: identity(),
         seeds: vec![NodeId(1)],
+        version: Default::default(),
     });
     Envelope {
         request: RequestId([request; 16]),
@@ -74,6 +75,7 @@ fn register(id: u64, zone: &str) -> Command {
         version: "1".into(),
         now_ms: 1,
         incarnation: String::new(),
+        supported: Default::default(),
     }
 }
 
@@ -300,14 +302,14 @@ proptest! {
     ) {
         let home = tempfile::tempdir().unwrap();
         let log = log(commands);
-        let mut steady = Machine::open(&home.path().join("steady"), &identity()).unwrap();
+        let mut steady = Machine::open(&home.path().join("steady"), &identity(), Arc::default()).unwrap();
         let (mut responses, mut seen) = (Vec::new(), BTreeSet::new());
         for entry in &log {
             responses.extend(steady.apply(vec![entry.clone()]).unwrap());
             check(&steady.state, &mut seen);
         }
         let mut dir = home.path().join("faulty");
-        let mut faulty = Machine::open(&dir, &identity()).unwrap();
+        let mut faulty = Machine::open(&dir, &identity(), Arc::default()).unwrap();
         let mut runs = runs.into_iter().enumerate();
         loop {
             let next = faulty.applied().unwrap().position.map_or(0, |p| p.index as usize + 1);
@@ -320,14 +322,14 @@ proptest! {
                     faulty.request_flush();
                 }
                 let (durable, view) = (faulty.durable_index(), faulty.published().view());
-                faulty = Machine::open(&dir, &identity()).unwrap();
+                faulty = Machine::open(&dir, &identity(), Arc::default()).unwrap();
                 prop_assert_eq!(faulty.published().view(), view, "INV-94");
                 prop_assert_eq!(faulty.applied().unwrap().position.map_or(0, |p| p.index), durable);
             } else if fault == 3 {
                 let checkpoint = home.path().join(format!("checkpoint-{turn}"));
                 let promised = faulty.checkpoint()(&checkpoint).unwrap();
                 dir = home.path().join(format!("replacement-{turn}"));
-                let mut replacement = Machine::open(&dir, &identity()).unwrap();
+                let mut replacement = Machine::open(&dir, &identity(), Arc::default()).unwrap();
                 prop_assert_eq!(replacement.install(&checkpoint).unwrap(), promised);
                 let view = replacement.published().view();
                 prop_assert_eq!(&*view, &faulty.state.view);
@@ -347,7 +349,7 @@ proptest! {
 #[test]
 fn barriers_do_not_trigger_a_flush() {
     let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let mut machine = Machine::open(home.path(), &identity(), Arc::default()).unwrap();
     let barriers = (0..=u8::MAX).map(|request| (request, Command::Barrier)).collect();
     let log = log(barriers);
     machine.apply(log[..3].to_vec()).unwrap();
@@ -360,7 +362,7 @@ fn barriers_do_not_trigger_a_flush() {
 fn a_view_that_was_not_flushed_is_published_and_flushed_later() {
     let home = tempfile::tempdir().unwrap();
     let (dir, away) = (home.path().join("catalog"), home.path().join("away"));
-    let mut machine = Machine::open(&dir, &identity()).unwrap();
+    let mut machine = Machine::open(&dir, &identity(), Arc::default()).unwrap();
     let revoke = Command::ChangeAccess(AccessChange::RevokeCertificate([9; 32]));
     let log = log(vec![(1, revoke), (2, Command::Barrier)]);
     std::fs::rename(&dir, &away).unwrap();
@@ -369,25 +371,33 @@ fn a_view_that_was_not_flushed_is_published_and_flushed_later() {
     assert!(view.access.is_certificate_revoked(&[9; 32], false) && machine.durable_index() == 0);
     std::fs::rename(&away, &dir).unwrap();
     machine.apply(log[4..].to_vec()).unwrap();
-    assert_eq!(Machine::open(&dir, &identity()).unwrap().published().view(), view);
+    assert_eq!(
+        Machine::open(&dir, &identity(), Arc::default())
+            .unwrap()
+            .published()
+            .view(),
+        view
+    );
 }
 
 #[test]
 fn another_clusters_state_is_rejected() {
     let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let mut machine = Machine::open(home.path(), &identity(), Arc::default()).unwrap();
     machine.apply(log(Vec::new())).unwrap();
     machine.request_flush();
     let other = Identity {
         region: RegionId(2),
         ..identity()
     };
-    let error = Machine::open(home.path(), &other).map(|_| ()).unwrap_err();
+    let error = Machine::open(home.path(), &other, Arc::default())
+        .map(|_| ())
+        .unwrap_err();
     assert_eq!(error.reason(), Reason::WrongCluster);
     assert!(error.to_string().contains("catalog.json"), "{error}");
     let checkpoint = home.path().join("checkpoint");
     machine.checkpoint()(&checkpoint).unwrap();
-    let mut foreign = Machine::open(&home.path().join("foreign"), &other).unwrap();
+    let mut foreign = Machine::open(&home.path().join("foreign"), &other, Arc::default()).unwrap();
     assert!(foreign.install(&checkpoint).is_err());
     assert!(
         foreign.apply(log(Vec::new())).is_err(),
@@ -398,7 +408,7 @@ fn another_clusters_state_is_rejected() {
 #[test]
 fn an_unreadable_command_stops_the_replica() {
     let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let mut machine = Machine::open(home.path(), &identity(), Arc::default()).unwrap();
     let fault = machine.apply(vec![entry(0, Payload::Command(Bytes::from_static(b"{}")))]);
     assert!(fault.unwrap_err().to_string().contains("cannot decode"));
 }
@@ -406,7 +416,7 @@ fn an_unreadable_command_stops_the_replica() {
 #[test]
 fn a_corrupt_state_file_is_rejected_by_name() {
     let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let mut machine = Machine::open(home.path(), &identity(), Arc::default()).unwrap();
     machine.apply(log(Vec::new())).unwrap();
     machine.request_flush();
     let path = store::path(home.path());
@@ -414,7 +424,9 @@ fn a_corrupt_state_file_is_rejected_by_name() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 4;
     std::fs::write(&path, bytes).unwrap();
-    let error = Machine::open(home.path(), &identity()).map(|_| ()).unwrap_err();
+    let error = Machine::open(home.path(), &identity(), Arc::default())
+        .map(|_| ())
+        .unwrap_err();
     assert_eq!(error.kind(), tidemark_base::ErrorKind::Corruption);
     assert!(error.object_name().ends_with("catalog.json"), "{error}");
 }
@@ -423,7 +435,7 @@ fn a_corrupt_state_file_is_rejected_by_name() {
 fn an_uncertain_write_poisons_and_a_rejected_one_does_not() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("catalog");
-    let mut machine = Machine::open(&dir, &identity()).unwrap();
+    let mut machine = Machine::open(&dir, &identity(), Arc::default()).unwrap();
     let log = log(vec![(1, Command::Barrier)]);
     machine.apply(log[..2].to_vec()).unwrap();
     // Without the directory the new file cannot be written, and the old state is untouched.
@@ -442,7 +454,7 @@ fn an_uncertain_write_poisons_and_a_rejected_one_does_not() {
 fn a_failed_checkpoint_or_install_changes_nothing_and_can_be_retried() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("catalog");
-    let mut machine = Machine::open(&dir, &identity()).unwrap();
+    let mut machine = Machine::open(&dir, &identity(), Arc::default()).unwrap();
     let log = log(vec![(1, Command::Barrier)]);
     machine.apply(log[..2].to_vec()).unwrap();
     // A directory that cannot be created, as on a full disk.
@@ -456,7 +468,7 @@ fn a_failed_checkpoint_or_install_changes_nothing_and_can_be_retried() {
     let promised = machine.checkpoint()(&checkpoint).unwrap();
 
     let other = home.path().join("other");
-    let mut follower = Machine::open(&other, &identity()).unwrap();
+    let mut follower = Machine::open(&other, &identity(), Arc::default()).unwrap();
     let away = home.path().join("away");
     std::fs::rename(&other, &away).unwrap();
     assert!(matches!(

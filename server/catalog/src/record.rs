@@ -19,6 +19,7 @@ use tidemark_base::{
     CopyUse, Error, ErrorKind, FamilyId, NodeId, Precision, Reason, RegionId, ReplicationMode, Result, SyncRound,
     TableId, TableSchema, WriteKind,
 };
+use tidemark_base::{TableVersions, VersionRange};
 
 /// The next step for a node whose identity or data is unusable.
 pub const REJOIN_ACTION: &str = "to rejoin as a new node, move the data directory away, remove node.id from the \
@@ -56,6 +57,9 @@ pub struct NodeRecord {
     pub zone: String,
     /// The release that it runs.
     pub version: String,
+    /// The cluster versions of that release.
+    #[serde(default, skip_serializing_if = "is_default", with = "serde_adapter")]
+    pub supported: VersionRange,
     /// When the registration last changed, in milliseconds since the Unix epoch by the node's own clock.
     pub registered_ms: u64,
     /// A random id created with the node's data directory and stored in it. A node with the same id but another
@@ -296,6 +300,9 @@ pub struct TableRecord {
     /// This region's state of automatic failover.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protection: Protection,
+    /// The formats that its tablets may use.
+    #[serde(default, skip_serializing_if = "is_default", with = "serde_adapter")]
+    pub versions: TableVersions,
 }
 
 impl TableRecord {
@@ -352,6 +359,7 @@ impl TableRecord {
                 .owner()
                 .map(|ours| ours.writer(may_write(ours.mode) && !self.is_yielding())),
             lease: self.lease_rule(region),
+            versions: self.versions,
             max_future_micros: self.max_future_micros,
             precision: self.precision,
             history_ms: NonZeroU64::new(self.history_micros.unsigned_abs() / 1_000),

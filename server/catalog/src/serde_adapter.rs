@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tidemark_base::column_types::AddedType;
 use tidemark_base::schema::{Compression, Layout, Precision};
+use tidemark_base::{ClusterVersion, TableVersions, VersionRange};
 use tidemark_base::{ColumnTypes, FamilyId, NodeId, RegionId, ReplicationMode, TableId, TabletId, ValueType};
 
 /// `Serialize` and `Deserialize` for a foreign type.
@@ -101,12 +102,32 @@ macro_rules! adapt {
     };
 }
 
-adapt!(ids: FamilyId, NodeId, RegionId, TableId, TabletId);
+adapt!(ids: ClusterVersion, FamilyId, NodeId, RegionId, TableId, TabletId);
 adapt!(Compression => CompressionJson);
 adapt!(Layout => LayoutJson);
 adapt!(Precision => PrecisionJson);
 adapt!(ReplicationMode => ModeJson);
 adapt!(ValueType => ValueTypeJson);
+adapt!(TableVersions => TableVersionsJson);
+adapt!(VersionRange => VersionRangeJson);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "TableVersions")]
+struct TableVersionsJson {
+    #[serde(with = "self")]
+    local: ClusterVersion,
+    #[serde(with = "self")]
+    shared: ClusterVersion,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "VersionRange")]
+struct VersionRangeJson {
+    #[serde(with = "self")]
+    oldest: ClusterVersion,
+    #[serde(with = "self")]
+    newest: ClusterVersion,
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "ReplicationMode", rename_all = "snake_case")]

@@ -12,11 +12,14 @@ use crate::codec::Stored;
 use crate::state::CatalogState;
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read};
+use std::num::NonZeroU32;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use tidemark_base::version::newer_data;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_consensus::AppliedState;
 use tidemark_runtime::fs::{ReplaceError, replace_file};
+use tidemark_runtime::release;
 
 /// The document's name in its directory.
 const FILE: &str = "catalog.json";
@@ -46,10 +49,26 @@ pub(crate) fn load(dir: &Path) -> Result<Option<Stored>> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)
         .map_err(|error| io_error(&path, "read", &error))?;
-    let json = checked(&bytes).map_err(|message| corrupt(&path, message.to_owned()))?;
-    Stored::decode(json)
-        .map(Some)
-        .map_err(|malformed| corrupt(&path, malformed.to_string()))
+    let (format, json) = checked(&bytes).map_err(|message| corrupt(&path, message.to_owned()))?;
+    let newer = |why: String| newer_data(format!("{} is from a newer release: {why}", path.display()));
+    if format.get() > 1 {
+        return Err(newer(format!("it has format {format}")));
+    }
+    let stored = match Stored::decode(json) {
+        Err(malformed) if malformed.is_newer() => return Err(newer(malformed.0)),
+        stored => stored.map_err(|malformed| corrupt(&path, malformed.0))?,
+    };
+    release::supported().check(path.display(), stored.state.view.version)?;
+    Ok(Some(stored))
+}
+
+/// Fails with `VERSION_UNSUPPORTED` if the catalog in `dir` needs another release. Changes no file, and leaves other
+/// problems to [`crate::Catalog::start`].
+pub fn check_format(dir: &Path) -> Result<()> {
+    match load(dir) {
+        Err(error) if error.reason() == Reason::VersionUnsupported => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Fails if the file is missing. Once the log has been purged, it cannot rebuild the state (INV-05).
@@ -89,15 +108,14 @@ fn document(json: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Verifies the header and returns the JSON after it.
-fn checked(bytes: &[u8]) -> std::result::Result<&[u8], &'static str> {
+/// Verifies the header and returns its format and the JSON after it.
+fn checked(bytes: &[u8]) -> std::result::Result<(NonZeroU32, &[u8]), &'static str> {
     let head = &bytes[..bytes.len().min(HEADER_BYTES_MAX)];
     let end = head.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
     let header = std::str::from_utf8(&bytes[..end]).map_err(|_| "its header is not text")?;
     let rest = header.strip_prefix("tidemark-catalog ").ok_or("it is not a catalog")?;
-    let rest = rest
-        .strip_prefix("1 crc32c=")
-        .ok_or("its format is not 1: a newer release wrote it")?;
+    let (format, rest) = rest.split_once(" crc32c=").ok_or("its header has no checksum")?;
+    let format = format.parse().map_err(|_| "its format is not a number")?;
     let (sum, length) = rest.split_once(" bytes=").ok_or("its header is truncated")?;
     let sum = u32::from_str_radix(sum, 16).map_err(|_| "its checksum is not a number")?;
     let length: usize = length.parse().map_err(|_| "its length is not a number")?;
@@ -108,7 +126,7 @@ fn checked(bytes: &[u8]) -> std::result::Result<&[u8], &'static str> {
     if crc32c::crc32c(json) != sum {
         return Err("its checksum does not match");
     }
-    Ok(json)
+    Ok((format, json))
 }
 
 fn corrupt(path: &Path, message: String) -> Error {

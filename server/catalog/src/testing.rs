@@ -28,7 +28,11 @@ impl Default for CatalogModel {
         let (cluster_id, seeds) = ("id".into(), Vec::new());
         let bootstrapped = model.apply(
             Command::Bootstrap { cluster_id },
-            Some(BootstrapConfig { identity, seeds }),
+            Some(BootstrapConfig {
+                identity,
+                seeds,
+                version: Default::default(),
+            }),
         );
         bootstrapped.expect("an empty catalog can be bootstrapped");
         model

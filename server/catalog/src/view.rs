@@ -5,6 +5,7 @@ use crate::record::{NodeRecord, PeerRecord, TableRecord};
 use crate::topology::TabletRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tidemark_base::ClusterVersion;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 
 /// The first tablet id. A tablet's Raft group has the tablet's id, and group 1 is the catalog.
@@ -23,6 +24,10 @@ pub struct CatalogView {
     pub region_name: String,
     /// This region's ID.
     pub region: RegionId,
+    /// The formats that this region may use.
+    pub version: ClusterVersion,
+    /// The versions that peers are known to have reached, if above the first.
+    pub(crate) peer_versions: BTreeMap<String, ClusterVersion>,
     /// Nodes that have registered.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Nodes that were removed permanently.

@@ -156,6 +156,7 @@ impl Cluster {
             initial_voters: self.seeds.clone(),
             bootstrap_delay: std::time::Duration::ZERO,
             joined: None,
+            version_gate: Default::default(),
         });
         let catalog = catalog.await.unwrap();
         self.wires.catalogs.lock().insert(node, catalog);
@@ -227,6 +228,7 @@ fn register(node: u64) -> Command {
         version: "0.1.0".into(),
         now_ms: 1,
         incarnation: format!("incarnation of {node}"),
+        supported: Default::default(),
     }
 }
 

@@ -103,6 +103,6 @@ pub(crate) fn payload_from(code: u8, bytes: Bytes) -> Result<Payload, Malformed>
         0 if bytes.is_empty() => Ok(Payload::Blank),
         1 => Ok(Payload::Command(bytes)),
         2 => Ok(Payload::Membership(bytes)),
-        _ => Err(Malformed("payload kind")),
+        _ => Err(Malformed::NEWER),
     }
 }

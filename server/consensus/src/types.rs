@@ -142,7 +142,7 @@ impl AppliedState {
     pub fn decode(bytes: &[u8]) -> Result<AppliedState, Malformed> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != APPLIED_STATE_VERSION {
-            return Err(Malformed("applied state version"));
+            return Err(Malformed::NEWER);
         }
         let flags = reader.u8()?;
         if flags > 3 {

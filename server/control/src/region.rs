@@ -14,6 +14,8 @@ pub struct LeadingGroup {
     pub group: GroupId,
     /// The leader's term.
     pub term: u64,
+    /// The index of the last entry that it has applied.
+    pub applied: u64,
     /// Size of the replica on disk.
     pub disk_bytes: u64,
     /// The voters, ascending; during a membership change, the old and the new ones.

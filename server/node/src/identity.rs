@@ -1,7 +1,8 @@
 //! Ownership of the data directory: a lock admits one process, and an identity file binds it to one node permanently.
 //!
 //! ```text
-//! identity.json := { format, cluster, region, region_id, node, zone, catalog_id, incarnation, log_begun }
+//! identity.json := { format, cluster_version, cluster, region, region_id, node, zone, catalog_id, incarnation,
+//!                    log_begun }
 //! ```
 //! `incarnation` is a random id created with the directory. Other nodes reject a node that returns with its old id but
 //! another incarnation. `log_begun` is set durably before any node can rely on the Raft log. From then on a directory
@@ -19,10 +20,15 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tidemark_base::Reason;
+use tidemark_base::version::newer_data;
+use tidemark_base::{ClusterVersion, Error, ErrorKind};
 use tidemark_catalog::REJOIN_ACTION;
+use tidemark_catalog::VersionGate;
 use tidemark_consensus::LogDisk;
 use tidemark_runtime::fs::{replace_file, temporary_path};
+use tidemark_runtime::{mutant, release};
 
 const IDENTITY_FILE: &str = "identity.json";
 const REMOVED_FILE: &str = "REMOVED";
@@ -32,9 +38,13 @@ pub const FORMAT: u32 = 2;
 
 /// The content of `identity.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Identity {
     /// The directory's format version: [`FORMAT`].
     pub format: u32,
+    /// The newest cluster version of which the directory may hold data (INV-119).
+    #[serde(default = "first_version")]
+    pub cluster_version: u32,
     /// Cluster name.
     pub cluster: String,
     /// Region name.
@@ -53,7 +63,36 @@ pub struct Identity {
     pub log_begun: bool,
 }
 
+fn first_version() -> u32 {
+    ClusterVersion::FIRST.0
+}
+
 impl Identity {
+    /// Checks the versions before the other fields, which another release may have changed.
+    fn decode(path: &Path, bytes: &[u8]) -> Result<Identity> {
+        #[derive(Deserialize)]
+        struct Versions {
+            format: u32,
+            #[serde(default = "first_version")]
+            cluster_version: u32,
+        }
+        let path = path.display();
+        let corrupt = |error| anyhow!("{path} is corrupt ({error}); {REJOIN_ACTION}");
+        let Versions {
+            format,
+            cluster_version,
+        } = serde_json::from_slice(bytes).map_err(corrupt)?;
+        if format != FORMAT {
+            let message = format!("{path} has format {format}, and this release reads format {FORMAT}");
+            bail!(newer_data(message).action("start the release that wrote it"));
+        }
+        release::supported().check(&path, ClusterVersion(cluster_version))?;
+        serde_json::from_slice(bytes).map_err(|error| match error.to_string() {
+            why if why.starts_with("unknown field") => newer_data(format!("{path} has an {why}")).into(),
+            _ => corrupt(error),
+        })
+    }
+
     /// Reads the identity of a directory that may be in use. `None` if it has none that can be read.
     pub(crate) fn peek(root: &Path) -> Option<Identity> {
         serde_json::from_slice(&fs::read(root.join(IDENTITY_FILE)).ok()?).ok()
@@ -93,6 +132,7 @@ impl DataDir {
             _lock: lock,
         };
         dir.load_identity(identity)?;
+        tidemark_catalog::check_format(&dir.join("catalog"))?;
         dir.check_not_removed()?;
         dir.check_log(log)?;
         Ok(dir)
@@ -113,6 +153,26 @@ impl DataDir {
             *identity = changed;
         }
         Ok(())
+    }
+
+    /// The gate through which the directory's cluster version rises.
+    pub(crate) fn version_gate(self: &Arc<Self>) -> VersionGate {
+        // A task that outlives the node must not keep the directory locked.
+        let dir = Arc::downgrade(self);
+        let record = move |version: ClusterVersion| {
+            mutant!(DirectoryNotRaised => return Ok(()));
+            let raise = |identity: &mut Identity| identity.cluster_version = identity.cluster_version.max(version.0);
+            let raised = dir
+                .upgrade()
+                .context("the node has stopped")
+                .and_then(|dir| dir.update(raise));
+            raised.map_err(|error| {
+                let message = format!("cannot record {version}: {error}");
+                Error::new(ErrorKind::Unavailable, Reason::ReplicaFailed, message)
+                    .action("check the disk and its free space, and start the node again")
+            })
+        };
+        VersionGate::new(ClusterVersion(self.identity().cluster_version), Box::new(record))
     }
 
     /// Durably sets `log_begun`. Call this after the log exists on disk and before any Raft group runs.
@@ -150,17 +210,7 @@ impl DataDir {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return self.initialize(identity),
             Err(e) => return Err(e).with_context(|| format!("cannot read {}", path.display())),
         };
-        let found: Identity = serde_json::from_slice(&found)
-            .map_err(|error| anyhow!("{} is corrupt ({error}); {REJOIN_ACTION}", path.display()))?;
-        if found.format != identity.format {
-            bail!(
-                "{} has format {}, and this release reads format {}; start the release that wrote it",
-                path.display(),
-                found.format,
-                identity.format
-            );
-        }
-        *self.identity.lock() = found;
+        *self.identity.lock() = Identity::decode(&path, &found)?;
         Ok(())
     }
 
@@ -252,6 +302,7 @@ mod tests {
     fn identity(node: u64) -> Identity {
         Identity {
             format: FORMAT,
+            cluster_version: first_version(),
             cluster: "c".into(),
             region: "east".into(),
             region_id: 1,
@@ -291,7 +342,7 @@ mod tests {
         DataDir::open(root.path(), &earlier, &SystemDisk).unwrap();
         let message = DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap_err();
         assert!(message.to_string().contains("start the release that wrote it"));
-        DataDir::open(root.path(), &earlier, &SystemDisk).unwrap();
+        assert_eq!(Identity::peek(root.path()), Some(earlier));
     }
 
     #[test]

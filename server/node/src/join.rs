@@ -13,6 +13,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, RegionId};
 use tidemark_proto::Dialer;
 use tidemark_runtime::RngSource;
+use tidemark_runtime::release;
 use tidemark_services::internode::join::{self, JoinRequest, JoinResponse};
 use tracing::{info, warn};
 
@@ -27,6 +28,7 @@ const WARN_ROUNDS: usize = 20;
 pub(crate) fn new_identity(settings: &Settings, rng_source: &RngSource) -> Identity {
     Identity {
         format: FORMAT,
+        cluster_version: release::supported().oldest.0,
         cluster: settings.cluster.clone(),
         region: settings.raw.region.name.clone(),
         region_id: settings.region.0,
@@ -72,7 +74,9 @@ pub(crate) fn request(settings: &Settings, incarnation: &str) -> JoinRequest {
         incarnation: incarnation.to_owned(),
         address: settings.advertise.clone(),
         zone: raw.node.zone.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: release::name().to_owned(),
+        oldest_cluster_version: release::supported().oldest.0,
+        newest_cluster_version: release::supported().newest.0,
     }
 }
 
@@ -176,7 +180,10 @@ async fn join_region(settings: &Settings, identity: &Identity, dialer: &Dialer) 
 }
 
 fn is_permanent(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition)
+    matches!(
+        error.kind(),
+        ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition | ErrorKind::Unsupported
+    )
 }
 
 #[cfg(test)]

@@ -42,17 +42,18 @@ pub(crate) struct Layers {
 
 impl Layers {
     /// Opens the Raft log and starts each layer on top of it.
-    pub(crate) async fn build(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Layers> {
+    pub(crate) async fn build(settings: &Settings, data: &Arc<DataDir>, shared: &SharedDeps) -> Result<Layers> {
         let identity = NodeIdentity {
             cluster: settings.cluster.clone(),
             region_name: settings.raw.region.name.clone(),
             region: settings.region,
             node: settings.node,
             address: settings.advertise.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: tidemark_runtime::release::name().to_owned(),
             incarnation: data.identity().incarnation,
         };
-        let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), shared.dialer.clone());
+        let gate = Arc::new(data.version_gate());
+        let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), shared.dialer.clone(), gate);
         let log = open_log(settings, data, shared).await?;
         let host = Host::open(HostOptions {
             node: settings.node,
@@ -135,6 +136,7 @@ async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> R
         ..shared.storage.log_options(settings)
     };
     let log = FileLog::open(&data.join("log"), options).map_err(|e| match e {
+        LogError::Newer(_) => tidemark_base::version::newer_data(e.to_string()).into(),
         LogError::Corrupt { .. } => anyhow!("cannot open the Raft log: {e}. {}", data.rejoin_advice()),
         _ => anyhow!("cannot open the Raft log: {e}"),
     })?;
@@ -187,6 +189,7 @@ async fn start_catalog(
         initial_voters: voters,
         bootstrap_delay: settings.raw.node.bootstrap_delay,
         joined,
+        version_gate: peers.version_gate().clone(),
     })
     .await
     .map_err(|e| match e.reason() {

@@ -41,6 +41,7 @@ pub(crate) async fn register(
             address: settings.advertise.clone(),
             zone: settings.raw.node.zone.clone(),
             version: identity.version.clone(),
+            supported: tidemark_runtime::release::supported(),
             now_ms: status.now_ms(),
             incarnation: identity.incarnation.clone(),
         };
@@ -64,6 +65,9 @@ pub(crate) async fn register(
         while let Err(error) = step().await {
             if [Reason::NodeIdInUse, Reason::NodeRemoved].contains(&error.reason()) {
                 return peers.note_rejection(&error);
+            }
+            if error.reason() == Reason::VersionUnsupported {
+                return peers.version_gate().refuse(&error);
             }
             debug!(%error, "cannot register yet");
             tokio::time::sleep(RETRY_DELAY).await;

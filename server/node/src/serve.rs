@@ -242,6 +242,11 @@ impl Node {
                 self.fatal.cancel();
                 why
             }
+            refusal = self.peers.version_gate().refusal() => {
+                error!("{refusal}");
+                self.fatal.cancel();
+                refusal.to_string()
+            }
             rejected = self.peers.fatal_rejection() => {
                 self.remember_removal();
                 let why = format!("{}; {}", rejected.message(), rejected.next_action());
@@ -355,7 +360,7 @@ fn check_clock(wall: SharedClock, data: &DataDir) -> Arc<ClockVerdict> {
 fn log_start(settings: &Settings) {
     let effective = serde_json::to_string(&settings.raw).unwrap_or_default();
     info!(
-        version = env!("CARGO_PKG_VERSION"),
+        version = tidemark_runtime::release::name(),
         region = %settings.raw.region.name,
         node = settings.node.0,
         grpc = %settings.grpc,

@@ -33,6 +33,12 @@ pub trait Readiness: Send + Sync + 'static {
     /// blocking thread; should return within milliseconds.
     fn ready(&self) -> Result<(), String>;
 
+    /// `Ok` once the node's replicas have caught up since its start, so that the next node may be restarted. Called
+    /// like [`Readiness::ready`].
+    fn caught_up(&self) -> Result<(), String> {
+        Ok(())
+    }
+
     /// An error that only a process restart can clear, if any. Called on a runtime thread, so it must not block.
     fn fatal_error(&self) -> Option<String> {
         None
@@ -202,9 +208,18 @@ async fn healthz(State(state): State<HandlerState>) -> Response {
     }
 }
 
-async fn readyz(State(state): State<HandlerState>) -> Response {
+async fn readyz(State(state): State<HandlerState>, request: Parts) -> Response {
+    let must_catch_up = match request.uri.query() {
+        None | Some("") => false,
+        Some("caught-up") => true,
+        Some(_) => return (StatusCode::BAD_REQUEST, "expected /readyz or /readyz?caught-up\n").into_response(),
+    };
     let readiness = state.ops.readiness.clone();
-    match state.call(move || readiness.ready()).await {
+    let check = move || {
+        readiness.ready()?;
+        if must_catch_up { readiness.caught_up() } else { Ok(()) }
+    };
+    match state.call(check).await {
         Ok(Ok(())) => "ready\n".into_response(),
         Ok(Err(reason)) | Err(reason) => unavailable(&format!("not ready: {reason}")),
     }

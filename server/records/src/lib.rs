@@ -40,10 +40,10 @@ pub enum RecordError {
 
 impl From<RecordError> for Malformed {
     fn from(error: RecordError) -> Malformed {
-        Malformed(match error {
-            RecordError::Damaged(_) => "the record is damaged",
-            RecordError::UnknownFields => "the record has unknown fields; run the version that wrote it",
-        })
+        match error {
+            RecordError::Damaged(_) => Malformed("the record is damaged"),
+            RecordError::UnknownFields => Malformed::NEWER,
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use tidemark_base::codec::Malformed;
 use tidemark_base::column_types::AddedType;
 use tidemark_base::schema::{Compression, Layout, LeaseRule};
+use tidemark_base::{ClusterVersion, TableVersions};
 use tidemark_base::{
     ColumnTypes, FamilyId, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, ValueType, Writer,
     limits,
@@ -28,6 +29,7 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
         region: peer.0.into(),
         link: schema.link(*peer).unwrap_or(0),
     });
+    let version = |version: ClusterVersion| (version != ClusterVersion::FIRST).then_some(version.0);
     crate::encode(&generated::TableSchema {
         revision: schema.revision,
         region: schema.region.0.into(),
@@ -43,6 +45,8 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
         throttle_rpo_ms: schema.throttle_rpo_ms.map_or(0, NonZeroU64::get),
         has_millisecond_precision: schema.precision == Precision::Milliseconds,
         history_ms: schema.history_ms.map_or(0, NonZeroU64::get),
+        local_version: version(schema.versions.local),
+        shared_version: version(schema.versions.shared),
         lease: schema.lease.map(|rule| stored::LeaseRule {
             standby: rule.standby.0.into(),
             lag_max_ms: rule.lag_max_ms,
@@ -89,6 +93,10 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         },
         history_ms: NonZeroU64::new(record.history_ms),
         lease: record.lease.map(load_lease).transpose()?,
+        versions: TableVersions {
+            local: record.local_version.map(ClusterVersion).unwrap_or_default(),
+            shared: record.shared_version.map(ClusterVersion).unwrap_or_default(),
+        },
         ..TableSchema::new(region(record.region)?)
     };
     for peer in record.peers {
@@ -177,7 +185,7 @@ fn load_family(family: stored::Family) -> Result<FamilySettings, Malformed> {
             Ok(stored::Compression::None) => Compression::None,
             Ok(stored::Compression::Lz4) => Compression::Lz4,
             Ok(stored::Compression::Zstd) => Compression::Zstd,
-            Err(_) => return Err(Malformed("unknown compression")),
+            Err(_) => return Err(Malformed::NEWER),
         },
         layout: family
             .block_micros
@@ -188,7 +196,7 @@ fn load_family(family: stored::Family) -> Result<FamilySettings, Malformed> {
 
 fn load_type(code: i32) -> Result<ValueType, Malformed> {
     let known = u8::try_from(code).ok().and_then(ValueType::from_repr);
-    known.ok_or(Malformed("unknown value type"))
+    known.ok_or(Malformed::NEWER)
 }
 
 fn store_writer(writer: &Writer) -> stored::Writer {

@@ -85,8 +85,8 @@ fn an_invalid_schema_is_refused() {
         change(&mut record);
         assert!(decode(&crate::encode(&record)).is_err(), "{index}");
     }
-    let field_15 = [0x78, 1];
-    assert!(decode(&[&encode(&sample())[..], &field_15].concat()).is_err());
+    let field_99 = [0x98, 6, 1];
+    assert!(decode(&[&encode(&sample())[..], &field_99].concat()).is_err());
 }
 
 #[test]

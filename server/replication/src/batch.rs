@@ -76,8 +76,10 @@ pub fn encode_batch(records: &[BatchRecord]) -> Vec<u8> {
 /// of `bytes`.
 pub fn decode_batch(bytes: &Bytes) -> std::result::Result<Vec<BatchRecord>, Malformed> {
     let mut reader = Reader::new(bytes);
-    if reader.take(2)? != MAGIC {
-        return Err(Malformed("not a ship batch of format 1"));
+    match reader.array()? {
+        MAGIC => {}
+        [b'R', 2..=u8::MAX] => return Err(Malformed::NEWER),
+        _ => return Err(Malformed("not a ship batch")),
     }
     let count = reader.length(SHIP_BATCH_RECORDS_MAX, "too many records in the ship batch")?;
     if count == 0 {

@@ -54,6 +54,8 @@ pub struct PeerIdentity {
     pub region: RegionIdentity,
     /// Its software version, for display.
     pub version: String,
+    /// The version that it has finalized.
+    pub cluster_version: tidemark_base::ClusterVersion,
     /// True if the caller is registered there as a peer with exactly this identity.
     pub knows_caller: bool,
     /// Its links with the caller that are broken, or whose table has further peers or other families.

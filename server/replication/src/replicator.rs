@@ -314,7 +314,8 @@ impl Replicator {
         let knows_caller = check_peer(&view, &caller).is_ok();
         Ok(PeerIdentity {
             region: RegionIdentity::of(&view),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: tidemark_runtime::release::name().to_owned(),
+            cluster_version: view.version,
             knows_caller,
             links: if knows_caller {
                 notes_for(&view, &self.inner.admin.grants, &caller.name, &query.fingerprints)

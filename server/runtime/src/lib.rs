@@ -16,6 +16,7 @@
 //! fs        atomic, durable file replacement
 //! disk_calls  finds threads that hang in a read of the disk
 //! metrics   the metrics registry, with a cap on label sets and collection at scrape time
+//! release   the release that this process runs, and its cluster versions
 //! coverage  counters of rare events that a test run must reach
 //! failpoint holds a process at a chosen moment, in debug builds only
 //! mutants   deliberate bugs for mutation testing, in test builds only
@@ -37,6 +38,7 @@ pub mod hlc;
 mod manual_clock;
 pub mod metrics;
 pub mod mutants;
+pub mod release;
 pub mod rng;
 pub mod tasks;
 pub mod token_bucket;

@@ -152,6 +152,18 @@ pub enum Mutant {
     WindowStartIgnored,
     /// A read as of a time does not wait for the writes of peers (R26).
     AsOfIgnoresPeers,
+    /// A region is finalized although a node runs the old release (INV-118).
+    FinalizeIgnoresNodes,
+    /// A table uses new formats between regions before its peers have finalized (INV-118).
+    PeerVersionIgnored,
+    /// A new release proposes its new commands before the region is finalized (INV-118).
+    CommandNotGated,
+    /// A new kind of feed record waits for its own region, but not for the peer (INV-118).
+    FeedNotGated,
+    /// A new release stores its new catalog field before the region is finalized (INV-118).
+    CatalogFieldNotGated,
+    /// A node stores newer data without recording that in its identity file (INV-119).
+    DirectoryNotRaised,
 }
 
 impl Mutant {

@@ -8,26 +8,39 @@
 //! records. Without a lead there is no prefix.
 
 use bytes::Bytes;
+use tidemark_base::ClusterVersion;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
+use tidemark_runtime::release;
 
 const KIND: u8 = 0x0a;
+/// In [`release::TEST_VERSION`], every write and every feed record has a prefix of this kind instead.
+const TEST_KIND: u8 = 0x7e;
 
 /// Prefixes a command or a feed record with its lead, unless that is 0.
 pub(crate) fn prefix(lead_ms: u64, bytes: Bytes) -> Bytes {
-    if lead_ms == 0 {
-        return bytes;
-    }
+    prefixed(ClusterVersion::FIRST, lead_ms, &bytes).unwrap_or(bytes)
+}
+
+/// Like [`prefix`], in the format of `version`. `None` if no prefix is needed.
+pub(crate) fn prefixed(version: ClusterVersion, lead_ms: u64, bytes: &[u8]) -> Option<Bytes> {
+    let kind = match lead_ms {
+        _ if release::has_test_formats(version) => TEST_KIND,
+        0 => return None,
+        _ => KIND,
+    };
     let mut out = Vec::with_capacity(bytes.len() + 11);
-    out.push(KIND);
+    out.push(kind);
     put_varint(&mut out, lead_ms);
-    out.extend_from_slice(&bytes);
-    out.into()
+    out.extend_from_slice(bytes);
+    Some(out.into())
 }
 
 /// The inverse of [`prefix`].
 pub(crate) fn split(bytes: &[u8]) -> Result<(u64, &[u8]), Malformed> {
-    let Some((&KIND, rest)) = bytes.split_first() else {
-        return Ok((0, bytes));
+    let rest = match bytes.split_first() {
+        Some((&KIND, rest)) => rest,
+        Some((&TEST_KIND, rest)) if release::is_next() => rest,
+        _ => return Ok((0, bytes)),
     };
     let mut r = Reader::new(rest);
     let lead_ms = r.varint()?;

@@ -29,6 +29,7 @@ pub fn engine_error(error: EngineError) -> Error {
             .action("retry; another replica takes over. If the error persists: tidemark cluster health"),
         EngineError::Inconsistent(text) => Error::corruption(Reason::DataCorrupt, text)
             .action("compare the replicas, which replaces one that differs: tidemark table scrub TABLE"),
+        EngineError::Unsupported(text) => tidemark_base::version::newer_data(text),
         EngineError::NoSpace(text) => disk_full(text),
         EngineError::Poisoned(text) => {
             Error::unavailable(Reason::ReplicaFailed, text, Duration::from_secs(1)).action("see the node's log")

@@ -165,6 +165,11 @@ impl NodeProcess {
         self.child.as_ref().map(Child::id)
     }
 
+    /// Replaces the server's binary, from the next start on.
+    pub fn set_binary(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
+    }
+
     /// Adds environment variables, from the next start on.
     pub fn add_environment(&mut self, variables: impl IntoIterator<Item = (String, String)>) {
         self.launch.environment.extend(variables);

@@ -232,6 +232,12 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
             "deadlines::no_write_commits_after_its_deadline",
             &["a write was committed after its deadline"],
         )],
+        Mutant::FinalizeIgnoresNodes
+        | Mutant::PeerVersionIgnored
+        | Mutant::CommandNotGated
+        | Mutant::FeedNotGated
+        | Mutant::CatalogFieldNotGated
+        | Mutant::DirectoryNotRaised => upgrades(mutant),
     }
 }
 
@@ -640,6 +646,28 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
             "rocks::series::expiry::tests::a_changed_ttl_expires_nothing_until_it_is_flushed",
             &["an unflushed TTL took effect"],
         )],
+        _ => Vec::new(),
+    }
+}
+
+fn upgrades(mutant: Mutant) -> Vec<Evidence> {
+    const UPGRADE: &str = "upgrade::two_regions_upgrade_roll_back_and_finalize_under_load";
+    let upgrade = |expected| vec![file(Layer::Servers, "tidemark-integration", "all", UPGRADE, expected)];
+    match mutant {
+        Mutant::FinalizeIgnoresNodes => vec![rules(
+            "tidemark-catalog",
+            "operation::tests::versions::a_region_is_finalized_only_if_every_node_supports_the_version",
+            &["VERSION_UNSUPPORTED"],
+        )],
+        Mutant::PeerVersionIgnored => vec![rules(
+            "tidemark-catalog",
+            "operation::tests::versions::shared_formats_wait_for_every_peer_and_never_go_back",
+            &["west has not finalized"],
+        )],
+        Mutant::CommandNotGated | Mutant::FeedNotGated | Mutant::CatalogFieldNotGated => {
+            upgrade(&["VERSION_UNSUPPORTED"])
+        }
+        Mutant::DirectoryNotRaised => upgrade(&["identity.json has cluster version"]),
         _ => Vec::new(),
     }
 }

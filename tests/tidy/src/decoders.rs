@@ -79,6 +79,10 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "testing::decode_content",
         "decodes checkpoints of the test state machine",
     ),
+    (
+        "Identity::decode",
+        "it is serde_json, which the corpus test runs on the identity file",
+    ),
 ];
 
 /// Every decoder is registered or exempt, and no exemption is stale.

@@ -243,7 +243,9 @@ impl From<BackupError> for Failure {
             BackupError::Client(error) => return error.into(),
             BackupError::Unfinished { cause, action } => return Failure::from(*cause).replace_hint(action),
             BackupError::Store { .. } => ExitStatus::Unavailable,
-            BackupError::Damaged { .. } | BackupError::Rejected { .. } => ExitStatus::Rejected,
+            BackupError::Damaged { .. } | BackupError::Unsupported { .. } | BackupError::Rejected { .. } => {
+                ExitStatus::Rejected
+            }
         };
         Failure::new(code, error.to_string()).hint(error.action())
     }

@@ -18,6 +18,13 @@ pub(crate) enum Command {
         #[arg(long)]
         tablets: bool,
     },
+    /// End an upgrade: enable the new release's features, and give up the rollback
+    #[command(before_help = "Examples:\n  tidemark cluster finalize\n  tidemark cluster finalize --yes")]
+    Finalize {
+        /// Confirm that the previous release will no longer start. Without it, the command only checks
+        #[arg(long)]
+        yes: bool,
+    },
     /// Confirm that the cluster has moved to new addresses, which releases its replication links
     #[command(before_help = "Examples:\n  tidemark cluster confirm-move --yes")]
     ConfirmMove {
@@ -43,6 +50,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
         Command::Health(health) => health.run(context).await,
         Command::Status { tablets } => show(tablets, context).await,
+        Command::Finalize { yes } => finalize(yes, context).await,
         Command::Recover(command) => super::recover::run(command, context).await,
         Command::ConfirmMove { yes: false } => Err(Failure::usage(
             "this lets the cluster write to its peers; a copy would overwrite the original's data there",
@@ -65,6 +73,20 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     }
 }
 
+async fn finalize(yes: bool, context: &Context) -> Result<()> {
+    let outcome = context.admin().await?.finalize(!yes).await?;
+    let (region, from, to) = (outcome.region, outcome.from_version, outcome.to_version);
+    if from == to {
+        eprintln!("nothing to finalize: region {region} has cluster version {to}, the newest that its nodes support");
+    } else if yes {
+        eprintln!("finalized region {region}: cluster version {from} is now {to}");
+    } else {
+        let message = format!("this takes region {region} from cluster version {from} to {to}, and cannot be undone");
+        return Err(Failure::usage(message).hint("if you will not roll back: tidemark cluster finalize --yes"));
+    }
+    Ok(())
+}
+
 async fn show(tablets: bool, context: &Context) -> Result<()> {
     let status = context.client().await?.admin().cluster_status(tablets).await?;
     let catalog = match status.catalog_leader {
@@ -72,7 +94,8 @@ async fn show(tablets: bool, context: &Context) -> Result<()> {
         leader => format!("catalog leader n{leader}"),
     };
     let (region, number, version) = (&status.region, status.region_id, &status.version);
-    eprintln!("region {region} (r{number}), version {version}, {catalog}");
+    let formats = status.cluster_version;
+    eprintln!("region {region} (r{number}), version {version}, cluster version {formats}, {catalog}");
     if tablets {
         print_tablets(&status, context)
     } else {

@@ -328,6 +328,15 @@ impl Admin {
         self.pinned().execute(Idempotency::ReadOnly, request, check).await
     }
 
+    /// Ends an upgrade of the region: raises its cluster version, after which the previous release no longer starts.
+    /// Fails with `VERSION_UNSUPPORTED` unless every node is running the new release. `dry_run` only checks and
+    /// reports. An unpinned handle uses the first region.
+    pub async fn finalize(&self, dry_run: bool) -> Result<v1::FinalizeResponse> {
+        let finalize = |t: Target, r| async move { Ok(t.cluster().finalize(t.request(r)).await?.into_inner()) };
+        let request = v1::FinalizeRequest { dry_run };
+        self.pinned().execute(Idempotency::Idempotent, request, finalize).await
+    }
+
     /// Confirms that the region's cluster has moved to new addresses, which releases its links. Never call it on a copy
     /// whose original still runs: both would write to the peers. An unpinned handle uses the first region.
     pub async fn confirm_move(&self) -> Result<()> {

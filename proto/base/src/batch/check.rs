@@ -147,6 +147,11 @@ pub(super) fn check_expanded(bytes: usize) -> Result<()> {
 }
 
 pub(super) fn malformed(error: Malformed) -> Error {
+    if error == Malformed::NEWER {
+        let message = "the packed batch has a format or a mutation that this release does not know";
+        return Error::new(crate::ErrorKind::Unsupported, Reason::Unsupported, message)
+            .action("upgrade and finalize the region, or use a client of its release");
+    }
     Error::invalid(
         Reason::MessageMalformed,
         format!("the packed batch is malformed: {}", error.0),

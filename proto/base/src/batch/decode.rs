@@ -14,12 +14,14 @@ use bytes::Bytes;
 
 /// Reads the header. Returns the number of rows and the flags.
 pub(super) fn read_header(r: &mut Reader<'_>) -> Result<(usize, u8), Malformed> {
-    if r.array::<2>()? != MAGIC {
-        return Err(Malformed("not a packed batch of format 2"));
+    match r.array()? {
+        MAGIC => {}
+        [b'T', format] if format > MAGIC[1] => return Err(Malformed::NEWER),
+        _ => return Err(Malformed("not a packed batch of format 2")),
     }
     let flags = r.u8()?;
     if flags & !FLAG_SERVER_TIMESTAMPS != 0 {
-        return Err(Malformed("unknown flags"));
+        return Err(Malformed::NEWER);
     }
     let rows = r.length(limits::BATCH_ROWS_MAX, "too many rows in the batch")?;
     if rows == 0 {
@@ -89,7 +91,7 @@ pub(super) fn read_row<'a>(r: &mut Reader<'a>, dictionary: &'a Dictionary) -> Re
                 timestamps: not_empty(read_timestamps(r)?)?,
             })
         }
-        _ => Err(Malformed("unknown kind of row")),
+        _ => Err(Malformed::NEWER),
     }
 }
 
@@ -127,7 +129,7 @@ pub(super) fn read_mutation<'a>(
             })
         }
         OP_DELETE_COLUMN | OP_DELETE_FAMILY | OP_DELETE_ROW => read_delete(r, dictionary, op),
-        _ => Err(Malformed("unknown mutation")),
+        _ => Err(Malformed::NEWER),
     }
 }
 

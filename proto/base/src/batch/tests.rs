@@ -60,13 +60,10 @@ fn other_formats_are_rejected() {
         .push_range_delete(&RowRange::all(), TimestampRange::ALL)
         .unwrap();
     let bytes = builder.finish().unwrap().bytes().clone();
-    for format in [1, 3] {
+    for (format, reason) in [(1, Reason::MessageMalformed), (3, Reason::Unsupported)] {
         let mut content = bytes[..bytes.len() - 4].to_vec();
         content[1] = format;
-        assert_eq!(
-            PackedBatch::parse(with_checksum(content)).unwrap_err().reason(),
-            Reason::MessageMalformed
-        );
+        assert_eq!(PackedBatch::parse(with_checksum(content)).unwrap_err().reason(), reason);
     }
 }
 

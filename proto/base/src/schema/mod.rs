@@ -51,6 +51,8 @@ pub struct TableSchema {
     pub history_ms: Option<NonZeroU64>,
     /// Set while a standby may take over by itself. Restricted writes then need its lease (R27).
     pub lease: Option<LeaseRule>,
+    /// The formats that the tablet may use.
+    pub versions: crate::TableVersions,
 }
 
 /// The precision of the cell timestamps that a table's servers assign. Explicit timestamps are stored as they are.
@@ -92,6 +94,7 @@ impl TableSchema {
             precision: Precision::default(),
             history_ms: None,
             lease: None,
+            versions: crate::TableVersions::default(),
         }
     }
 

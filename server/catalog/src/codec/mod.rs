@@ -1,8 +1,8 @@
 //! The JSON formats of catalog commands, responses and state.
 //!
-//! JSON is readable with any tool and can evolve: a reader ignores unknown fields and defaults optional ones. A change
-//! of meaning increments `v`. Commands and most records derive their format from their serde attributes, so renaming a
-//! field or variant changes stored data. The golden tests in `tests.rs` catch that, and show an example of each format.
+//! A reader refuses unknown fields: a replica that dropped one would diverge (INV-119). So even an optional field must
+//! stay absent until its cluster version. Commands and most records derive their format from their serde attributes, so
+//! renaming a field or variant changes stored data. The golden tests in `tests.rs` catch that.
 //!
 //! ```text
 //! command  := {"v":1, "request":"<32 hex digits>", "now_ms":N, "command":{"<name>":{…}},
@@ -38,6 +38,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tidemark_base::ClusterVersion;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId};
 
 /// The version of all formats in this module.
@@ -49,6 +50,13 @@ const VERSION: u32 = 1;
 pub(crate) struct Malformed(pub(crate) String);
 
 impl Malformed {
+    /// True if the input has a format version, a field or a variant that this release does not know.
+    pub(crate) fn is_newer(&self) -> bool {
+        ["format version", "unknown field", "unknown variant"]
+            .iter()
+            .any(|start| self.0.starts_with(start))
+    }
+
     fn new(message: impl std::fmt::Display) -> Malformed {
         Malformed(message.to_string())
     }
@@ -70,6 +78,8 @@ struct BootstrapJson {
     region: RegionJson,
     #[serde(with = "serde_adapter")]
     seeds: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "serde_adapter::is_default", with = "serde_adapter")]
+    version: ClusterVersion,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -105,6 +115,7 @@ pub(crate) fn encode_envelope(envelope: &Envelope) -> Bytes {
             cluster: config.identity.cluster.clone(),
             region: RegionJson::of(&config.identity),
             seeds: config.seeds.clone(),
+            version: config.version,
         }),
         command: envelope.command.clone(),
     })
@@ -123,6 +134,7 @@ pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Malformed> {
         bootstrap: json.bootstrap.map(|config| BootstrapConfig {
             identity: config.region.into_identity(config.cluster),
             seeds: config.seeds,
+            version: config.version,
         }),
         command: json.command,
     })
@@ -245,7 +257,7 @@ pub trait SharedRecord: Serialize + DeserializeOwned {
 
     /// The inverse of [`SharedRecord::to_json`].
     fn from_json(json: &[u8]) -> Result<Self, Error> {
-        serde_json::from_slice(json).map_err(|error| {
+        from_json(json).map_err(|error| {
             Error::invalid(Reason::Unsupported, format!("malformed catalog record: {error}"))
                 .action("check that the regions run compatible releases")
         })
@@ -270,7 +282,18 @@ fn from_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
             "format version {v}; this release supports {VERSION}"
         )));
     }
-    serde_json::from_slice(bytes).map_err(Malformed::new)
+    from_json(bytes)
+}
+
+fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    let (mut parser, mut unknown) = (serde_json::Deserializer::from_slice(bytes), None);
+    let value = serde_ignored::deserialize(&mut parser, |path| {
+        unknown.get_or_insert_with(|| path.to_string());
+    });
+    let value = value
+        .and_then(|value| parser.end().map(|()| value))
+        .map_err(Malformed::new)?;
+    unknown.map_or(Ok(value), |path| Err(Malformed(format!("unknown field {path:.200}"))))
 }
 
 fn to_bytes(json: &impl Serialize) -> Bytes {

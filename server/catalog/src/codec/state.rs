@@ -4,7 +4,8 @@
 //! state := {"v":1, "applied":"<base64: what consensus stores verbatim>", "cluster":"…", "cluster_id":"…"?,
 //!           "region":{"name":"…", "number":N}, "seeds":[N…], "revision":N, "next_table":N, "next_tablet":N,
 //!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "removed":[N…]?, "retired":[…]?,
-//!           "needs_redundancy":true?, "access":{…}?, "requests":[{"id":"<hex>", "response":{…}}…]}
+//!           "needs_redundancy":true?, "access":{…}?, "cluster_version":N?, "peer_versions":{"<name>":N…}?,
+//!           "requests":[{"id":"<hex>", "response":{…}}…]}
 //! ```
 
 use super::{Malformed, RegionJson, ResponseJson, VERSION, from_versioned};
@@ -19,9 +20,12 @@ use crate::topology::TabletRecord;
 use crate::view::TABLET_FIRST;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use tidemark_base::ClusterVersion;
 use tidemark_base::NodeId;
 use tidemark_consensus::AppliedState;
+use tidemark_runtime::{mutant, release};
 
 /// A catalog state and the log position that it reflects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +72,13 @@ struct StateJson {
     peers: Vec<PeerRecord>,
     #[serde(default, skip_serializing_if = "AccessPolicy::is_empty")]
     access: AccessPolicy,
+    #[serde(default, skip_serializing_if = "serde_adapter::is_default", with = "serde_adapter")]
+    cluster_version: ClusterVersion,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    peer_versions: BTreeMap<String, u32>,
+    /// The field that [`release::TEST_VERSION`] adds.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    test_field: bool,
     #[serde(default)]
     requests: Vec<RequestJson>,
 }
@@ -99,6 +110,13 @@ impl Stored {
             needs_redundancy: view.needs_redundancy,
             peers: view.peers.values().cloned().collect(),
             access: AccessPolicy::clone(&view.access),
+            cluster_version: view.version,
+            peer_versions: view
+                .peer_versions
+                .iter()
+                .map(|(peer, at)| (peer.clone(), at.0))
+                .collect(),
+            test_field: mutant!(CatalogFieldNotGated => release::is_next(), else release::has_test_formats(view.version)),
             requests: state.requests.iter().map(request).collect(),
         };
         serde_json::to_vec_pretty(&json).expect("strings, numbers and maps with string keys always serialize")
@@ -107,6 +125,9 @@ impl Stored {
     /// The inverse of [`Stored::encode`]. Also checks the invariants that apply relies on.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Stored, Malformed> {
         let json: StateJson = from_versioned(bytes)?;
+        if json.test_field && !release::is_next() {
+            return Err(Malformed::new("unknown field test_field"));
+        }
         let applied = AppliedState::decode(&json.applied).map_err(Malformed::new)?;
         let mut state = CatalogState::new(&json.region.into_identity(json.cluster));
         state.seeds = json.seeds;
@@ -123,6 +144,12 @@ impl Stored {
         view.retired = json.retired.into_iter().map(|tablet| (tablet.id, tablet)).collect();
         view.removed = json.removed.into_iter().collect();
         view.needs_redundancy = json.needs_redundancy;
+        view.version = json.cluster_version;
+        view.peer_versions = json
+            .peer_versions
+            .into_iter()
+            .map(|(peer, at)| (peer, ClusterVersion(at)))
+            .collect();
         view.access = Arc::new(json.access);
         if json.requests.len() > REQUESTS_MAX {
             return Err(Malformed::new("too many cached responses"));

@@ -7,6 +7,7 @@ use crate::record::PeerRecord;
 use crate::state::CatalogState;
 use crate::{FrozenTable, MemberRole, RoundMember, RoundPlan, RoundStep};
 use proptest::prelude::*;
+use tidemark_base::ClusterVersion;
 use tidemark_base::TableId;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_consensus::{AppliedState, LogPosition};
@@ -87,6 +88,7 @@ fn golden_of_tables() -> Vec<(Command, &'static str)> {
                 version: "0.1".into(),
                 now_ms: 6,
                 incarnation: "life".into(),
+                supported: Default::default(),
             },
             r#"{"register_node":{"id":1,"address":"h:1","zone":"a","version":"0.1","now_ms":6,"incarnation":"life"}}"#,
         ),
@@ -203,6 +205,7 @@ fn golden_of_nodes() -> Vec<(Command, &'static str)> {
                 zone: "a".into(),
                 version: "1".into(),
                 incarnation: "i".into(),
+                supported: Default::default(),
             },
             r#"{"join_node":{"id":0,"address":"h:1","zone":"a","version":"1","incarnation":"i"}}"#,
         ),
@@ -230,6 +233,14 @@ fn golden_of_nodes() -> Vec<(Command, &'static str)> {
             r#"{"recover":{"lost":[2],"catalog":false,"tablets":[{"continue":{"tablet":7,"node":1}}]}}"#,
         ),
         (Command::ConfirmMove, r#""confirm_move""#),
+        (Command::Finalize(ClusterVersion(2)), r#"{"finalize":2}"#),
+        (
+            Command::SetPeerVersion {
+                peer: "west".into(),
+                version: ClusterVersion(2),
+            },
+            r#"{"set_peer_version":{"peer":"west","version":2}}"#,
+        ),
         (
             Command::Detach {
                 cluster_id: "c3".into(),
@@ -309,6 +320,7 @@ fn envelope(command: Command) -> Envelope {
     let bootstrap = matches!(command, Command::Bootstrap { .. }).then(|| BootstrapConfig {
         identity: identity(),
         seeds: vec![NodeId(1), NodeId(2)],
+        version: Default::default(),
     });
     Envelope {
         request: REQUEST,
@@ -406,6 +418,7 @@ pub(crate) fn rich_state() -> CatalogState {
             version: "0.1".into(),
             now_ms: 6,
             incarnation: if id == 1 { "life".into() } else { String::new() },
+            supported: Default::default(),
         });
     }
     run(Command::PutPeer(PeerRecord {
@@ -449,13 +462,16 @@ fn the_state_has_the_documented_text() {
 }
 
 #[test]
-fn unknown_fields_are_ignored_and_newer_versions_are_reported() {
-    let text = r#"{"v":1,"request":"abababababababababababababababab","now_ms":7,"later":[1],
-        "command":{"drop_table":{"name":"t","later":{}}}}"#;
-    assert_eq!(
-        decode_envelope(text.as_bytes()).unwrap().command,
-        Command::DropTable { name: "t".into() }
-    );
+fn unknown_fields_commands_and_versions_are_reported_as_newer() {
+    for command in [
+        r#"{"drop_table":{"name":"t","later":{}}}"#,
+        r#""barrier","later":[1]"#,
+        r#""later""#,
+    ] {
+        let text = format!(r#"{{"v":1,"request":"abababababababababababababababab","now_ms":7,"command":{command}}}"#);
+        assert!(decode_envelope(text.as_bytes()).unwrap_err().is_newer(), "{command}");
+    }
+    assert!(!decode_envelope(b"{").unwrap_err().is_newer());
     let newer = decode_envelope(br#"{"v":2,"anything":0}"#).unwrap_err();
     assert!(newer.to_string().contains("format version 2"), "{newer}");
 }

@@ -25,6 +25,7 @@ pub(crate) fn apply(state: &mut CatalogState, cluster_id: &str, config: Option<&
     state.view.region_name = config.identity.region_name.clone();
     state.view.region = config.identity.region;
     state.seeds = config.seeds.clone();
+    state.view.version = config.version;
     Ok(Outcome::changed(CommandOutput::Cluster(cluster_id.to_owned())))
 }
 

@@ -71,6 +71,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         sync: None,
         ownership: None,
         protection: Default::default(),
+        versions: Default::default(),
     };
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);

@@ -10,7 +10,6 @@
 //!
 //! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
 
-use super::register_node::record as node_record;
 use super::{
     alter_table, bootstrap, change_access, create_table, drop_table, merge_families, put_peer, register_node, relocate,
     remove_peer, rename_table, set_link, sync_round,
@@ -44,6 +43,7 @@ impl CatalogState {
         };
         if outcome.changed {
             self.view.revision += 1;
+            super::version::update_tables(&mut self.view);
             self.view.index();
         }
         let response = Response {
@@ -77,21 +77,9 @@ impl CatalogState {
         let now = Stamp::new(envelope.now_ms, self.view.region);
         match &envelope.command {
             Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.bootstrap.as_ref()),
-            Command::RegisterNode {
-                id,
-                address,
-                zone,
-                version,
-                now_ms,
-                incarnation,
-            } => register_node::apply(self, node_record(*id, address, zone, version, incarnation, *now_ms)),
-            Command::JoinNode {
-                id,
-                address,
-                zone,
-                version,
-                incarnation,
-            } => register_node::join(self, node_record(*id, address, zone, version, incarnation, now.ms)),
+            command @ (Command::RegisterNode { .. } | Command::JoinNode { .. }) => {
+                register_node::run(self, command, now.ms)
+            }
             Command::CreateTable {
                 name,
                 families,
@@ -170,6 +158,8 @@ impl CatalogState {
             } => super::change_tablet::apply(self, *tablet, *revision, change),
             Command::ChangeAccess(change) => change_access::apply(self, change, envelope.request),
             Command::Recover(recovery) => Ok(super::recover::apply(self, recovery)),
+            Command::Finalize(version) => super::version::finalize(self, *version),
+            Command::SetPeerVersion { peer, version } => Ok(super::version::set_peer(&mut self.view, peer, *version)),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
         }
     }

@@ -21,6 +21,7 @@ pub(crate) mod remove_peer;
 mod rename_table;
 pub(crate) mod set_link;
 pub(crate) mod sync_round;
+mod version;
 
 #[cfg(test)]
 mod tests;

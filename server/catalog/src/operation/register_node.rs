@@ -1,6 +1,7 @@
 //! The `RegisterNode` command, which records a node's address, zone and incarnation at every start, and `JoinNode`,
 //! which first chooses its ID. Both are idempotent.
 
+use crate::command::Command;
 use crate::command::CommandOutput;
 use crate::limits::{ADDRESS_BYTES_MAX, INCARNATION_BYTES_MAX, NODES_MAX, VERSION_BYTES_MAX};
 use crate::record::NodeRecord;
@@ -9,19 +10,44 @@ use crate::view::CatalogView;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 
-/// The record of a node as it describes itself.
-pub(crate) fn record(id: NodeId, address: &str, zone: &str, version: &str, incarnation: &str, ms: u64) -> NodeRecord {
-    NodeRecord {
+/// Applies either command, which was issued at `issued_ms`.
+pub(crate) fn run(state: &mut CatalogState, command: &Command, issued_ms: u64) -> Result<Outcome> {
+    let (Command::RegisterNode {
         id,
-        address: address.to_owned(),
+        address,
+        zone,
+        version,
+        supported,
+        incarnation,
+        ..
+    }
+    | Command::JoinNode {
+        id,
+        address,
+        zone,
+        version,
+        supported,
+        incarnation,
+    }) = command.clone()
+    else {
+        return Err(Error::internal("the command does not register a node"));
+    };
+    let record = |registered_ms| NodeRecord {
+        id,
+        address,
         confirmed_address: None,
-        zone: zone.to_owned(),
-        version: version.to_owned(),
-        registered_ms: ms,
-        incarnation: incarnation.to_owned(),
+        zone,
+        version,
+        supported,
+        registered_ms,
+        incarnation,
         state: Default::default(),
         liveness: Default::default(),
         replicas_max: None,
+    };
+    match command {
+        Command::RegisterNode { now_ms, .. } => apply(state, record(*now_ms)),
+        _ => join(state, record(issued_ms)),
     }
 }
 
@@ -72,6 +98,7 @@ pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<
         return Err(Error::invalid(Reason::RequestInvalid, message));
     }
     state.view.check_not_removed(record.id)?;
+    record.supported.check("the region", state.view.version)?;
     record.confirmed_address = confirmed_address(&state.view, &record);
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {

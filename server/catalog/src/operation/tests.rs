@@ -7,6 +7,7 @@ mod joining;
 mod ownership;
 mod rounds;
 mod types;
+mod versions;
 
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, LinkChange};
 use crate::families::spec::FamilySpec;
@@ -63,6 +64,7 @@ impl Fixture {
         let config = matches!(command, Command::Bootstrap { .. }).then(|| BootstrapConfig {
             identity: identity(region_name),
             seeds: (1..=3).map(NodeId).collect(),
+            version: Default::default(),
         });
         let envelope = Envelope {
             request: RequestId(self.serial.to_be_bytes()),
@@ -108,6 +110,7 @@ fn register(id: u64, zone: &str, now_ms: u64) -> Command {
         version: "0.1.0".into(),
         now_ms,
         incarnation: String::new(),
+        supported: Default::default(),
     }
 }
 
@@ -241,6 +244,7 @@ fn registration_is_idempotent() {
         version: version.into(),
         now_ms: 1,
         incarnation: String::new(),
+        supported: Default::default(),
     };
     fixture.rejected(with("nowhere", "1"), Reason::RequestInvalid);
     fixture.rejected(
@@ -263,6 +267,7 @@ fn a_node_id_belongs_to_one_incarnation() {
         version: "1".into(),
         now_ms: 1,
         incarnation: incarnation.into(),
+        supported: Default::default(),
     };
     fixture.run(registration("h:1", "first")).unwrap();
     fixture.run(registration("h:2", "first")).unwrap();

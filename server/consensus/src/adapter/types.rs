@@ -191,7 +191,7 @@ fn put_ids(out: &mut Vec<u8>, ids: impl Iterator<Item = u64>) {
 pub(crate) fn decode_membership(bytes: Bytes) -> Result<Membership, Malformed> {
     let mut reader = Reader::new(&bytes);
     if reader.u8()? != MEMBERSHIP_VERSION {
-        return Err(Malformed("membership version"));
+        return Err(Malformed::NEWER);
     }
     let configs = reader.u8()?;
     if configs > 2 {

@@ -59,6 +59,9 @@ pub enum LogError {
         /// What is wrong.
         detail: String,
     },
+    /// This file has valid checksums and an unknown format. Nothing was modified (INV-119).
+    #[error("{0} has a format that this release does not know")]
+    Newer(String),
     /// The appended entries do not directly follow the last one.
     #[error("{group}: entry {index} does not follow entry {last:?}")]
     Gap {

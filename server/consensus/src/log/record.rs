@@ -99,7 +99,7 @@ pub(crate) fn decode_segment_header(header: &[u8; SEGMENT_HEADER_BYTES]) -> Resu
         return Err(Malformed("segment header checksum"));
     }
     if format != FORMAT {
-        return Err(Malformed("segment format"));
+        return Err(Malformed::NEWER);
     }
     Ok(u64_at(header, 8))
 }
@@ -294,7 +294,7 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
             group,
             state: decode_state(&mut reader)?,
         },
-        _ => return Err(Malformed("record kind")),
+        _ => return Err(Malformed::NEWER),
     };
     codec::finish(reader)?;
     Ok(record)
@@ -303,7 +303,7 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
 fn decode_state(reader: &mut Reader) -> Result<StateRecord, Malformed> {
     let flags = reader.u8()?;
     if flags > 15 {
-        return Err(Malformed("state flags"));
+        return Err(Malformed::NEWER);
     }
     let vote = (flags & 1 != 0).then(|| codec::read_vote(reader)).transpose()?;
     let purged = codec::read_position_if(reader, flags & 2 != 0)?;

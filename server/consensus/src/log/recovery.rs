@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::GroupId;
+use tidemark_base::codec::Malformed;
 use tidemark_runtime::mutant;
 use tidemark_runtime::{CoverageMark, mark};
 
@@ -140,6 +141,7 @@ fn read_segment(
             }
             // A read error implies neither corruption nor a torn write.
             Err(Unreadable::Io(error)) => return Err(error),
+            Err(Unreadable::Newer) => return Err(newer(segment)),
             Err(Unreadable::Corrupt(detail)) => {
                 if !last || !is_torn(segment, at, size)? {
                     return Err(segment.corrupt(at, detail));
@@ -182,8 +184,13 @@ fn read_header(segment: &Segment, size: u64) -> Result<Header, LogError> {
     match record::decode_segment_header(&header) {
         Ok(number) if number == segment.number => Ok(Header::Good),
         Ok(number) => Err(segment.corrupt(0, format!("the header names segment {number}"))),
+        Err(Malformed::NEWER) => Err(newer(segment)),
         Err(error) => Err(segment.corrupt(0, error.to_string())),
     }
+}
+
+fn newer(segment: &Segment) -> LogError {
+    LogError::Newer(segment.path.display().to_string())
 }
 
 fn read_at(segment: &Segment, bytes: &mut [u8], at: u64) -> Result<(), LogError> {
@@ -244,6 +251,8 @@ impl<'a> Window<'a> {
 enum Unreadable {
     /// The read failed.
     Io(LogError),
+    /// A record with a valid checksum is of an unknown kind.
+    Newer,
     /// The bytes are invalid.
     Corrupt(String),
 }
@@ -283,7 +292,10 @@ fn read_frame(window: &mut Window<'_>, at: u64, expected: Option<u64>) -> Result
     while !rest.is_empty() {
         let offset = end - rest.len() as u64;
         let before = rest.len();
-        let record = record::decode(&mut rest).map_err(|error| format!("record at {offset}: {error}"))?;
+        let record = record::decode(&mut rest).map_err(|error| match error {
+            Malformed::NEWER => Unreadable::Newer,
+            error => Unreadable::Corrupt(format!("record at {offset}: {error}")),
+        })?;
         records.push((offset, (before - rest.len()) as u32, record));
     }
     Ok((sequence, records, end))

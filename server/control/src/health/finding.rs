@@ -101,6 +101,8 @@ kinds! {
     Split = "SPLIT",
     /// A sync round is copying a table between regions.
     Sync = "SYNC",
+    /// The nodes run different releases, or the new one has not been finalized.
+    Upgrade = "UPGRADE",
 }
 
 impl Kind {

@@ -83,6 +83,11 @@ impl GroupHealth {
         self.is_majority_without(|_, fault| !fault.can_vote())
     }
 
+    /// True if it would have a quorum if the replica on `node` were healthy.
+    pub(super) fn has_quorum_with(&self, node: NodeId) -> bool {
+        self.is_majority_without(|faulty, fault| faulty != node && !fault.can_vote())
+    }
+
     /// True if a majority remains without the faulty voters that `is_excluded` selects.
     fn is_majority_without(&self, is_excluded: impl Fn(NodeId, Fault) -> bool) -> bool {
         let excluded = self.faults.iter().filter(|(node, fault)| is_excluded(*node, *fault));

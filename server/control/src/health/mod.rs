@@ -33,7 +33,7 @@ pub use links::{LinkCondition, LinkHealth};
 pub use monitor::HealthMonitor;
 pub use operations::describe_operation;
 pub use protection::unwritable_tables;
-pub use serving::check_serving;
+pub use serving::{CatchUp, check_serving};
 
 use crate::region::Observations;
 use std::collections::BTreeMap;

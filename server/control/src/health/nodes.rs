@@ -23,7 +23,32 @@ pub(super) fn check(inputs: &Inputs<'_>, groups: &Groups) -> Vec<Finding> {
             findings.extend(leaving(inputs, node));
         }
     }
+    findings.extend(upgrade(inputs.view));
     findings
+}
+
+fn upgrade(view: &tidemark_catalog::CatalogView) -> Option<Finding> {
+    let mut releases = std::collections::BTreeMap::<&str, Vec<NodeId>>::new();
+    for node in view.nodes.values() {
+        releases.entry(&node.version).or_default().push(node.id);
+    }
+    let running = releases
+        .iter()
+        .map(|(release, nodes)| format!("{release} on {}", list(nodes)));
+    let (running, behind) = (Vec::from_iter(running).join("; "), list(view.peers_below(view.version)));
+    let message = if releases.len() > 1 {
+        format!("the nodes run different releases: {running}")
+    } else if view.next_version().is_some() {
+        format!("{running} can still be rolled back; to end the upgrade: tidemark cluster finalize")
+    } else if !behind.is_empty() {
+        format!(
+            "features of {} that cross regions wait for the finalization of {behind}",
+            view.version
+        )
+    } else {
+        return None;
+    };
+    Some(Finding::new(Kind::Upgrade, "region", message))
 }
 
 fn check_running(inputs: &Inputs<'_>, node: &NodeRecord, pong: &Pong) -> Vec<Finding> {

@@ -151,10 +151,19 @@ fn damaged(inputs: &Inputs<'_>, groups: &Groups, node: NodeId, pong: &Pong) -> V
 }
 
 fn failed(node: NodeId, pong: &Pong) -> Vec<Finding> {
-    let action = format!(
-        "check the log of {node} and restart it, or replace it: {}",
-        decommission(node)
-    );
+    let action = if pong
+        .health
+        .failed
+        .values()
+        .any(|why| tidemark_base::version::is_about_newer_data(why))
+    {
+        format!("restart {node} with the newer release")
+    } else {
+        format!(
+            "check the log of {node} and restart it, or replace it: {}",
+            decommission(node)
+        )
+    };
     let (failed, mut findings) = (&pong.health.failed, Vec::new());
     if let Some(error) = failed.get(&GroupId::CATALOG) {
         let message = format!("the catalog: the replica on {node} has failed: {error}");

@@ -9,10 +9,11 @@
 
 use super::OBSERVATIONS_AGE_MAX;
 use super::finding::list;
+use super::groups::Groups;
 use crate::region::Observations;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::NodeId;
+use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::CatalogView;
 
 /// A node counts as lost after this much silence, which takes more than one missed ping.
@@ -20,6 +21,68 @@ const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 /// A node counts as cut off after this much silence, by when a dead leader of the catalog has a successor.
 const CUT_OFF_MIN: Duration = Duration::from_secs(5);
+
+/// Follows a node's replicas from its start until each has caught up once: it is healthy, and has what its leader had
+/// applied at the last ping.
+#[derive(Debug, Default)]
+pub struct CatchUp {
+    caught_up: BTreeSet<GroupId>,
+    is_done: bool,
+}
+
+impl CatchUp {
+    /// Fails, with the reason, while a replica on `node` is behind. `last_index` is the end of a local log.
+    ///
+    /// A group is left out while other nodes deprive it of its quorum. Waiting cannot help it, and would keep this node
+    /// from serving the other groups.
+    pub fn check(
+        &mut self,
+        node: NodeId,
+        view: &CatalogView,
+        observed: &Observations,
+        last_index: impl Fn(GroupId) -> u64,
+    ) -> Result<(), String> {
+        if self.is_done {
+            return Ok(());
+        }
+        // Otherwise a node that has just started would see no quorum anywhere.
+        let is_known = |other: &NodeId| {
+            let seen = observed.nodes.get(other);
+            seen.is_some_and(|seen| seen.pong.is_some() || seen.unchanged_for >= CUT_OFF_MIN)
+        };
+        if self.caught_up.is_empty() && !view.nodes.keys().all(is_known) {
+            return Err("this node has not heard from all others yet".to_owned());
+        }
+        let (groups, leaders) = (Groups::of(view, observed), observed.leaders());
+        let tablets = groups.tablets.iter().map(|(id, group)| {
+            (
+                id.group(),
+                id.to_string(),
+                group,
+                leaders.get(id).map_or(0, |(_, led)| led.applied),
+            )
+        });
+        let (mut outcome, mut is_done) = (Ok(()), true);
+        for (id, name, group, applied) in tablets.chain([(GroupId::CATALOG, "the catalog".into(), &groups.catalog, 0)])
+        {
+            let why = match applied.saturating_sub(last_index(id)) {
+                _ if !group.voters.contains(&node) || self.caught_up.contains(&id) => continue,
+                _ if group.leader.is_none() || group.fault(node).is_some() => group.describe(),
+                0 => {
+                    self.caught_up.insert(id);
+                    continue;
+                }
+                missing => format!("{node} is catching up, {missing} log entries to go"),
+            };
+            is_done = false;
+            if group.has_quorum_with(node) {
+                outcome = outcome.and(Err(format!("{name}: {why}")));
+            }
+        }
+        self.is_done = is_done;
+        outcome
+    }
+}
 
 /// Fails, with the reason, if more than half of the Raft groups have no majority that this node can reach.
 pub fn check_serving(

@@ -41,6 +41,7 @@ impl Region {
                 version: String::new(),
                 now_ms: 0,
                 incarnation: String::new(),
+                supported: Default::default(),
             };
             catalog.execute(register).unwrap();
         }
@@ -506,4 +507,45 @@ fn only_lasting_problems_are_logged_and_only_once() {
     let flapping = alerts(&[(down, 10), (&[], 2), (down, 10), (&[], 20)]);
     assert_eq!(flapping, ["5 +NODE_DOWN", "26 -NODE_DOWN"]);
     assert_eq!(alerts(&[(down, 10), (dead, 100)]), ["5 +NODE_DOWN", "15 +NODE_DEAD"]);
+}
+
+#[test]
+fn a_restarted_node_has_caught_up_once_its_logs_have_what_the_leaders_applied() {
+    let mut catch_up = CatchUp::default();
+    let mut check = |region: &Region, last_index: u64| {
+        let seen = |node: &NodeId| NodeObservation {
+            pong: region.pongs.get(node).cloned().map(Arc::new),
+            unchanged_for: 60 * SECOND,
+        };
+        let observed = Observations {
+            nodes: region.view.nodes.keys().map(|node| (*node, seen(node))).collect(),
+            ..Observations::default()
+        };
+        catch_up.check(NodeId(3), &region.view, &observed, |_| last_index)
+    };
+    let mut region = Region::of("abc", 2);
+    assert!(
+        CatchUp::default()
+            .check(NodeId(3), &region.view, &Observations::default(), |_| 0)
+            .is_err()
+    );
+    region.pong(1).leading[0].applied = 100;
+    assert!(check(&region, 99).unwrap_err().contains("n3 is catching up"));
+    let fail = |region: &mut Region, node| region.pong(node).health.failed.insert(FIRST.group(), "no start".into());
+    for node in [3, 2] {
+        fail(&mut region, node);
+        assert!(check(&region, 100).unwrap_err().contains("on n3 has failed"));
+    }
+    fail(&mut region, 1);
+    assert_eq!(
+        check(&region, 100),
+        Ok(()),
+        "a lost tablet must not keep the others from being served"
+    );
+    region.pong(1).health.failed.clear();
+    region.pong(2).health.failed.clear();
+    assert!(check(&region, 100).is_err(), "that was no catching up");
+    region.pong(3).health.failed.clear();
+    assert_eq!(check(&region, 100), Ok(()));
+    assert_eq!(check(&region, 0), Ok(()), "a later lag does not count");
 }

@@ -58,6 +58,7 @@ impl Region {
             version: String::new(),
             now_ms: 0,
             incarnation: String::new(),
+            supported: Default::default(),
         };
         self.catalog.execute(register).unwrap();
     }

@@ -33,6 +33,7 @@ fn region(changes: &[TabletChange]) -> CatalogModel {
             version: String::new(),
             now_ms: 0,
             incarnation: String::new(),
+            supported: Default::default(),
         };
         model.execute(register).unwrap();
     }

@@ -102,6 +102,13 @@ impl TabletRegistry {
         &self.deps
     }
 
+    /// True if these nodes have registered the same release.
+    pub(crate) fn run_one_release(&self, nodes: &[NodeId]) -> bool {
+        let view = self.catalog.view();
+        let releases = nodes.iter().filter_map(|node| Some(&view.nodes.get(node)?.version));
+        releases.collect::<BTreeSet<_>>().len() <= 1
+    }
+
     /// The node's clock.
     pub fn clock(&self) -> &SharedClock {
         &self.deps.clock

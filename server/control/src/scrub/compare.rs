@@ -78,7 +78,12 @@ impl Scrubber {
         for node in poll.outvoted() {
             let cause = format!("its cells {place} differ from those of the majority");
             findings.push(format!("the replica on {node} has diverged: {cause}"));
-            if suspects.contains(&node) {
+            if !self.tablets.run_one_release(&poll.voters) {
+                // INV-119: the outvoted replica may be the one whose release has fixed a bug.
+                self.metrics.mismatches.inc();
+                error!(tablet = %tablet.descriptor(), %node, "scrub: {cause}, between different releases");
+                findings.push("it is kept, because the nodes run different releases; scrub again later".to_owned());
+            } else if suspects.contains(&node) {
                 self.mark_diverged(tablet, node, cause).await;
             }
         }

@@ -3,6 +3,6 @@ name: tidemark
 description: One region of Tidemark, a replicated wide-column time-series store
 type: application
 version: 0.1.0
-appVersion: "0.0.0"
+appVersion: "0.1.0"
 # For minDomains in the zone spread.
 kubeVersion: ">=1.27.0-0"

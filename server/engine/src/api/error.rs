@@ -26,6 +26,9 @@ pub enum EngineError {
     /// Data with a valid checksum is malformed or violates R5. Every replica may hold the same data.
     #[error("invalid stored data: {0}")]
     Inconsistent(String),
+    /// The files are intact, and another release wrote them. They were not changed (INV-119).
+    #[error("{0}")]
+    Unsupported(String),
     /// The disk is full; nothing was written.
     #[error("no space left: {0}")]
     NoSpace(String),

@@ -67,7 +67,7 @@ impl EntryBatch {
             return Err(Malformed("entry batch checksum mismatch"));
         }
         if content[0] != FORMAT {
-            return Err(Malformed("unknown entry batch format"));
+            return Err(Malformed::NEWER);
         }
         let mut greatest = Hlc::MIN;
         let mut note = |commit_ts: CommitTs| greatest = commit_ts.hlc.max(greatest);

@@ -277,3 +277,24 @@ fn only_large_feed_trims_write_range_deletions() {
     append_and_trim(101..=30_000);
     assert_range_deletions(1);
 }
+
+/// INV-119.
+#[test]
+fn a_newer_format_is_refused_before_any_file_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let format = crate::rocks::db::FORMAT_KEY;
+    engine
+        .write(|batch| batch.put_cf(engine.state_cf(), format, 99u32.to_le_bytes()))
+        .unwrap();
+    engine.db.flush().unwrap();
+    drop(engine);
+    let files = || {
+        let paths = dir.path().read_dir().unwrap().map(|entry| entry.unwrap().path());
+        std::collections::BTreeSet::from_iter(paths.map(|path| (std::fs::read(&path).unwrap(), path)))
+    };
+    let (before, shared) = (files(), RocksShared::new(RocksSettings::default()).unwrap());
+    let opened = RocksEngine::open(dir.path(), &shared, ManualClock::new(0).shared());
+    assert!(matches!(opened, Err(EngineError::Unsupported(_))));
+    assert!(files() == before);
+}

@@ -85,7 +85,7 @@ impl Manifest {
                 // A compaction cursor.
                 5 => skip(reader, 1, 1)?,
                 tag if tag & IGNORABLE != 0 => skip(reader, 0, 1)?,
-                _ => return Err(Malformed("unknown tag")),
+                _ => return Err(Malformed::NEWER),
             }
         }
         Ok(())

@@ -34,6 +34,33 @@ fn check_current(dir: &Path) -> Result<(), EngineError> {
     }
 }
 
+/// INV-119: looks at the format first, because opening for writing replaces the manifest and starts compactions. Any
+/// other problem is left to that second open.
+fn peek_format(dir: &Path) -> Result<(), EngineError> {
+    if !dir.join("CURRENT").exists() {
+        return Ok(());
+    }
+    match super::verify::read_closed(dir, FORMAT_KEY) {
+        Ok(Some(bytes)) => compare_format(dir, &bytes),
+        Ok(None) => Ok(()),
+        // RocksDB calls the manifest of its successor corrupt.
+        Err(_) => match super::verify::read_manifest(dir) {
+            Err(newer @ EngineError::Unsupported(_)) => Err(newer),
+            _ => Ok(()),
+        },
+    }
+}
+
+fn compare_format(dir: &Path, found: &[u8]) -> Result<(), EngineError> {
+    match found.try_into().map_or(0, u32::from_le_bytes) {
+        FORMAT => Ok(()),
+        found => Err(EngineError::Unsupported(format!(
+            "{} has storage format {found}, and this release reads format {FORMAT}",
+            dir.display()
+        ))),
+    }
+}
+
 impl RocksEngine {
     /// Opens the tablet in `dir`, creating the directory (mode 0700) if needed. Its parent must exist.
     ///
@@ -50,6 +77,7 @@ impl RocksEngine {
         }
         let claim = shared.claim(dir)?;
         check_current(dir)?;
+        peek_format(dir)?;
         let filter = Arc::new(FilterState::new(dir.to_owned(), clock));
         let families = shared.column_families(&filter).map_err(|e| error::map(dir, &e))?;
         let db = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
@@ -90,11 +118,7 @@ impl RocksEngine {
             .map_err(|e| self.error(&e))?;
         match found.as_deref() {
             None => self.write(|batch| batch.put_cf(self.state_cf(), FORMAT_KEY, FORMAT.to_le_bytes())),
-            Some(bytes) if *bytes == FORMAT.to_le_bytes() => Ok(()),
-            Some(bytes) => Err(EngineError::Invalid(format!(
-                "{}: unsupported storage format {bytes:?}; this release reads format {FORMAT}",
-                self.dir.display()
-            ))),
+            Some(bytes) => compare_format(&self.dir, bytes),
         }
     }
 

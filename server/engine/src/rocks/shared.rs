@@ -275,6 +275,8 @@ impl RocksShared {
     /// Indexes are partitioned and stored in the block cache, so that open tablets do not pin memory.
     fn blocks(&self) -> BlockBasedOptions {
         let mut blocks = BlockBasedOptions::default();
+        // A newer default of RocksDB would write files that the previous release cannot read (INV-118).
+        blocks.set_format_version(7);
         blocks.set_block_cache(&self.cache);
         blocks.set_block_size(self.settings.block_bytes);
         blocks.set_cache_index_and_filter_blocks(true);

@@ -18,6 +18,17 @@ const READ_BYTES: usize = 1 << 20;
 /// Direct I/O needs a buffer that is aligned to the device's block size.
 const ALIGNMENT: usize = 4096;
 
+/// Reads a key of a database that is not open, and changes no file.
+pub(super) fn read_closed(dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let mut options = Options::default();
+    options.set_skip_stats_update_on_db_open(true);
+    options.set_max_file_opening_threads(1);
+    // Opens only the default column family, which holds the state records.
+    let db = DB::open_for_read_only(&options, dir, false).map_err(|e| error::map(dir, &e))?;
+    let found = db.get(key).map_err(|e| error::map(dir, &e))?;
+    Ok(found.map(Bytes::from))
+}
+
 impl RocksEngine {
     /// Verifies every file of the checkpoint in `dir`. Fails with [`EngineError::Corruption`] if one is damaged or
     /// missing.
@@ -36,13 +47,7 @@ impl RocksEngine {
 
     /// Reads a state record of the checkpoint in `dir`, without changing its files.
     pub fn checkpoint_state(dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let mut options = Options::default();
-        options.set_skip_stats_update_on_db_open(true);
-        options.set_max_file_opening_threads(1);
-        // Opens only the default column family, which holds the state records.
-        let db = DB::open_for_read_only(&options, dir, false).map_err(|e| error::map(dir, &e))?;
-        let found = db.get(state_key(key)).map_err(|e| error::map(dir, &e))?;
-        Ok(found.map(Bytes::from))
+        read_closed(dir, &state_key(key))
     }
 
     pub(super) fn verify_live_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
@@ -68,14 +73,17 @@ fn sst_name(number: u64) -> String {
     format!("{number:06}.sst")
 }
 
-fn read_manifest(dir: &Path) -> Result<Manifest, EngineError> {
+pub(super) fn read_manifest(dir: &Path) -> Result<Manifest, EngineError> {
     let read = |path: &Path| fs::read(path).map_err(|e| unreadable(path, &e));
     let current = dir.join("CURRENT");
     let content = String::from_utf8_lossy(&read(&current)?).into_owned();
     let is_manifest = |name: &&str| name.strip_prefix("MANIFEST-").is_some_and(|n| n.parse::<u64>().is_ok());
     let name = content.strip_suffix('\n').filter(is_manifest);
     let path = dir.join(name.ok_or_else(|| corruption(&current, "names no manifest"))?);
-    Manifest::decode(&read(&path)?).map_err(|e| corruption(&path, &e.to_string()))
+    Manifest::decode(&read(&path)?).map_err(|e| match e {
+        tidemark_base::codec::Malformed::NEWER => EngineError::Unsupported(format!("{}: {}", path.display(), e.0)),
+        _ => corruption(&path, &e.to_string()),
+    })
 }
 
 /// Bypasses the page cache where the file system allows it. A cached page would hide damage on the disk, and cold

@@ -144,7 +144,7 @@ impl NodeMetrics {
             "Always 1; the label is the version",
             &["version"],
         );
-        build.with(&[env!("CARGO_PKG_VERSION")]).set(1.0);
+        build.with(&[tidemark_runtime::release::name()]).set(1.0);
         let help = "Always 1; the labels identify the node";
         let (node, settings) = (
             metrics.gauge("tidemark_node_info", help, &["node_id", "zone"]),

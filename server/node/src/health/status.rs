@@ -14,7 +14,7 @@ use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, GroupStatus, Host};
-use tidemark_control::health::check_serving;
+use tidemark_control::health::{CatchUp, check_serving};
 use tidemark_control::watchdog::Verdict;
 use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
@@ -46,6 +46,7 @@ pub struct NodeStatus {
     started_at: Duration,
     /// The tablets have started once. Those that are added later do not make the node unready.
     started: AtomicBool,
+    catch_up: Mutex<CatchUp>,
     registered: AtomicBool,
     stopping: AtomicBool,
     /// Each tablet's last measured size on disk. Cached because other nodes ping several times a second.
@@ -77,6 +78,7 @@ impl NodeStatus {
             started: AtomicBool::new(false),
             clock,
             clock_verdict,
+            catch_up: Mutex::default(),
             registered: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             tablet_bytes: Mutex::default(),
@@ -199,7 +201,8 @@ impl NodeStatus {
         serde_json::json!({
             "region": self.settings.raw.region.name,
             "node": self.settings.node.0,
-            "version": env!("CARGO_PKG_VERSION"),
+            "version": tidemark_runtime::release::name(),
+            "cluster_version": self.catalog.view().version.0,
             "catalog_leader": self.catalog.group().leader().map(|n| n.0),
             "disk_free_bytes": self.disk.free_bytes(),
             "disk_low": self.disk.is_low(),
@@ -350,6 +353,7 @@ fn leading_group(status: GroupStatus, disk_bytes: u64) -> LeadingGroup {
     LeadingGroup {
         group: status.group,
         term: status.term,
+        applied: status.applied_index.unwrap_or(0),
         disk_bytes,
         caught_up: caught_up(&status),
         voters: status.voters,
@@ -378,6 +382,17 @@ fn marks() -> serde_json::Value {
 impl Readiness for NodeStatus {
     fn fatal_error(&self) -> Option<String> {
         self.log_error().or_else(|| self.verdict.borrow().unfit.clone())
+    }
+
+    fn caught_up(&self) -> Result<(), String> {
+        let last_index = |group| {
+            let log = self.host.log().state(group);
+            log.last.or(log.purged).map_or(0, |last| last.index)
+        };
+        let (view, observed) = (self.catalog.view(), self.region.get());
+        self.catch_up
+            .lock()
+            .check(self.settings.node, &view, &observed, last_index)
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -417,7 +432,7 @@ impl NodeInfo for NodeStatus {
         drop(bytes);
         let (now_ms, clock_state) = self.clock_verdict.report();
         Pong {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: tidemark_runtime::release::name().to_owned(),
             now_ms,
             clock_state,
             tablets: all.len() as u32,

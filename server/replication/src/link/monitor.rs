@@ -94,7 +94,39 @@ impl Monitor {
             () = self.location.confirm_moves(&self.catalog) => {}
             () = self.follow_changes() => {}
             () = polling => {}
+            () = self.learn_versions() => {}
         }
+    }
+
+    /// INV-118: while this region is ahead of a peer, linked or not, asks whether that has been finalized too.
+    async fn learn_versions(&self) {
+        let mut changes = self.catalog.watch();
+        loop {
+            let view = &self.catalog.view();
+            let behind: Vec<&PeerRecord> = view.peers_below(view.version).map(|name| &view.peers[name]).collect();
+            if !behind.is_empty() {
+                join_all(behind.into_iter().map(|peer| self.learn_version(view, peer))).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            } else if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn learn_version(&self, view: &CatalogView, peer: &PeerRecord) -> Option<()> {
+        self.location.check(view).ok()?;
+        let link = self.peers.link(peer);
+        let asking = link.identify(RegionIdentity::of(view), FamilyQuery::default());
+        let response = tokio::time::timeout(POLL_TIMEOUT, asking).await.ok()?.ok()?;
+        let (peer, version) = (peer.name.clone(), response.cluster_version.min(view.version));
+        let is_news = view.peers_below(version).any(|name| *name == peer);
+        if is_news && response.region.name == peer && check_peer(view, &response.region).is_ok() {
+            self.catalog
+                .execute(Command::SetPeerVersion { peer, version })
+                .await
+                .ok()?;
+        }
+        Some(())
     }
 
     /// Asks the table's peers now, so that status does not rely on what they said before a command.

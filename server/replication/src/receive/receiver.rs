@@ -21,7 +21,7 @@ use crate::link::rollback::check_not_rolled_back;
 use crate::memory::BatchMemory;
 use crate::peer_check::check_peer;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
-use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
+use crate::receive::partition::{Decoded, ShipBatch, decode_records, partition_batch};
 use crate::receive::retention;
 use crate::settings::ReplicationSettings;
 use crate::status::lag::millis_up;
@@ -33,12 +33,15 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::codec::Malformed;
 use tidemark_base::limits::MAX_OFFSET_MS;
+use tidemark_base::version::newer_data;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
 use tidemark_proto::replication::{Heartbeat, HeartbeatResponse, IdleStream};
 use tidemark_runtime::mutant;
 use tidemark_runtime::{Permit, SharedClock};
+use tidemark_tablet::FeedEntry;
 use tidemark_tablet::{RemoteBatch, RemoteOutcome, StreamId};
 
 /// Minimum charge of a message against the memory budget, which therefore also limits concurrency.
@@ -378,11 +381,27 @@ async fn unpack(ship: &Ship, link: u64) -> Result<ShipBatch> {
     let (codec, records, declared) = (ship.codec, ship.records.clone(), ship.records_bytes);
     let job = move || {
         let encoded = decompress(codec, &records, declared)?;
-        let records = decode_batch(&encoded).map_err(|error| corrupt(&error.to_string()))?;
+        let records = decode_batch(&encoded).map_err(|error| match error {
+            Malformed::NEWER => newer_data("the ship batch has a format that this release does not know"),
+            error => corrupt(&error.to_string()),
+        })?;
         let bounds = records.first().map(|r| r.seq).zip(records.last().map(|r| r.seq));
         // Sequence numbers increase strictly, so the count matches the range only if there is no gap.
         let bounds = bounds.filter(|(first, last)| last - first < records.len() as u64);
-        Ok::<_, Error>((decode_records(records), bounds))
+        let decoded = decode_records(records.clone());
+        for (record, decoded) in records.iter().zip(&decoded.records) {
+            // INV-119: the origin could read it, so it is not damaged. Once acknowledged, it would never be sent again.
+            if matches!(decoded, Decoded::Unreadable(_))
+                && record.unreadable.is_none()
+                && let Err(Malformed(why)) = FeedEntry::decode(&record.body)
+            {
+                return Err(newer_data(format!(
+                    "feed record {} is from a newer release: {why}",
+                    record.seq
+                )));
+            }
+        }
+        Ok::<_, Error>((decoded, bounds))
     };
     let (decoded, bounds) = if ship.records_bytes > SHIP_COST_BYTES_MIN {
         tidemark_runtime::spawn_blocking(job)

@@ -41,6 +41,8 @@ pub enum Cause {
     QuarantineFull(String),
     /// This many row mutations are in the peer's quarantine. Other rows are still applied.
     Quarantined(u64),
+    /// The peer's release cannot read the batch (INV-119).
+    PeerTooOld(String),
     /// The peer rejects the batch, and resending it will not help.
     Rejected(String),
     /// The tablet has not yet applied the schema that names the peer.
@@ -138,6 +140,7 @@ impl Cause {
                 message: error.message().to_owned(),
                 action: error.next_action().to_owned(),
             },
+            (_, ErrorKind::Unsupported) => Cause::PeerTooOld(format!("{}: {}", error.reason(), error.message())),
             (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
             (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
             (Reason::LinkNotReady, _) => Cause::LinkPreparing(message),
@@ -230,6 +233,7 @@ impl Cause {
             ),
             Cause::QuarantineFull(why) => format!("the quarantine at {peer} is full: {why}"),
             Cause::Quarantined(rows) => format!("{rows} row mutations of one tablet are in quarantine at {peer}"),
+            Cause::PeerTooOld(why) => format!("{peer} runs an older release: {why}"),
             Cause::Rejected(why) => format!("{peer} rejected a batch: {why}"),
             Cause::AwaitingResponse => format!("{peer} has not responded since the stream started"),
             Cause::FamiliesUnconfirmed => format!("{peer} has not confirmed that it has the table's families"),
@@ -288,6 +292,9 @@ impl Cause {
                 "the rows are applied automatically when their family reaches {peer}; if this persists, resolve the \
                  warning of this link, or run in region {peer}: tidemark review list {table} --kind quarantine"
             ),
+            Cause::PeerTooOld(_) => {
+                format!("upgrade and finalize {peer}; writes are retained and shipping resumes automatically")
+            }
             Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
             Cause::RolledBack { region, intact } => format!(
                 "move the clients of {table} to {intact}, and run in region {intact}: tidemark replication resync \

@@ -71,6 +71,26 @@ fn from_another_history(east: &Region, west: &Region, seq: u64) -> Ship {
     }
 }
 
+/// INV-119.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_feed_record_of_a_newer_release_is_refused_instead_of_quarantined() {
+    let (_wires, east, west) = linked(1).await;
+    let (seq, body) = (1_000_000, vec![0x70; 15].into());
+    let records = encode_batch(&[BatchRecord {
+        seq,
+        body,
+        unreadable: None,
+    }]);
+    let ship = Ship {
+        records_bytes: records.len() as u64,
+        records: records.into(),
+        ..from_another_history(&east, &west, seq)
+    };
+    let error = west.replicator.on_ship(ship).await.unwrap_err();
+    assert_eq!(error.reason(), Reason::VersionUnsupported, "{error}");
+    assert_eq!(mark(&west, "east"), None);
+}
+
 /// INV-45.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_the_same_name_cannot_change_the_links() {
@@ -101,6 +121,7 @@ async fn a_moved_cluster_holds_its_links_until_the_move_is_confirmed() {
         version: "0".into(),
         now_ms: 2,
         incarnation: String::new(),
+        supported: Default::default(),
     };
     east.catalog.execute(register).await.unwrap();
     east.until_status("t", "held", blocked_by("changed address")).await;

@@ -168,7 +168,8 @@ async fn an_unreadable_record_is_quarantined_once_and_the_rest_is_applied() {
     let (east, west) = linked(2).await;
     let mut lost = record(3, Bytes::from_static(b"lost"));
     lost.unreadable = Some("its origin could not read it".into());
-    let torn = record(2, Bytes::from_static(b"\x01torn"));
+    let mut torn = record(2, Bytes::from_static(b"\x01torn"));
+    torn.unreadable = Some("malformed bytes: input ends early".into());
     let message = ship(&west, &[write(&east, 1, "a"), torn, lost, write(&east, 4, "z")]);
     let applied = west.replicator.on_ship(message.clone()).await.unwrap();
     assert_eq!((applied.applied_seq, applied.rows_quarantined), (4, 2));

@@ -85,9 +85,9 @@ async fn admit(
     let caller = access.authenticate_for(connection, header, method).await?;
     let Some((name, rule)) = found else {
         let error = Error::new(
-            ErrorKind::PermissionDenied,
-            Reason::AccessDenied,
-            "no one may call this method",
+            ErrorKind::Unsupported,
+            Reason::Unsupported,
+            "this server has no such method",
         );
         let error = error.action("check its name, and that the server's release has it");
         return Err(access.deny(&caller, None, method, error));

@@ -158,6 +158,7 @@ inspect! { m;
 
     v1::SetNodeStateRequest => cluster().action(json!({"node": m.node, "state": m.state().as_str_name()})),
     v1::CancelRequestRequest => cluster().action(json!({"id": format!("{:.40}", m.id)})),
+    v1::FinalizeRequest => cluster().action(json!({"dry_run": m.dry_run})),
     v1::ConfirmMoveRequest | v1::DetachRequest => cluster().action(json!({})),
     v1::RecoverRequest => cluster().action(json!({"lost": m.lost, "accept_loss": m.confirmed.is_some()})),
 

@@ -121,7 +121,7 @@ rules! {
     "tidemark.v1" Cluster {
         Probe => only(Need::Credentials),
         ListNodes | ClusterStatus | ClusterHealth | ListRequests => only(MONITOR),
-        SetNodeState | ConfirmMove | Detach | Recover | CancelRequest => CLUSTER_ACTION,
+        SetNodeState | Finalize | ConfirmMove | Detach | Recover | CancelRequest => CLUSTER_ACTION,
     }
     "tidemark.v1" Access {
         WhoAmI => only(Need::Credentials),

@@ -43,6 +43,7 @@ pub(crate) fn status(
         region: identity.region_name.clone(),
         region_id: u32::from(identity.region.0),
         version: identity.version.clone(),
+        cluster_version: view.version.0,
         nodes: nodes(&view, observed, &groups),
         tablets: if with_tablets {
             tablets(&view, &groups)
@@ -93,6 +94,12 @@ impl Cluster for ClusterService {
         let (metadata, _, _) = request.into_parts();
         let work = |call: Call| async move { Ok(health::check(&self.context, call.remaining()).await) };
         handle(&self.context, "Cluster.ClusterHealth", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> RpcResult<v1::FinalizeResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |_| async move { Ok(super::nodes::finalize(&self.context, message.dry_run).await?) };
+        handle(&self.context, "Cluster.Finalize", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn confirm_move(&self, request: Request<v1::ConfirmMoveRequest>) -> RpcResult<v1::ConfirmMoveResponse> {
@@ -218,6 +225,7 @@ mod tests {
                 incarnation: String::new(),
                 state: Default::default(),
                 liveness: Default::default(),
+                supported: Default::default(),
             };
             view.nodes.insert(id, record);
         }

@@ -49,6 +49,33 @@ pub(super) async fn set_state(
     Ok(v1::SetNodeStateResponse {})
 }
 
+/// Raises the cluster version, if the nodes support a later one.
+pub(super) async fn finalize(context: &ServiceContext, dry_run: bool) -> Result<v1::FinalizeResponse> {
+    context.catalog.read_barrier().await?;
+    let view = context.catalog.view();
+    if let Some(next) = view.next_version() {
+        view.check_may_finalize()?;
+        // A silent node may be in the middle of a rollback, or be unable to run the new release.
+        let observed = super::health::observe(context, BARRIER_TIMEOUT).await;
+        let is_running = |node: &NodeRecord| observed.pong(node.id).is_some_and(|pong| pong.version == node.version);
+        if let Some(NodeRecord { id, .. }) = view.nodes.values().find(|node| !is_running(node)) {
+            let message = format!("{id} does not respond, so it may not be running the new release");
+            let action = format!("start it; if it is gone for good: tidemark node decommission {}", id.0);
+            let kind = tidemark_base::ErrorKind::FailedPrecondition;
+            return Err(Error::new(kind, Reason::VersionUnsupported, message).action(action));
+        }
+        if !dry_run {
+            context.catalog.execute(Command::Finalize(next)).await?;
+            tracing::info!("an operator finalized {next}");
+        }
+    }
+    Ok(v1::FinalizeResponse {
+        region: view.region_name.clone(),
+        from_version: view.version.0,
+        to_version: view.next_version().unwrap_or(view.version).0,
+    })
+}
+
 fn describe(
     view: &CatalogView,
     observed: &Observations,
@@ -141,6 +168,7 @@ mod tests {
             incarnation: String::new(),
             state: NodeState::Active,
             liveness: NodeLiveness::Live,
+            supported: Default::default(),
         }
     }
 

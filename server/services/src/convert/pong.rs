@@ -8,6 +8,7 @@ pub(crate) fn wire_leading(leading: LeadingGroup) -> wire::LeadingGroup {
     wire::LeadingGroup {
         group: leading.group.0,
         term: leading.term,
+        applied: leading.applied,
         disk_bytes: leading.disk_bytes,
         voters: wire_nodes(&leading.voters),
         caught_up: wire_nodes(&leading.caught_up),
@@ -18,6 +19,7 @@ pub(crate) fn leading(leading: wire::LeadingGroup) -> LeadingGroup {
     LeadingGroup {
         group: GroupId(leading.group),
         term: leading.term,
+        applied: leading.applied,
         disk_bytes: leading.disk_bytes,
         voters: nodes(leading.voters),
         caught_up: nodes(leading.caught_up),

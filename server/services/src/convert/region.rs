@@ -43,6 +43,7 @@ pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
         version: identity.version,
+        cluster_version: identity.cluster_version.0,
         caller_registered: identity.knows_caller,
         links: identity.links.into_iter().map(note).collect(),
     }
@@ -66,6 +67,7 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
     Ok(PeerIdentity {
         region: region(response.region)?,
         version: response.version,
+        cluster_version: tidemark_base::ClusterVersion(response.cluster_version.max(1)),
         knows_caller: response.caller_registered,
         links: response.links.into_iter().map(note).collect::<Result<_>>()?,
     })
@@ -280,6 +282,7 @@ mod tests {
                 families: Some(TableFamilies::default()),
                 schema_held: true,
             }],
+            cluster_version: Default::default(),
         };
         assert_eq!(identity(wire_identity(peer.clone())).unwrap(), peer);
         let response = Shipped {

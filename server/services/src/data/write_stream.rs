@@ -113,7 +113,7 @@ impl<'a> WriteStream<'a> {
         responses: &mpsc::Sender<StreamItem>,
     ) -> Result<(), Failure> {
         let mut running: FuturesUnordered<BoxFuture<'a, Completed>> = FuturesUnordered::new();
-        let mut open = true;
+        let (mut open, mut end) = (true, Ok(()));
         while open || !running.is_empty() {
             // Many streams that each filled their window would hold far more than the node's write budget.
             let has_room = running.is_empty() || self.context.admission.has_write_room();
@@ -136,14 +136,13 @@ impl<'a> WriteStream<'a> {
                         running.push(started);
                     }
                     None => open = false,
-                    // The client reset the stream or sent a malformed message. In-flight writes have an unknown
-                    // outcome.
-                    Some(Err(status)) => return Err(from_write_status(&status)),
+                    // The client reset the stream or sent a malformed message. In-flight writes are still answered.
+                    Some(Err(status)) => (open, end) = (false, Err(from_write_status(&status))),
                 },
                 () = responses.closed() => return Ok(()),
             }
         }
-        Ok(())
+        end
     }
 
     /// Partitions a request and takes its order slots. This completes before the next request is read, which preserves

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
-use tidemark_catalog::{Catalog, CatalogForward, NodeRecord};
+use tidemark_catalog::{Catalog, CatalogForward, NodeRecord, VersionGate};
 use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
 use tidemark_control::Pong;
 use tidemark_proto::Dialer;
@@ -59,6 +59,7 @@ const SMALL_BYTES_MAX: usize = 512;
 pub struct NodeClients {
     identity: NodeIdentity,
     dialer: Dialer,
+    version_gate: Arc<VersionGate>,
     /// The addresses from the settings, which are needed to reach the catalog in the first place.
     seeds: BTreeMap<NodeId, String>,
     catalog: OnceLock<Catalog>,
@@ -103,10 +104,16 @@ impl NodeChannels {
 
 impl NodeClients {
     /// Creates the clients without connecting. `seeds` are the configured addresses.
-    pub fn new(identity: NodeIdentity, seeds: BTreeMap<NodeId, String>, dialer: Dialer) -> Arc<NodeClients> {
+    pub fn new(
+        identity: NodeIdentity,
+        seeds: BTreeMap<NodeId, String>,
+        dialer: Dialer,
+        version_gate: Arc<VersionGate>,
+    ) -> Arc<NodeClients> {
         Arc::new(NodeClients {
             identity,
             dialer,
+            version_gate,
             seeds,
             catalog: OnceLock::new(),
             nodes: Mutex::default(),
@@ -114,6 +121,11 @@ impl NodeClients {
             unlisted: Mutex::default(),
             fatal_rejection: watch::Sender::new(None),
         })
+    }
+
+    /// The cluster version of this node's data, which every request names.
+    pub fn version_gate(&self) -> &Arc<VersionGate> {
+        &self.version_gate
     }
 
     /// The dialer that opens the connections.
@@ -316,6 +328,7 @@ impl NodeClients {
             to_incarnation: self.record(to, |record| record.incarnation.clone()).unwrap_or_default(),
             region: self.identity.region.0.into(),
             from_address: self.identity.address.clone(),
+            cluster_version: self.version_gate.version().0,
             catalog_id: self.catalog.get().and_then(Catalog::id).unwrap_or_default(),
         })
     }

@@ -4,6 +4,7 @@
 //! lost its data directory and with it the votes and acknowledgements that it gave under its ID.
 
 use crate::context::ServiceContext;
+use tidemark_base::ClusterVersion;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 use tidemark_catalog::{CatalogView, REJOIN_ACTION};
 use tidemark_consensus::MessageKind;
@@ -38,6 +39,12 @@ pub(super) fn check(
         .catalog
         .check_sender(from, &header.catalog_id, catalog_message)?;
     context.nodes.check_sender(from, &header.from_address)?;
+    // INV-119. The error has another reason, because it is this node that must exit, not the sender.
+    let admitted = context
+        .nodes
+        .version_gate()
+        .admit(ClusterVersion(header.cluster_version));
+    admitted.map_err(|error| Error::new(ErrorKind::Unavailable, Reason::ReplicaStopped, error.message()))?;
     // INV-96: the sender may have a newer catalog, and be the only other survivor.
     if !view.nodes.contains_key(&from) && view.catalog_id() == Some(&header.catalog_id) {
         context.nodes.note_unlisted(from, &header.from_address);

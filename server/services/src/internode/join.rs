@@ -5,6 +5,7 @@ use crate::rpc::channel::{channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
 use std::net::SocketAddr;
 use std::time::Duration;
+use tidemark_base::{ClusterVersion, VersionRange};
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 use tidemark_catalog::{CatalogView, Command, CommandOutput};
 use tidemark_proto::Dialer;
@@ -37,6 +38,10 @@ pub(super) async fn serve(context: &ServiceContext, request: JoinRequest) -> Res
     check_region(&request, &response)?;
     check_address(context, &view, &request).await?;
     let (id, is_restart) = (NodeId(request.node), request.is_restart);
+    let supported = VersionRange {
+        oldest: ClusterVersion(request.oldest_cluster_version),
+        newest: ClusterVersion(request.newest_cluster_version),
+    };
     let JoinRequest {
         address,
         zone,
@@ -50,6 +55,7 @@ pub(super) async fn serve(context: &ServiceContext, request: JoinRequest) -> Res
             address,
             zone,
             version,
+            supported,
             now_ms: context.clock.now_ms(),
             incarnation,
         }
@@ -59,6 +65,7 @@ pub(super) async fn serve(context: &ServiceContext, request: JoinRequest) -> Res
             address,
             zone,
             version,
+            supported,
             incarnation,
         }
     };

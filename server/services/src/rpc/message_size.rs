@@ -3,6 +3,9 @@
 //! tonic reserves a message's declared length, and prost turns each two-byte element of a repeated field into a struct
 //! of over a hundred bytes: 24 MiB of empty rows would take 2 GB. [`MessageMeter`] walks the protobuf framing, skips
 //! the values and counts those elements. A packed batch is one value, so it costs a few steps whatever its size.
+//!
+//! **INV-120** It also refuses the fields and enum values that this release does not know. Protobuf would skip them,
+//! and a newer client would get the answer to another question than it has asked.
 
 use crate::rpc::channel::MESSAGE_BYTES_MAX;
 use crate::rpc::{FLIGHT_METHODS, FLIGHT_PATH};
@@ -11,6 +14,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use tidemark_base::ErrorKind;
 use tidemark_base::{Error, Reason, Result};
 
 /// Elements of repeated fields in one message. 16 MiB of puts with timestamps have fewer.
@@ -76,12 +80,16 @@ struct Field {
     /// Numbers, several of which may share one length-delimited value.
     is_packable: bool,
     message: Option<usize>,
+    /// The greatest value, if it is an enum.
+    value_max: Option<u64>,
 }
 
 struct Schema {
     methods: BTreeMap<String, Method>,
     /// The fields of each message type, by number.
     types: Vec<BTreeMap<u64, Field>>,
+    /// The names of our own types. Those of other protocols may have unknown fields.
+    names: BTreeMap<usize, String>,
 }
 
 impl Schema {
@@ -118,19 +126,23 @@ impl Schema {
                 }
             }
         }
+        let enums = greatest_values(descriptors, &types);
         let fields = |message: &DescriptorProto| {
             let numbered = message.field.iter().map(|field| {
                 let described = Field {
                     is_repeated: field.label() == Label::Repeated,
                     is_packable: !matches!(field.r#type(), Type::Message | Type::Bytes | Type::String),
                     message: find(field.type_name()),
+                    value_max: enums.get(field.type_name()).copied(),
                 };
                 (field.number() as u64, described)
             });
             numbered.collect::<BTreeMap<_, _>>()
         };
+        let names = types.iter().map(|(name, _)| name[1..].to_owned()).enumerate();
+        let names = names.filter(|(_, name)| name.starts_with("tidemark.")).collect();
         let types = types.iter().map(|(_, message)| fields(message)).collect();
-        let mut schema = Schema { methods, types };
+        let mut schema = Schema { methods, types, names };
         schema.add_flight();
         schema
     }
@@ -170,11 +182,28 @@ impl Schema {
     }
 }
 
+/// The greatest value of each enum, by its full name.
+fn greatest_values(descriptors: &FileDescriptorSet, types: &[(String, &DescriptorProto)]) -> BTreeMap<String, u64> {
+    let files = descriptors
+        .file
+        .iter()
+        .map(|file| (format!(".{}", file.package()), &file.enum_type));
+    let messages = types.iter().map(|(name, message)| (name.clone(), &message.enum_type));
+    let mut greatest = BTreeMap::new();
+    for (scope, enums) in files.chain(messages) {
+        for declared in enums {
+            let value = declared.value.iter().map(|value| value.number() as u64).max();
+            greatest.insert(format!("{scope}.{}", declared.name()), value.unwrap_or(0));
+        }
+    }
+    greatest
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expect {
     Prefix,
     Key,
-    Varint,
+    Varint { field: u64, value_max: u64 },
     Length { is_packed: bool, message: Option<usize> },
     Skip(usize),
 }
@@ -290,6 +319,10 @@ impl MessageMeter {
                 self.count_elements(if is_packed { length } else { 0 })?;
                 self.enter(message, length);
             }
+            Expect::Varint { field, value_max } if value > value_max => {
+                self.refuse_unknown(format_args!("value {value} in field {field}"))?;
+                self.skip(0);
+            }
             _ => self.skip(0),
         }
         Ok(())
@@ -297,13 +330,18 @@ impl MessageMeter {
 
     fn begin_field(&mut self, key: u64) -> Result<()> {
         let fields = self.open.last().map(|(message, _)| &SCHEMA.types[*message]);
-        let field = fields
-            .and_then(|fields| fields.get(&(key >> 3)))
-            .copied()
-            .unwrap_or_default();
+        let number = key >> 3;
+        let known = fields.and_then(|fields| fields.get(&number));
+        let field = known.copied().unwrap_or_default();
         self.count_elements(usize::from(field.is_repeated))?;
         let (expect, bytes_min) = match key & 7 {
-            0 => (Expect::Varint, 1),
+            0 => (
+                Expect::Varint {
+                    field: number,
+                    value_max: field.value_max.unwrap_or(u64::MAX),
+                },
+                1,
+            ),
             1 => (Expect::Skip(8), 8),
             2 => {
                 let (is_packed, message) = (field.is_repeated && field.is_packable, field.message);
@@ -313,7 +351,23 @@ impl MessageMeter {
             _ => return Err(malformed()),
         };
         self.expect = expect;
-        self.check_fits(bytes_min).map(drop)
+        self.check_fits(bytes_min)?;
+        match known {
+            Some(_) => Ok(()),
+            None if number == 0 => Err(malformed()),
+            None => self.refuse_unknown(format_args!("field {number}")),
+        }
+    }
+
+    /// Fails if the innermost message is one of our own.
+    fn refuse_unknown(&self, what: std::fmt::Arguments<'_>) -> Result<()> {
+        let Some(name) = self.open.last().and_then(|(message, _)| SCHEMA.names.get(message)) else {
+            return Ok(());
+        };
+        let release = tidemark_runtime::release::name();
+        let message = format!("this server ({release}) lacks a feature that the request uses: {what} of {name}");
+        Err(Error::new(ErrorKind::Unsupported, Reason::Unsupported, message)
+            .action("upgrade and finalize the region, or do without the feature"))
     }
 
     /// Starts a value of this length: a message of this type, or opaque bytes.
@@ -424,6 +478,34 @@ mod tests {
         }
         let packed = write(&[], empty_elements);
         assert_eq!(measure(&framed(&packed), 4_096), Ok((packed.len(), 1)));
+    }
+
+    /// INV-120.
+    #[test]
+    fn unknown_fields_and_enum_values_are_refused_in_our_own_messages() {
+        let refusal = |path: &str, message: &[u8]| {
+            let error = MessageMeter::new(Method::of(path)).measure(&framed(message)).err()?;
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            Some(error.message().split_once(": ")?.1.to_owned())
+        };
+        let (mut unknown, mut nested) = (Vec::new(), Vec::new());
+        prost::encoding::uint32::encode(99, &1, &mut unknown);
+        prost::encoding::bytes::encode(2, &unknown, &mut nested);
+        assert_eq!(
+            refusal("/tidemark.v1.Data/Scan", &unknown).unwrap(),
+            "field 99 of tidemark.v1.ScanRequest"
+        );
+        assert_eq!(
+            refusal("/tidemark.v1.Data/Write", &nested).unwrap(),
+            "field 99 of tidemark.v1.RowMutation"
+        );
+        assert_eq!(refusal("/grpc.health.v1.Health/Check", &unknown), None);
+        let state = |state| {
+            let request = v1::SetNodeStateRequest { node: 9, state };
+            refusal("/tidemark.v1.Cluster/SetNodeState", &request.encode_to_vec())
+        };
+        assert_eq!(state(3), None);
+        assert!(state(4).unwrap().starts_with("value 4 in field"));
     }
 
     /// INV-66. A method without an access rule cannot be called.

@@ -15,6 +15,8 @@ fn request() -> JoinRequest {
         incarnation: "new".into(),
         address: "127.0.0.1:1".into(),
         zone: "b".into(),
+        oldest_cluster_version: 1,
+        newest_cluster_version: 1,
         ..JoinRequest::default()
     }
 }

@@ -307,6 +307,7 @@ async fn another_incarnation_of_a_node_is_rejected_both_ways() {
             from_address: two.address.clone(),
             region: 1,
             catalog_id: String::new(),
+            cluster_version: Default::default(),
         }),
     };
     let (mine, yours) = (incarnation(two), incarnation(one));

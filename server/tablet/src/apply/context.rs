@@ -302,12 +302,15 @@ impl<'a> ApplyContext<'a> {
     /// Appends a record to the feed and returns its sequence number.
     pub(crate) fn append_feed(&mut self, bytes: &[u8]) -> u64 {
         let seq = self.state.apply_state.feed_next;
-        match self.lead_ms {
-            0 => self.batch.put_feed(seq, bytes),
-            lead_ms => self
-                .batch
-                .put_feed(seq, &clock_lead::prefix(lead_ms, Bytes::copy_from_slice(bytes))),
-        }
+        let versions = self
+            .state
+            .schema
+            .as_ref()
+            .map(|schema| schema.versions)
+            .unwrap_or_default();
+        let version = tidemark_runtime::mutant!(FeedNotGated => versions.local, else versions.shared);
+        let prefixed = clock_lead::prefixed(version, self.lead_ms, bytes);
+        self.batch.put_feed(seq, prefixed.as_deref().unwrap_or(bytes));
         self.state.apply_state.feed_next = seq + 1;
         seq
     }

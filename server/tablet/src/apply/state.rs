@@ -230,7 +230,7 @@ impl TabletState {
             rows_elsewhere: 0,
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
-            state.applied = AppliedState::decode(&bytes).map_err(|e| fault(format!("applied position: {e}")))?;
+            state.applied = AppliedState::decode(&bytes).map_err(corrupt)?;
         }
         if let Some(bytes) = engine.state(KEY_APPLY_STATE).map_err(fault)? {
             state.apply_state = ApplyState::decode(&bytes).map_err(corrupt)?;
@@ -400,7 +400,16 @@ impl TabletState {
 }
 
 fn corrupt(error: Malformed) -> StateMachineFault {
-    fault(format!("corrupt state record: {}", error.0))
+    match error {
+        Malformed::NEWER => newer("a state record"),
+        Malformed(why) => fault(format!("corrupt state record: {why}")),
+    }
+}
+
+/// INV-119: stops the replica without marking it as damaged.
+pub(crate) fn newer(what: &str) -> StateMachineFault {
+    let message = format!("{what} has a format that this release does not know");
+    fault(tidemark_base::version::newer_data(message))
 }
 
 /// Calls `each` for every state record with that prefix, a page at a time.

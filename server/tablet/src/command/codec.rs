@@ -54,7 +54,10 @@ pub(crate) fn share(whole: &Bytes, part: &[u8]) -> Bytes {
 /// Reads and validates a length-prefixed packed batch without copying it.
 pub(crate) fn get_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<PackedBatch, Malformed> {
     let bytes = r.slice(limits::BATCH_BYTES_MAX, "packed batch too long")?;
-    PackedBatch::parse(share(whole, bytes)).map_err(|_| Malformed("packed batch does not parse"))
+    PackedBatch::parse(share(whole, bytes)).map_err(|error| match error.kind() {
+        tidemark_base::ErrorKind::Unsupported => Malformed::NEWER,
+        _ => Malformed("packed batch does not parse"),
+    })
 }
 
 /// Reads a length-prefixed entry batch and verifies its checksum, without copying it.

@@ -9,8 +9,8 @@
 //!
 //! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`].
 //!
-//! Kind numbers never change meaning. A command that does not decode means that the log is corrupt, and stops the
-//! replica. It is never skipped, because the replica would then diverge from the others.
+//! Kind numbers never change meaning. A command that does not decode stops the replica. It is never skipped,
+//! because the replica would then diverge from the others.
 
 pub(crate) mod codec;
 pub(crate) mod cold;
@@ -67,7 +67,7 @@ impl Command {
             import::KIND => Command::Import(import::decode(bytes, &mut r)?),
             load::KIND => Command::Load(load::decode(bytes, &mut r)?),
             cold::KIND => Command::from_cold(cold::decode(&mut r)?)?,
-            _ => return Err(Malformed("unknown kind of command")),
+            _ => return Err(Malformed::NEWER),
         };
         crate::command::codec::expect_end(&r)?;
         Ok(command)
@@ -92,11 +92,11 @@ impl Command {
 
     /// Decodes and applies one command; returns the response.
     pub(crate) fn run(bytes: &Bytes, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
-        let command = Command::decode(bytes).map_err(|e| {
-            fault(format!(
-                "a command in the log does not decode ({}): the log is corrupt",
-                e.0
-            ))
+        let command = Command::decode(bytes).map_err(|e| match e {
+            Malformed::NEWER => crate::apply::state::newer("a command in the log"),
+            Malformed(why) => fault(format!(
+                "a command in the log does not decode ({why}): the log is corrupt"
+            )),
         })?;
         // INV-58: before the request IDs too, because only the children know whether a retry has been applied.
         if ctx.state.retirement.is_some() {

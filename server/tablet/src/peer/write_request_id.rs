@@ -102,7 +102,7 @@ pub(crate) fn get(kind: u8, r: &mut Reader<'_>) -> Result<Option<WriteRequestId>
         0 => return Ok(None),
         1 => WriteRequestId::Batch(r.array()?),
         2 => WriteRequestId::Conditional(ConditionalRequestId::get(r)?),
-        _ => return Err(Malformed("unknown kind of request ID")),
+        _ => return Err(Malformed::NEWER),
     };
     Ok(Some(request_id))
 }

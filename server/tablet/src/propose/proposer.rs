@@ -475,8 +475,10 @@ impl Proposer {
             .clock_verdict
             .record_commit_ms(self.timestamps.last_hlc().ms());
         let early = mutant!(AckBeforeQuorum => mutants::early_write_response(&command), else None);
-        let lead_ms = if has_commit_ts { self.timestamps.lead_ms() } else { 0 };
-        let command = expansion::prefix(submission.expanded_bytes, clock_lead::prefix(lead_ms, command));
+        let versions = self.shared.schema().map(|schema| schema.versions).unwrap_or_default();
+        let version = mutant!(CommandNotGated => tidemark_runtime::release::TEST_VERSION, else versions.local);
+        let prefixed = has_commit_ts.then(|| clock_lead::prefixed(version, self.timestamps.lead_ms(), &command));
+        let command = expansion::prefix(submission.expanded_bytes, prefixed.flatten().unwrap_or(command));
         let submitted = tokio::select! {
             submitted = self.group.submit_in_term(term, command) => submitted,
             _ = self.shutdown.cancelled() => {

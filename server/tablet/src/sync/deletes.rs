@@ -159,7 +159,7 @@ impl RangeItem {
                 Ok(records::deletes::Kind::Limit) => Kind::Limit,
                 Ok(records::deletes::Kind::Expiry) => Kind::Expiry,
                 Ok(records::deletes::Kind::Delete) => Kind::Delete,
-                Err(_) => return Err(Malformed("unknown kind of delete")),
+                Err(_) => return Err(Malformed::NEWER),
             },
             family: record.family.map(FamilyId),
             rows: record.rows.try_into()?,

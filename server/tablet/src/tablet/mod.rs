@@ -117,10 +117,12 @@ impl Tablet {
                 &metrics,
             ));
             let machine = TabletStateMachine::open(shared.clone()).map_err(|f| {
-                start_error(
-                    &shared,
-                    error::engine(&shared.descriptor, EngineError::Inconsistent(f.0)),
-                )
+                let cause = if tidemark_base::version::is_about_newer_data(&f.0) {
+                    EngineError::Unsupported("a state record has a format that this release does not know".to_owned())
+                } else {
+                    EngineError::Inconsistent(f.0)
+                };
+                start_error(&shared, error::engine(&shared.descriptor, cause))
             })?;
             machine
                 .check_covers(purged)

@@ -57,7 +57,7 @@ fn the_corpus_holds_what_is_written_today() {
         ("feed-entry", "write-listed", feed_entry()),
         ("remote-batch", "two-rows-listed", remote_batch()),
         ("node-report", "one-of-each", node_report()),
-        ("identity", "node-3", identity()),
+        ("identity", "with-version", identity()),
     ]);
     corpus::holds(&series_records());
 }
@@ -340,6 +340,7 @@ fn identity() -> Vec<u8> {
         catalog_id: None,
         incarnation: "ab".into(),
         log_begun: true,
+        cluster_version: Default::default(),
     };
     serde_json::to_vec(&identity).unwrap()
 }

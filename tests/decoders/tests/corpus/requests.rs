@@ -287,6 +287,7 @@ fn between_regions() {
             families: Some(r#"{"v":1,"families":{"live":[],"next_generations":{"m":1},"max_future_micros":9}}"#.into()),
             schema_held: true,
         }],
+        cluster_version: Default::default(),
     };
     let release = region::ReleaseTableRequest {
         from: east(),

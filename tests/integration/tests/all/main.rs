@@ -27,4 +27,5 @@ mod series;
 mod single_node;
 mod splits;
 mod tour;
+mod upgrade;
 mod wrong_cluster;

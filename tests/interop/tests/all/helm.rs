@@ -195,7 +195,18 @@ async fn restart(cluster: &mut Kubernetes) -> Result<()> {
     cluster.wait_for_log(2, "postponing the restart").await?;
     cluster.start_pod(0).await?;
     cluster.wait_for_exit(2).await?;
+
+    // A rollout must halt at a pod with a replica that cannot open.
+    let tablet = cluster.volume(2).join("data/tablets/tablet-2");
+    let lock = tablet
+        .join(std::fs::read_to_string(tablet.join("CURRENT"))?.trim())
+        .join("LOCK");
+    std::fs::remove_file(&lock)?;
+    std::fs::create_dir(&lock)?;
     cluster.start_pod(2).await?;
+    cluster.wait_for_probe(2, "the replica on n3 has failed").await?;
+    std::fs::remove_dir(&lock)?;
+    cluster.wait_for_probe(2, "status 200").await?;
     expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c").await
 }
 

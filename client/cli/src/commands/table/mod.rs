@@ -64,7 +64,8 @@ pub(crate) struct Create {
     /// Table name: a letter or _, followed by letters, digits, _ . or -
     table: String,
     /// Column family and its comma-separated settings; repeatable. Settings: type=float64|int64|bool|string|bytes,
-    /// type.QUALIFIER=TYPE, ttl=30d, max-versions=3, compression=lz4|zstd|none, layout=cells|series, block=1h
+    /// type.QUALIFIER=TYPE, ttl=30d, max-versions=3, compression=lz4|zstd|none, layout=cells|series, block=1h,
+    /// auto-types, default
     #[arg(long = "family", value_name = FAMILY, required = true)]
     families: Vec<String>,
     /// Split point: the start key of an additional tablet; repeatable

@@ -38,6 +38,10 @@ impl v1::cluster_server::Cluster for Node {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
+    async fn finalize(&self, _: Request<v1::FinalizeRequest>) -> Result<Response<v1::FinalizeResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn recover(&self, _: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

@@ -10,6 +10,7 @@ fn join(id: u64, incarnation: &str) -> Command {
         zone: "z1".into(),
         version: "1".into(),
         incarnation: incarnation.into(),
+        supported: Default::default(),
     }
 }
 

@@ -67,7 +67,7 @@ leave_if_scaled_down() {
     done
 }
 
-# The pod that was restarted before this one is ready while its replicas may still be catching up.
+# Deleting a pod, unlike a rollout, does not wait until the other pods are ready.
 wait_for_other_replicas() {
     local deadline=$((SECONDS + RESTART_WAIT_SECONDS)) findings
     while ((SECONDS < deadline)) && is_running && is_ready; do

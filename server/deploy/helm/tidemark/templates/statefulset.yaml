@@ -115,8 +115,9 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
             terminationGracePeriodSeconds: 60
+          # A rollout stops the next pod only after the replicas of this one have caught up.
           readinessProbe:
-            httpGet: {scheme: HTTPS, port: admin, path: /readyz}
+            httpGet: {scheme: HTTPS, port: admin, path: "/readyz?caught-up"}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2

@@ -8,6 +8,7 @@ use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan};
 use crate::peer_check::known_peer;
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
+use tidemark_base::ClusterVersion;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
 use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies, TableRecord};
 use tidemark_proto::replication::StatusRequest;
@@ -110,7 +111,9 @@ impl LinkAdmin {
         let view = self.catalog.view();
         view.table_or_error(table)?;
         let mut members = vec![self.survey_here(&view, table).await];
-        members.push(self.inspect(&view, table, known_peer(&view, peer)?, resync).await?);
+        let (state, version) = self.inspect(&view, table, known_peer(&view, peer)?, resync).await?;
+        let mut versions = vec![view.version, version];
+        members.push(state);
         let links_of = |member: &MemberState| -> Vec<(String, String)> {
             let peers = member.live_peers();
             peers.map(|peer| (member.name.clone(), peer.clone())).collect()
@@ -122,12 +125,14 @@ impl LinkAdmin {
                 continue;
             }
             let state = async { self.inspect(&view, table, known_peer(&view, &name)?, false).await };
-            let state = state
+            let (state, version) = state
                 .await
                 .map_err(|error| of_third_region(error, table, &linked, &name))?;
             links.extend(links_of(&state));
+            versions.push(version);
             members.push(state);
         }
+        check_versions(table, &members, &versions)?;
         let table = table.to_owned();
         let now = Stamp::new(self.clock.now_ms(), view.region);
         Proposal::of(Survey { table, members, resync }, peer, now, mode)
@@ -168,7 +173,7 @@ impl LinkAdmin {
         table: &str,
         peer: &PeerRecord,
         may_be_rebuilt: bool,
-    ) -> Result<MemberState> {
+    ) -> Result<(MemberState, ClusterVersion)> {
         let (link, here) = (self.peers.link(peer), RegionIdentity::of(view));
         let response = link.identify(here, FamilyQuery::default()).await?;
         let found = &response.region;
@@ -192,8 +197,22 @@ impl LinkAdmin {
             linearizable: true,
             advance: false,
         };
-        self.ask(view, &found, PeerCall::RoundStatus(request)).await
+        let state = self.ask(view, &found, PeerCall::RoundStatus(request)).await?;
+        Ok((state, response.cluster_version))
     }
+}
+
+/// INV-118: every member must be able to read what the table has written anywhere. `versions` are the members'.
+fn check_versions(table: &str, members: &[MemberState], versions: &[ClusterVersion]) -> Result<()> {
+    let copies = members.iter().filter_map(|member| member.table.as_ref());
+    let needed = copies.map(|copy| copy.versions.shared).max().unwrap_or_default();
+    let Some((member, version)) = members.iter().zip(versions).find(|(_, version)| **version < needed) else {
+        return Ok(());
+    };
+    let name = &member.name;
+    let message = format!("table {table} has data of {needed}, and region {name} has {version}");
+    let action = format!("upgrade {name}, run there: tidemark cluster finalize; then repeat this command");
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message).action(action))
 }
 
 /// Explains the failure at a region that the operator did not name.

@@ -386,6 +386,7 @@ impl Region {
             initial_voters: BTreeSet::from([NODE]),
             bootstrap_delay: std::time::Duration::ZERO,
             joined: None,
+            version_gate: Default::default(),
         })
         .await
         .unwrap();
@@ -456,6 +457,7 @@ impl Region {
             version: "0".into(),
             now_ms: 1,
             incarnation: String::new(),
+            supported: Default::default(),
         };
         self.catalog.execute(register).await.unwrap();
     }

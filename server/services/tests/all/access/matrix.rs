@@ -97,7 +97,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ),
     (
         "Cluster",
-        "SetNodeState ConfirmMove Detach Recover CancelRequest",
+        "SetNodeState Finalize ConfirmMove Detach Recover CancelRequest",
         &[ADMINS],
     ),
     ("Access", "WhoAmI", AUTHENTICATED),
@@ -296,7 +296,11 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
             }
         }
         let unknown = client.call_raw("/tidemark.v1.Data/NoSuchMethod", Bytes::new()).await;
-        assert_eq!(unknown.unwrap_err().kind(), denial, "{role:?}");
+        let refusal = match denial {
+            ErrorKind::PermissionDenied => ErrorKind::Unsupported,
+            other => other,
+        };
+        assert_eq!(unknown.unwrap_err().kind(), refusal, "{role:?}");
         if !TABLE_ADMINS.concat().contains(&role) {
             let after = node.context.catalog.view();
             let is_same = (&before.tables, &before.cluster_id) == (&after.tables, &after.cluster_id);

@@ -201,7 +201,7 @@ impl Node {
             .as_ref()
             .map(|tls| tls.acceptor(tidemark_tls::Protocol::Http2).unwrap());
         let dialer = tls.map_or_else(Dialer::system, |tls| Dialer::system().with_tls(tls));
-        let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone());
+        let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone(), Arc::default());
         let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = start_catalog(&identity, seeds, &host, &nodes, &clock, dir.path()).await;
         nodes.follow(catalog.clone());
@@ -303,6 +303,7 @@ impl Node {
             version: "test".into(),
             now_ms: 0,
             incarnation: self.context.identity.incarnation.clone(),
+            supported: Default::default(),
         };
         let registering = async {
             while let Err(error) = self.context.catalog.execute(command.clone()).await {
@@ -432,6 +433,7 @@ async fn start_catalog(
         initial_voters: seeds.keys().copied().collect(),
         bootstrap_delay: Duration::ZERO,
         joined: None,
+        version_gate: Default::default(),
     };
     Catalog::start(options).await.unwrap()
 }

@@ -71,7 +71,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malfor
                 cut: get_commit_ts(r)?,
                 pinned_until_hlc: Hlc(r.u64()?),
             },
-            _ => return Err(Malformed("unknown source of an import")),
+            _ => return Err(Malformed::NEWER),
         },
         entries: get_entry_batch(whole, r)?,
         salvage: get_entry_batch(whole, r)?,

@@ -159,6 +159,18 @@ impl Kubernetes {
         wait_for(script, TIMEOUT, attempt).await
     }
 
+    /// Runs the pod's readiness probe until its response contains `fragment`.
+    pub async fn wait_for_probe(&self, ordinal: usize, fragment: &str) -> Result<()> {
+        let path = text(&self.container()["readinessProbe"]["httpGet"]["path"]);
+        let probe = format!("curl -sk --noproxy '*' -w 'status %{{http_code}}' 'https://localhost:7312{path}'");
+        wait_for(fragment, TIMEOUT, || async {
+            let response = self.pods[&ordinal].run(&probe).await?;
+            ensure!(response.contains(fragment), "{response}");
+            Ok(Some(()))
+        })
+        .await
+    }
+
     /// Sends SIGTERM to the pod's main process.
     pub async fn terminate(&self, ordinal: usize) -> Result<()> {
         let pod = &self.pods[&ordinal];

@@ -1,0 +1,86 @@
+//! Cluster versions, which say what a region may store and send (ADR 77).
+//!
+//! | Version | Release | Adds |
+//! |---|---|---|
+//! | 1 | 0.1.0 | |
+//!
+//! docs/internals/formats/README.md says how to add one.
+
+use crate::{Error, ErrorKind, Reason};
+use std::fmt;
+
+/// A set of formats and of rules for applying commands. `tidemark cluster finalize` raises that of a region by one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// The version of every record and message that names none.
+    pub const FIRST: ClusterVersion = ClusterVersion(1);
+
+    /// The following version.
+    pub const fn next(self) -> ClusterVersion {
+        ClusterVersion(self.0.saturating_add(1))
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> ClusterVersion {
+        ClusterVersion::FIRST
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster version {}", self.0)
+    }
+}
+
+/// The cluster versions that a release can run at, both ends included.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VersionRange {
+    /// The version from which it upgrades.
+    pub oldest: ClusterVersion,
+    /// The version of a region that it has created or finalized.
+    pub newest: ClusterVersion,
+}
+
+impl VersionRange {
+    /// The range of this release.
+    pub const RELEASE: VersionRange = VersionRange {
+        oldest: ClusterVersion::FIRST,
+        newest: ClusterVersion::FIRST,
+    };
+
+    /// Fails with `VERSION_UNSUPPORTED` unless the range includes `version`, which is that of `what`.
+    pub fn check(self, what: impl fmt::Display, version: ClusterVersion) -> Result<(), Error> {
+        let found = || format!("{what} has {version}, and this node's release supports");
+        if version > self.newest {
+            Err(newer_data(format!("{} at most {}", found(), self.newest.0)))
+        } else if version < self.oldest {
+            let action = "do not skip a release: run the one in between, and then: tidemark cluster finalize";
+            Err(newer_data(format!("{} at least {}", found(), self.oldest.0)).action(action))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// The versions of a table. They reach its tablets through their logs, as part of the schema (INV-118).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TableVersions {
+    /// For what stays in the region, such as commands.
+    pub local: ClusterVersion,
+    /// For what can reach a peer, such as feed records and series blocks. It waits for every registered peer.
+    pub shared: ClusterVersion,
+}
+
+/// The error for intact data that only a newer release can read. It must never be handled as damage (INV-119).
+pub fn newer_data(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Unsupported, Reason::VersionUnsupported, message)
+        .action("keep the data, which is intact, and run the newer release")
+}
+
+/// True if a replica's fault, which is only text, was caused by [`newer_data`].
+pub fn is_about_newer_data(fault: &str) -> bool {
+    fault.contains(Reason::VersionUnsupported.name())
+}

@@ -1,0 +1,238 @@
+//! Upgrades, rollbacks and finalization on real processes (INV-118, INV-119).
+//!
+//! The new release is this build, acting as its successor. The old one is this build too, unless
+//! `./x interop upgrade --from BINARY` names another.
+
+mod fixtures;
+mod refusals;
+
+use anyhow::{Context, Result, ensure};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_harness::world::binary;
+use tidemark_harness::{NodeProcess, World, WorldOptions};
+use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_test};
+use tidemark_integration::nodes::ensure_exits;
+use tidemark_integration::protected::Protected;
+
+const EAST: usize = 0;
+const WEST: usize = 1;
+const REFUSED: &str = "VERSION_UNSUPPORTED";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Release {
+    Old,
+    New,
+}
+
+impl Release {
+    /// Selects the release of the node's next start.
+    fn install(self, node: &mut NodeProcess) -> Result<()> {
+        let old = std::env::var_os("TIDEMARK_TEST_UPGRADE_FROM").filter(|_| self == Release::Old);
+        node.set_binary(&old.map_or_else(|| binary("tidemarkd"), |path| Ok(path.into()))?);
+        node.add_environment([("TEST_NEXT_RELEASE".into(), u8::from(self == Release::New).to_string())]);
+        Ok(())
+    }
+}
+
+/// Runs a CLI command that has no quoted arguments.
+async fn run(cluster: &TestCluster, region: usize, command: &str) -> Result<String> {
+    cluster.cli(region)?.ok(&Vec::from_iter(command.split(' '))).await
+}
+
+async fn ensure_fails(cluster: &TestCluster, region: usize, command: &str, fragment: &str) -> Result<()> {
+    let output = cluster.cli(region)?.run(&Vec::from_iter(command.split(' '))).await?;
+    ensure!(
+        output.code != 0 && output.stderr.contains(fragment),
+        "{command}: {output:?}"
+    );
+    Ok(())
+}
+
+/// The contents of all files under a directory.
+fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut all = BTreeMap::new();
+    for entry in dir.read_dir()? {
+        let path = entry?.path();
+        if path.is_dir() {
+            all.append(&mut files(&path)?);
+        } else {
+            all.insert(path.clone(), fs::read(path)?);
+        }
+    }
+    Ok(all)
+}
+
+/// Starts a node that must exit without changing a file, and without calling anything damaged.
+fn ensure_refuses(node: &mut NodeProcess) -> Result<()> {
+    let before = files(&node.data_dir())?;
+    node.start()?;
+    ensure_exits(node, REFUSED)?;
+    let message = node.log_tail(1);
+    ensure!(message.contains(REFUSED) && !message.contains("rejoin"), "{message}");
+    ensure!(files(&node.data_dir())? == before, "a file has changed: {message}");
+    Ok(())
+}
+
+/// Fails if a node has met data that it cannot read, or has given up a replica.
+fn check_logs(cluster: &TestCluster) -> Result<()> {
+    for node in cluster.world.regions.iter().flat_map(|region| &region.nodes) {
+        let log = node.log_tail(usize::MAX);
+        let signs = ["does not know", "newer release", "is damaged", "quarantine"];
+        let line = log.lines().find(|line| signs.iter().any(|sign| line.contains(sign)));
+        ensure!(line.is_none(), "{}: {line:?}", node.spec().grpc);
+    }
+    Ok(())
+}
+
+/// Waits for a condition, and fails at once if [`check_logs`] does.
+async fn wait<F: Future<Output = Result<()>>>(cluster: &TestCluster, what: &str, check: impl Fn() -> F) -> Result<()> {
+    wait_for(what, TIMEOUT, || async {
+        match check_logs(cluster) {
+            Ok(()) => check().await.map(|()| Some(Ok(()))),
+            failed => Ok(Some(failed)),
+        }
+    })
+    .await?
+}
+
+/// Waits until both regions are healthy, and the clients' writes have reached the standby.
+async fn settle(regions: &Protected) -> Result<()> {
+    for client in &regions.cluster.clients {
+        wait(&regions.cluster, "a healthy region", || async {
+            let problems = client.admin().health().await?.problems;
+            ensure!(problems.is_empty(), "{problems:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    println!("the slowest write took {:.1?}", regions.wait_writes().await?);
+    let protected = regions.wait_protected().await;
+    check_logs(&regions.cluster).and(protected).map(drop)
+}
+
+/// Restarts nodes one at a time, and waits for each as the Helm chart does. The second node of a region is killed.
+async fn roll(regions: &mut Protected, region: usize, nodes: &[usize], release: Release) -> Result<()> {
+    println!("region {region}, nodes {nodes:?}: {release:?}");
+    for &index in nodes {
+        let node = &mut regions.cluster.world.regions[region].nodes[index];
+        if index == 1 { node.kill() } else { node.stop(TIMEOUT) }?;
+        release.install(node)?;
+        node.start()?;
+        let admin = node.spec().admin.clone();
+        wait(&regions.cluster, "the node to catch up", || async {
+            let (code, body) = http_get(&admin, "/readyz?caught-up").await?;
+            ensure!(code == 200, "{body}");
+            Ok(())
+        })
+        .await?;
+    }
+    settle(regions).await
+}
+
+/// Replaces east's third node by an empty one, which gets snapshots from the two others.
+async fn replace(regions: &mut Protected, release: Release) -> Result<()> {
+    let east = &mut regions.cluster.world.regions[EAST];
+    let (contact, node) = (east.nodes[0].spec().grpc.clone(), &mut east.nodes[2]);
+    let (id, admin) = (node.spec().id, node.spec().admin.clone());
+    node.replace(id + 1, vec![contact])?;
+    release.install(node)?;
+    node.start()?;
+    east.wait_ready(TIMEOUT).await?;
+    run(&regions.cluster, EAST, &format!("node decommission {id} --yes")).await?;
+    settle(regions).await?;
+    let (_, metrics) = http_get(&admin, "/metrics").await?;
+    let received =
+        |line: &str| line.starts_with("tidemark_snapshots_total{direction=\"received\"}") && !line.ends_with(" 0");
+    ensure!(
+        metrics.lines().any(received),
+        "the {release:?} release has received no snapshot"
+    );
+    Ok(())
+}
+
+/// Makes the region the primary, and then alters, splits, creates, links and scrubs tables.
+async fn change_tables(regions: &Protected, region: usize, name: &str) -> Result<()> {
+    let here = &regions.cluster.world.regions[region].name;
+    for command in [
+        format!("dr switchover telemetry --to {here} --yes"),
+        format!("table alter telemetry --add-family {name}:ttl=7d"),
+        format!("table split telemetry --at {name}"),
+        format!("table create {name} --family m:type=float64"),
+        format!("replication enable {name}"),
+        format!("put {name} row m:q=1 --wait-for-peer"),
+    ] {
+        let outcome = run(&regions.cluster, region, &command).await;
+        check_logs(&regions.cluster).and(outcome)?;
+    }
+    settle(regions).await?;
+    run(&regions.cluster, region, "table scrub telemetry").await.map(drop)
+}
+
+/// Waits until the region's health shows no upgrade any more.
+async fn wait_upgraded(cluster: &TestCluster, region: usize) -> Result<()> {
+    wait_for("the end of the upgrade", TIMEOUT, || async {
+        let operations = cluster.clients[region].admin().health().await?.operations;
+        Ok(operations.iter().all(|finding| finding.kind != "UPGRADE").then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
+    use Release::{New, Old};
+    run_test(async {
+        let (mut world, witness) = (World::prepare(WorldOptions::two(3))?, tempfile::tempdir()?);
+        world
+            .regions
+            .iter_mut()
+            .flat_map(|region| &mut region.nodes)
+            .try_for_each(|node| Old.install(node))?;
+        let mut regions = Protected::start(world, &format!("file://{}", witness.path().display())).await?;
+        settle(&regions).await?;
+        // The children of a split have no log from their start, so a new replica needs a snapshot.
+        run(&regions.cluster, EAST, "table split telemetry --at written/5").await?;
+
+        replace(&mut regions, New).await?;
+        roll(&mut regions, WEST, &[0, 1], New).await?;
+        ensure_fails(&regions.cluster, WEST, "cluster finalize --yes", "not supported by n3").await?;
+        change_tables(&regions, WEST, "mixed").await?;
+        roll(&mut regions, WEST, &[2], New).await?;
+        roll(&mut regions, EAST, &[0, 1], New).await?;
+        change_tables(&regions, EAST, "new").await?;
+        ensure_fails(&regions.cluster, EAST, "cluster finalize", "cannot be undone").await?;
+
+        replace(&mut regions, Old).await?;
+        roll(&mut regions, EAST, &[0, 1], Old).await?;
+        roll(&mut regions, WEST, &[0, 1, 2], Old).await?;
+
+        // Blue-green: a finalized primary, with a standby that still runs the old release.
+        roll(&mut regions, WEST, &[0, 1, 2], New).await?;
+        run(&regions.cluster, WEST, "cluster finalize --yes").await?;
+        change_tables(&regions, WEST, "green").await?;
+        roll(&mut regions, EAST, &[0, 1, 2], New).await?;
+        run(&regions.cluster, EAST, "cluster finalize --yes").await?;
+        wait_upgraded(&regions.cluster, EAST).await?;
+        wait_upgraded(&regions.cluster, WEST).await?;
+        change_tables(&regions, EAST, "finalized").await?;
+
+        let node = &mut regions.cluster.world.regions[WEST].nodes[0];
+        node.kill()?;
+        let identity: serde_json::Value = serde_json::from_slice(&fs::read(node.data_dir().join("identity.json"))?)?;
+        let version = identity["cluster_version"].as_u64().context("no version")?;
+        let first = u64::from(tidemark_base::VersionRange::RELEASE.oldest.0);
+        ensure!(version > first, "identity.json has cluster version {version}");
+        Old.install(node)?;
+        ensure_refuses(node)?;
+        fs::remove_file(node.log_path())?;
+        roll(&mut regions, WEST, &[0], New).await?;
+        println!(
+            "{} confirmed increments and every row have survived",
+            regions.finish().await?
+        );
+        Ok(())
+    })
+    .await;
+}
