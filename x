@@ -31,7 +31,7 @@ NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
-INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase sql)
+INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase sql upgrade dist)
 # tidemark-sql is a workspace of its own.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
 SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
@@ -59,11 +59,15 @@ Use
   build    build tidemarkd and tidemark into target/debug
   install [--prefix DIR] [--kafka] [--hbase] [--sql]
            build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka,
-           --hbase tidemark-hbase, and --sql tidemark-sql, which needs Rust 1.94
+           --hbase tidemark-hbase, and --sql tidemark-sql
+  dist [--sql]
+           build the release archive, the Python wheel and their checksums into target/dist; --sql adds tidemark-sql
 
 Develop
   check [CRATE]
            formatting, repository rules and clippy; with CRATE (such as `tablet`), clippy and tests of that crate
+  check release
+           the licences of all dependencies, the workflows and the version numbers
   test     formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
            slowest tests, and those skipped for lack of root
   fmt      format the code
@@ -72,7 +76,9 @@ Develop
 Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
-           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql
+           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql, upgrade, dist
+  interop upgrade --from BINARY
+           upgrade two regions under load from that tidemarkd, roll back, upgrade again and finalize
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -234,6 +240,11 @@ rustflags = ['$rpath']"
 find_cargo() {
     export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
     command -v cargo >/dev/null || die "cargo is missing; install it from https://rustup.rs and run this again"
+    if ! cargo --version >/dev/null 2>&1 && ! rustup toolchain install >&2; then
+        RUSTUP_TOOLCHAIN="$(rustup default | cut -d ' ' -f 1)"
+        export RUSTUP_TOOLCHAIN
+        say "cannot install the compiler in rust-toolchain.toml; using $RUSTUP_TOOLCHAIN"
+    fi
 }
 
 require_linux() {
@@ -373,6 +384,10 @@ run_install() {
 run_check() {
     (($# <= 1)) || die "usage: ./x check [CRATE]"
     local package="${1:+tidemark-${1#tidemark-}}"
+    if [[ $package == tidemark-release ]]; then
+        check_release
+        return
+    fi
     setup_with_kafka
     if [[ $package == tidemark-sql ]]; then
         check_formatting
@@ -549,8 +564,19 @@ run_pytest() {
         "$TIDEMARK_TEST_PYTHON" -m pytest --durations 5 "$@")
 }
 
-# Each NAME but `python`, `spark` and `sql` is a module of tests/interop.
+run_integration_tests() {
+    cargo nextest run "${TEST_BUILD[@]}" --test all --config-file tests/nextest.toml --no-capture \
+        --filterset "package(tidemark-integration) & test(/^$1/)"
+}
+
+# A NAME that check_interop does not list is a module of tests/interop.
 run_interop() {
+    if [[ $# -eq 3 && $1 == upgrade* && $2 == --from ]]; then
+        TIDEMARK_TEST_UPGRADE_FROM="$(absolute "$3")"
+        export TIDEMARK_TEST_UPGRADE_FROM
+        "$TIDEMARK_TEST_UPGRADE_FROM" --version | grep '^tidemarkd ' >&2 || die "--from needs the path of a tidemarkd"
+        set -- "$1"
+    fi
     local name names=("$@") packages=() failed=() needs_python=
     (($#)) || names=("${INTEROP_CHECKS[@]}")
     require_linux
@@ -569,6 +595,8 @@ run_interop() {
             pipeline) needs_python=1 && install_kafka_broker ;;
             hbase) prepare_hbase ;;
             sql) needs_python=1 && packages+=(postgresql-client) && install_jdbc_driver ;;
+            upgrade) ;;
+            dist) ((EUID == 0)) && packages+=(debootstrap util-linux) || die "the check 'dist' needs root" ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
         esac
     done
@@ -597,6 +625,8 @@ check_interop() {
                 run_pytest tests --ignore tests/test_spark.py -k "$test"
             ;;
         sql) build_sql debug && run_pytest ../gateways/sql/tests -k "$test" ;;
+        upgrade) run_integration_tests "upgrade::$test" ;;
+        dist) check_archive ;;
         spark) run_pytest tests/test_spark.py -k "$test" ;;
         *)
             cargo nextest run "${TEST_BUILD[@]}" --features interop --test interop --config-file tests/nextest.toml \
@@ -735,6 +765,8 @@ fuzz_one() {
         -artifact_prefix="$artifacts/"
 }
 
+source tests/tools/dist.sh
+
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
 if (($#)) && [[ $command =~ ^(build|test|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
@@ -742,6 +774,7 @@ case "$command" in
     demo) run_demo "$@" ;;
     build) build_programs 6 tidemarkd tidemark ;;
     install) run_install "$@" ;;
+    dist) run_dist "$@" ;;
     check) run_check "$@" ;;
     test) run_tests ;;
     fmt) find_cargo; install_linters; format ;;

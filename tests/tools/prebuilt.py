@@ -4,6 +4,7 @@ Usage: prebuilt.py NAME=VERSION PLATFORM DIRECTORY
 """
 
 import asyncio
+import shutil
 import signal
 import sys
 import tempfile
@@ -25,6 +26,9 @@ def main(wanted, platform, directory):
     with tempfile.TemporaryDirectory() as cache:
         download = install(records, directory, Path(cache), execute_link_scripts=False, show_progress=False)
         asyncio.run(asyncio.wait_for(download, timeout=900))
+        # The release archive needs them, and an installation leaves them out.
+        for licenses in Path(cache).glob("**/info/licenses"):
+            shutil.copytree(licenses, Path(directory, "share/licenses", licenses.parents[1].name))
 
 
 if __name__ == "__main__":

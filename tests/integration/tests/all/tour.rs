@@ -2,6 +2,8 @@
 //!
 //! Every `sh` block runs, unless the line before it is a comment such as `<!-- not run -->` or `<!-- needs curl -->`.
 //! The comment `<!-- stop the server at 127.0.0.1 -->` kills a server.
+//!
+//! `TIDEMARK_TEST_SHELL` names a replacement for bash. That of `./x interop dist` enters a clean Debian root.
 
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
@@ -163,7 +165,7 @@ impl Machine {
         let inherited = std::env::var_os("PATH").unwrap_or_default();
         let path = std::env::join_paths([bin_dir].into_iter().chain(std::env::split_paths(&inherited)))?;
         let ip = self.net.ip(1);
-        let mut command = Command::new("bash");
+        let mut command = Command::new(std::env::var_os("TIDEMARK_TEST_SHELL").unwrap_or("bash".into()));
         command
             .args(["-e", "-o", "pipefail", "-c", line])
             .current_dir(self.dir.path())
