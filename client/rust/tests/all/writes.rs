@@ -606,7 +606,8 @@ async fn the_batches_for_one_node_share_a_request_and_are_retried_separately() {
         (state.write_streams, state.batch_request_ids.len(), state.log.len()),
         (2, 7, 6)
     );
-    assert_eq!(state.batch_request_ids[6], state.batch_request_ids[0]);
+    // The retry can arrive before the other node's request.
+    assert!(state.batch_request_ids[1..].contains(&state.batch_request_ids[0]));
 }
 
 /// Writes one row to each tablet, and sends them together.
