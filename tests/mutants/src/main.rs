@@ -158,6 +158,7 @@ fn run_sequentially(plan: &[(usize, &(Mutant, Evidence))], binaries: &Binaries) 
         };
         let mark = if row.missed.is_none() { "caught" } else { "MISSED" };
         eprintln!("{mark} {} by {} in {:.1} s", row.mutant, row.evidence, row.seconds);
+        row.missed.iter().for_each(|why| eprintln!("  {why}"));
         rows.push((*number, row));
     }
     Ok(rows)

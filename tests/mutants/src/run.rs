@@ -12,10 +12,8 @@ use tidemark_runtime::mutants::Mutant;
 
 /// The environment variable that enables a mutant.
 const VARIABLE: &str = "TIDEMARK_MUTANT";
-/// Timeout of a test or a seed; about ten times the longest measured run.
-const TIMEOUT: Duration = Duration::from_secs(180);
-/// Timeout of a nemesis run, which also bounds each of its own waits.
-const NEMESIS_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout of any run. The longest take about two minutes on an idle machine, and three times that on a busy one.
+const TIMEOUT: Duration = Duration::from_secs(900);
 /// Seconds to wait for convergence. Regions that lost writes never converge; healthy ones do within seconds.
 const EQUAL_WITHIN_S: &str = "25";
 /// Attempts at a nemesis run that fails with an unexpected message. A run that passes is never retried.
@@ -45,7 +43,7 @@ pub fn run(
     match *runner {
         Runner::Test { name, .. } => {
             let arguments = [name, "--exact", "--test-threads=1"].map(str::to_owned);
-            let (termination, output) = process(program, &arguments, mutant, dir, TIMEOUT)?;
+            let (termination, output) = process(program, &arguments, mutant, dir)?;
             let verdict = verdict::from_test(name, &termination, &output);
             let reproducer = *runner;
             Ok(RunResult { verdict, reproducer })
@@ -57,7 +55,7 @@ pub fn run(
             };
             for seed in first..first + count {
                 let arguments = ["--here".to_owned(), "--seed".to_owned(), seed.to_string()];
-                let (termination, output) = process(program, &arguments, mutant, dir, TIMEOUT)?;
+                let (termination, output) = process(program, &arguments, mutant, dir)?;
                 let verdict = verdict::from_seed(&termination, &output);
                 if verdict != Verdict::Passed {
                     result.reproducer = Runner::Seeds { first: seed, count: 1 };
@@ -92,7 +90,7 @@ pub fn run(
             let arguments = arguments.map(str::to_owned);
             let mut verdict = Verdict::Inconclusive("there is no run".to_owned());
             for _ in 0..SERVERS_RUNS_MAX {
-                let (termination, output) = process(program, &arguments, mutant, dir, NEMESIS_TIMEOUT)?;
+                let (termination, output) = process(program, &arguments, mutant, dir)?;
                 verdict = verdict::from_nemesis(&termination, &output);
                 if mutant.is_none() || !verdict.failed_unexpectedly(expected) {
                     break;
@@ -110,7 +108,6 @@ fn process(
     arguments: &[String],
     mutant: Option<Mutant>,
     dir: &Path,
-    timeout: Duration,
 ) -> Result<(Termination, String)> {
     let path = dir.join("output");
     let output = File::create(&path).context("cannot create the output file")?;
@@ -127,7 +124,7 @@ fn process(
         .stdout(output)
         .spawn()
         .with_context(|| format!("{} cannot be started", program.path.display()))?;
-    let deadline = Instant::now() + timeout;
+    let deadline = Instant::now() + TIMEOUT;
     let termination = loop {
         match child.try_wait()? {
             Some(status) => break Termination::Exit(status.code()),
