@@ -3389,6 +3389,10 @@ pub struct CheckAndMutateRequest {
     /// Set this instead of `on_match` and `on_mismatch`. `predicate` then selects the cells that must be unchanged.
     #[prost(message, optional, tag = "10")]
     pub if_unchanged: ::core::option::Option<IfUnchanged>,
+    /// When the first request with this ID was sent, in milliseconds on the clock of `tidemark-time`; 0 = now. If the
+    /// tablet may have evicted the ID since then, the request fails with REQUEST_ID_EVICTED instead of applying twice.
+    #[prost(uint64, tag = "11")]
+    pub first_attempt_ms: u64,
 }
 /// Writes only if a Read of the row with the request's `predicate` as its filter would return the same cells as before.
 /// Otherwise nothing is written and the request ID stays unused, so the caller can read again and repeat the request.
@@ -3439,6 +3443,9 @@ pub struct ReadModifyWriteRequest {
     /// As in WriteRequest.
     #[prost(uint32, optional, tag = "7")]
     pub wait_for_peer_ms: ::core::option::Option<u32>,
+    /// As in CheckAndMutateRequest.
+    #[prost(uint64, tag = "8")]
+    pub first_attempt_ms: u64,
 }
 /// Writes a new cell derived from the column's latest value. Its timestamp is the server's time, or the latest cell's
 /// timestamp if that is later.

@@ -243,6 +243,7 @@ fn state_records() {
         entries: Default::default(),
         since_backup: crate::apply::since_backup::SinceBackup::NONE,
         window: None,
+        evicted_expiry_ms: None,
     };
     let ack = Ack {
         seq: 1,

@@ -156,3 +156,9 @@ pub(crate) fn request_id_reused() -> Error {
     Error::new(ErrorKind::FailedPrecondition, Reason::RequestIdReused, message)
         .action("generate a new request ID for each request, and reuse it only for retries")
 }
+
+pub(crate) fn request_id_evicted() -> Error {
+    let message = "the tablet no longer knows whether it has applied an earlier attempt; this one was not applied";
+    Error::new(ErrorKind::FailedPrecondition, Reason::RequestIdEvicted, message)
+        .action("read the row before writing it again, and spread hot rows over more tablets")
+}

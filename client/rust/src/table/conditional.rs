@@ -11,6 +11,7 @@ use crate::rpc::target::Target;
 use crate::table::Table;
 use crate::table::scan::Consistency;
 use bytes::Bytes;
+use std::sync::OnceLock;
 use tidemark_base::{CellsHash, ErrorKind, Reason, ReplicationMode};
 use tidemark_proto::v1;
 
@@ -107,6 +108,7 @@ impl Table {
             request_id: self.wire_request_id(),
             epoch: 0,
             commit_deadline_ms: 0,
+            first_attempt_ms: 0,
             wait_for_peer_ms: self.wait_for_peer_ms(),
         };
         Ok(self.send_check(request).await?.matched)
@@ -183,6 +185,7 @@ impl Table {
 
     async fn send_check(&self, request: v1::CheckAndMutateRequest) -> Result<v1::CheckAndMutateResponse> {
         let compares_cells = request.if_unchanged.is_some();
+        let first_sent = &OnceLock::new();
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
@@ -191,6 +194,7 @@ impl Table {
                     data.check_and_mutate(target.request(v1::CheckAndMutateRequest {
                         epoch: target.epoch,
                         commit_deadline_ms,
+                        first_attempt_ms: target.commit_deadline.first_attempt_ms(first_sent),
                         ..request
                     }))
                 };
@@ -267,10 +271,8 @@ impl Table {
     /// across a switchover. It returns an unknown outcome if a forced failover comes in between, because the new owner
     /// may lack the request ID, or five minutes after the first lost response.
     ///
-    /// A tablet retains the request IDs of its last 100,000 conditional writes, for at most ten minutes. If a request
-    /// ID is evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore
-    /// 100,000 divided by the retry deadline: 3,300 per second at 30 s. Give hot counters their own tablets, or use a
-    /// shorter deadline.
+    /// A tablet retains the request IDs of its last 100,000 conditional writes. A retry that arrives after more than
+    /// that has no effect, and the outcome is unknown.
     pub async fn read_modify_write(&self, row: impl AsRef<[u8]>, rules: Vec<Rule>) -> Result<Row> {
         let row = Bytes::copy_from_slice(row.as_ref());
         let request = v1::ReadModifyWriteRequest {
@@ -280,8 +282,10 @@ impl Table {
             request_id: self.wire_request_id(),
             epoch: 0,
             commit_deadline_ms: 0,
+            first_attempt_ms: 0,
             wait_for_peer_ms: self.wait_for_peer_ms(),
         };
+        let first_sent = &OnceLock::new();
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
@@ -290,6 +294,7 @@ impl Table {
                     data.read_modify_write(target.request(v1::ReadModifyWriteRequest {
                         epoch: target.epoch,
                         commit_deadline_ms,
+                        first_attempt_ms: target.commit_deadline.first_attempt_ms(first_sent),
                         ..request
                     }))
                 };

@@ -438,7 +438,9 @@ impl<'a> ApplyContext<'a> {
 
     /// Evicts expired request IDs, and the oldest request IDs beyond `request_ids_max`.
     pub(crate) fn evict_request_ids(&mut self, now_ms: u64, request_ids_max: usize) {
-        for request_id in self.state.request_ids.evict(now_ms, request_ids_max) {
+        for (request_id, expiry_ms) in self.state.request_ids.evict(now_ms, request_ids_max) {
+            let evicted = &mut self.state.apply_state.evicted_expiry_ms;
+            *evicted = (*evicted).max((expiry_ms > now_ms).then_some(expiry_ms));
             self.batch.delete_state(&idempotency::key(&request_id));
         }
     }

@@ -129,17 +129,18 @@ impl RequestIdIndex {
         self.by_order.insert(order, (request_id, expiry_ms));
     }
 
-    /// Removes and returns expired request IDs, oldest first, and then the oldest beyond `request_ids_max`.
-    pub(crate) fn evict(&mut self, now_ms: u64, request_ids_max: usize) -> Vec<RequestId> {
+    /// Removes expired request IDs, oldest first, and then the oldest beyond `request_ids_max`. Returns them with their
+    /// expiry times.
+    pub(crate) fn evict(&mut self, now_ms: u64, request_ids_max: usize) -> Vec<(RequestId, u64)> {
         let mut evicted = Vec::new();
         while let Some(entry) = self.by_order.first_entry() {
             let expired = entry.get().1 <= now_ms && evicted.len() < EXPIRE_STEP;
             if !expired && self.known.len() <= request_ids_max {
                 break;
             }
-            let (request_id, _) = entry.remove();
+            let (request_id, expiry_ms) = entry.remove();
             self.known.remove(&request_id);
-            evicted.push(request_id);
+            evicted.push((request_id, expiry_ms));
         }
         evicted
     }
@@ -175,11 +176,9 @@ mod tests {
             let order = request_ids.next_order();
             request_ids.insert([i; REQUEST_ID_BYTES], order, u64::from(i) * 10);
         }
-        assert_eq!(
-            request_ids.evict(25, 100),
-            [[0; REQUEST_ID_BYTES], [1; REQUEST_ID_BYTES], [2; REQUEST_ID_BYTES]]
-        );
-        assert_eq!(request_ids.evict(25, 5), [[3; REQUEST_ID_BYTES], [4; REQUEST_ID_BYTES]]);
+        let entry = |i: u8| ([i; REQUEST_ID_BYTES], u64::from(i) * 10);
+        assert_eq!(request_ids.evict(25, 100), [0, 1, 2].map(entry));
+        assert_eq!(request_ids.evict(25, 5), [3, 4].map(entry));
         assert!(request_ids.contains(&[5; REQUEST_ID_BYTES]) && request_ids.len() == 5);
     }
 }

@@ -77,6 +77,8 @@ pub(crate) struct ApplyState {
     pub(crate) since_backup: SinceBackup,
     /// Set while the table keeps history.
     pub(crate) window: Option<Window>,
+    /// The latest expiry time of a conditional write's request ID that was evicted before it had expired (INV-121).
+    pub(crate) evicted_expiry_ms: Option<u64>,
 }
 
 impl ApplyState {
@@ -93,6 +95,7 @@ impl ApplyState {
             entries: EntryBounds::default(),
             since_backup: SinceBackup::NONE,
             window: None,
+            evicted_expiry_ms: None,
         }
     }
 
@@ -111,6 +114,7 @@ impl ApplyState {
             older_epochs_hlc: self.entries.older_hlc.0,
             since_backup: self.since_backup.into(),
             window: self.window.map(Into::into),
+            evicted_expiry_ms: self.evicted_expiry_ms,
         })
     }
 
@@ -132,6 +136,7 @@ impl ApplyState {
             },
             since_backup: record.since_backup.into(),
             window: record.window.map(Window::try_from).transpose()?,
+            evicted_expiry_ms: record.evicted_expiry_ms,
         })
     }
 }
@@ -450,6 +455,7 @@ mod tests {
             feed_next: 6,
             last_rows_seq: 7,
             rows_applied: 8,
+            evicted_expiry_ms: Some(20),
             purge_horizon: CommitTs {
                 hlc: Hlc(9),
                 ..CommitTs::MIN

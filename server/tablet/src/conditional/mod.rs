@@ -17,11 +17,13 @@ pub(crate) mod read_modify_write;
 
 use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
 use crate::apply::log_clock::evaluation_micros;
+use crate::apply::state::ApplyState;
 use crate::command::operation::conditional::Decided;
 use crate::command::response;
-use crate::error::{engine_error, family_not_found, request_id_reused};
+use crate::error::{engine_error, family_not_found, request_id_evicted, request_id_reused};
 use crate::peer::quarantine::family_not_live;
 use crate::peer::write_request_id::ConditionalRequestId;
+use crate::state_keys::KEY_APPLY_STATE;
 use bytes::Bytes;
 use newest::{Placed, StoredRow};
 use read_modify_write::{NewCells, RmwRule};
@@ -62,6 +64,8 @@ pub(crate) enum Operation {
 pub(crate) struct Attempt {
     pub(crate) commit_ts: CommitTs,
     pub(crate) request_id_params: RequestIdParams,
+    /// If an earlier attempt was applied, its request ID expires at this time or later. `None` if that is not known.
+    pub(crate) least_expiry_ms: Option<u64>,
     /// The leader's current time, and the least server-assigned timestamp. It is later than the commit timestamp while
     /// a clock step is held back (R8). Expiry is evaluated at the later of the two.
     pub(crate) now_micros: i64,
@@ -179,10 +183,26 @@ impl<'a> Round<'a> {
             Ok(None) => {}
             Err(error) => return Decision::Known(Err(error)),
         }
+        if let Err(error) = self.check_not_evicted(attempt) {
+            return Decision::Fail(error);
+        }
         match self.evaluate(attempt, request, allowance) {
             Ok(Some((decided, cells))) => self.add(attempt, decided, cells),
             Ok(None) => Decision::Changed,
             Err(error) => Decision::Fail(error),
+        }
+    }
+
+    /// INV-121: an unknown request ID is new only if every evicted one is older than its first attempt.
+    fn check_not_evicted(&self, attempt: &Attempt) -> Result<()> {
+        let value = self.engine.state(KEY_APPLY_STATE).map_err(engine_error)?;
+        let state = value.as_deref().map(ApplyState::decode).transpose();
+        let evicted = state
+            .map_err(response::decode_error)?
+            .and_then(|state| state.evicted_expiry_ms);
+        match attempt.least_expiry_ms.zip(evicted) {
+            Some((least, evicted)) if least <= evicted => Err(request_id_evicted()),
+            _ => Ok(()),
         }
     }
 

@@ -1,10 +1,10 @@
-//! INV-22: a write that is delayed past its commit deadline has no effect.
+//! INV-22: a write that is delayed past its commit deadline has no effect. Nor has a retry that comes too late.
 
 use crate::support::*;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, ReadFilter, Reason};
-use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, RmwChange, RmwRule, WriteOptions};
+use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, RmwChange, RmwRule, TabletSettings, WriteOptions};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_write_commits_after_its_deadline() {
@@ -26,6 +26,7 @@ async fn no_write_commits_after_its_deadline() {
         on_match: Some(put("a", 1, "late")),
         on_mismatch: None,
         request_id: [1; 16],
+        first_attempt_ms: None,
         commit_deadline_ms: Some(deadline_ms),
         epoch: 0,
     };
@@ -37,6 +38,7 @@ async fn no_write_commits_after_its_deadline() {
             change: RmwChange::Append(Bytes::from_static(b"late")),
         }],
         request_id: [2; 16],
+        first_attempt_ms: None,
         commit_deadline_ms: Some(deadline_ms),
         epoch: 0,
     };
@@ -49,5 +51,43 @@ async fn no_write_commits_after_its_deadline() {
         assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::WriteExpired));
     }
     assert_eq!(leader.replication_state().rows_applied, 1);
+    cluster.stop().await;
+}
+
+/// INV-121.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_after_the_eviction_of_its_request_id_is_rejected() {
+    let settings = TabletSettings {
+        request_ids_max: 2,
+        ..TabletSettings::default()
+    };
+    let mut cluster = Cluster::start(1, schema(1, EAST, &[]), settings).await;
+    let leader = cluster.leader().await;
+    let mut sent = Vec::new();
+    for id in 1..=4 {
+        cluster.clock.advance(Duration::from_secs(1));
+        let increment = ReadModifyWrite {
+            row: Bytes::from_static(b"a"),
+            rules: vec![RmwRule {
+                family: family(),
+                qualifier: Bytes::from_static(b"n"),
+                change: RmwChange::Increment(1),
+            }],
+            request_id: [id; 16],
+            // From a node whose clock is ahead of the leader's.
+            first_attempt_ms: Some(cluster.clock_verdict.deadline_clock_ms() + 500),
+            commit_deadline_ms: None,
+            epoch: 0,
+        };
+        leader.read_modify_write(increment.clone()).await.unwrap();
+        sent.push(increment);
+    }
+    let mut failures = Vec::new();
+    for retry in sent {
+        failures.push(leader.read_modify_write(retry).await.err().map(|error| error.reason()));
+    }
+    let evicted = Some(Reason::RequestIdEvicted);
+    assert_eq!(failures, [evicted, evicted, None, None]);
+    assert_eq!(leader.replication_state().rows_applied, 4);
     cluster.stop().await;
 }
