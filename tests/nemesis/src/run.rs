@@ -77,7 +77,7 @@ pub async fn run(
 
 struct Run<'a> {
     options: &'a Options,
-    plan: &'a Plan,
+    plan: Plan,
     cluster: Arc<Cluster>,
     monitor: Monitor,
     monitor_task: JoinHandle<()>,
@@ -99,7 +99,7 @@ impl Drop for Run<'_> {
 impl<'a> Run<'a> {
     fn new(
         options: &'a Options,
-        plan: &'a Plan,
+        plan: &Plan,
         cluster: Arc<Cluster>,
         dir: &Path,
         progress: &'a Progress,
@@ -111,7 +111,7 @@ impl<'a> Run<'a> {
         Ok(Run {
             monitor_task: tokio::spawn(monitor.clone().run(cluster.clone())),
             options,
-            plan,
+            plan: plan.clone(),
             cluster,
             monitor,
             shared,
@@ -173,8 +173,8 @@ impl<'a> Run<'a> {
 
     fn expected(&self, faults: &[FaultReport], history: &History) -> tidemark_checkers::Plan {
         tidemark_checkers::Plan {
-            wall_clock_micros: Some(expect::wall_clock(self.plan, self.shared.started_micros())),
-            ..expect::of(self.plan, faults, history, self.options)
+            wall_clock_micros: Some(expect::wall_clock(&self.plan, self.shared.started_micros())),
+            ..expect::of(&self.plan, faults, history, self.options)
         }
     }
 
@@ -245,9 +245,14 @@ impl<'a> Run<'a> {
     }
 
     /// Injects the plan's faults step by step.
-    async fn inject(&self, report: &mut Report) -> Result<()> {
-        let steps = self.plan.steps.len();
+    async fn inject(&mut self, report: &mut Report) -> Result<()> {
+        let (steps, began) = (self.plan.steps.len(), Instant::now());
         for (number, step) in self.plan.steps.iter().enumerate() {
+            // The plan's length leaves out the recoveries, which can take several times as long as the faults.
+            if self.options.minutes.is_some_and(|minutes| began.elapsed() >= minutes) {
+                self.plan.steps.truncate(number);
+                break;
+            }
             tokio::time::sleep(step.pause).await;
             let faults = step.faults.iter().enumerate().map(|(which, fault)| {
                 let id = Plan::id(number, which);
