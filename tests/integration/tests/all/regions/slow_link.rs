@@ -2,10 +2,11 @@
 
 use super::{EAST, WEST, expect_rows, put_rows};
 use anyhow::{Context, ensure};
+use futures::TryStreamExt;
 use rand::{RngCore, SeedableRng};
 use std::time::{Duration, Instant};
 use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
-use tidemark_client::{RowMutation, Timestamp};
+use tidemark_client::{RowMutation, ScanRequest, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, is_soak, run_test};
 use tidemark_integration::proxy::Proxy;
@@ -64,7 +65,9 @@ async fn a_large_row_crosses_a_slow_link_once_beside_another_table() {
 
         let limit = TIMEOUT + 2 * Duration::from_secs(size as u64) / BYTES_PER_SECOND;
         let arrived = wait_for("the large row", limit, || async {
-            Ok(table(WEST, "frames").get("camera").await?)
+            // The largest row exceeds the response of a get.
+            let mut rows = table(WEST, "frames").scan(ScanRequest::prefix("camera"));
+            Ok(rows.try_next().await?)
         })
         .await?;
         for (qualifier, value) in [("a", first), ("b", second)] {
