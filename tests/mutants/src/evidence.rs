@@ -318,7 +318,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                 "cluster::a_leader_without_a_quorum_acknowledges_no_write",
                 &["a write that no quorum has was acknowledged"],
             ),
-            seeds(1, &["O6", "linearizable"]),
+            seeds(3, &["O6", "linearizable"]),
         ],
         Mutant::SnapshotWithoutMembership => vec![file(
             Layer::Groups,
@@ -344,7 +344,7 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 "ties::the_greater_region_wins_whichever_comes_first",
                 &["written in the order [2, 1]"],
             ),
-            seeds(2, &["O5 converged"]),
+            seeds(4, &["O5 converged"]),
         ],
         Mutant::TombstoneDroppedEarly | Mutant::CompactionRestamps => {
             vec![
@@ -383,7 +383,7 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 &["each request ID counts once"],
             ),
             // The counter shows a value that no operation wrote. Other findings may precede this one in the report.
-            seeds(25, &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
+            seeds(27, &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
         ],
         _ => Vec::new(),
     }
@@ -459,7 +459,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::a_full_quarantine_parks_the_stream",
                 &["a rejected batch does not advance the cursor"],
             ),
-            seeds(4, &[WATERMARK, "O5", "O6"]),
+            seeds(93, &[WATERMARK, "O5", "O6"]),
         ],
         Mutant::HlcNotMerged => vec![
             rules(TABLET, KEPT, &["R7"]),

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-/// A process that has used this much CPU is looping; the longest seeds take 80 s.
+/// A process that has used this much CPU is looping; the longest seeds take 130 s.
 const CPU_LIMIT: Duration = Duration::from_secs(300);
 /// A process that was neither running nor runnable for this long is hung.
 const IDLE_LIMIT: Duration = Duration::from_secs(120);
