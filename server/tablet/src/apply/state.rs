@@ -455,7 +455,6 @@ mod tests {
             feed_next: 6,
             last_rows_seq: 7,
             rows_applied: 8,
-            evicted_expiry_ms: Some(20),
             purge_horizon: CommitTs {
                 hlc: Hlc(9),
                 ..CommitTs::MIN
@@ -472,6 +471,7 @@ mod tests {
                 changes_limit: false,
             },
             window: None,
+            evicted_expiry_ms: None,
         };
         let bytes = apply_state.encode();
         assert_eq!(ApplyState::decode(&bytes).unwrap(), apply_state);
