@@ -164,9 +164,7 @@ impl Engine for RocksEngine {
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        // The node asks for flushes from two thirds of the budget on.
-        let is_short = self.shared.memtables_bytes() > self.shared.memtables_bytes_max() / 3 * 2;
-        if is_short && 2 * self.measure_heads().0 > self.measure_memtables().0 {
+        if self.needs_spill() {
             self.spill(false)?;
         }
         self.flush_memtables()

@@ -34,6 +34,8 @@ const SLICE_BYTES: usize = 256 << 10;
 /// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
 const SPILL_FLUSH_DIVISOR: u64 = 6;
 const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
+/// A flush without a spill must leave room for this fraction of the budget, so that flushes do not get ever smaller.
+const FLUSH_ROOM_DIVISOR: u64 = 32;
 
 /// A cursor over a cycle on disk or over a head in memory.
 pub(super) enum Head<'a> {
@@ -255,6 +257,19 @@ impl RocksEngine {
             later.map(|(head, _)| head.bytes()).sum()
         };
         (from(self.series.sealed_journal_end.load(Ordering::Acquire)), from(0))
+    }
+
+    /// True if the node is short of memory, and flushing the memtables alone would not help. The journal takes about as
+    /// much as the head, and is never read, while a spilled row costs twice as much to read.
+    pub(in crate::rocks) fn needs_spill(&self) -> bool {
+        let (used, budget) = (self.shared.memtables_bytes(), self.shared.memtables_bytes_max());
+        // The node asks for flushes from two thirds of the budget on.
+        let Some(excess) = used.checked_sub(budget / 3 * 2) else {
+            return false;
+        };
+        let head = self.measure_heads().0;
+        let memtables = self.measure_memtables().0.saturating_sub(head);
+        memtables < head.min(excess + budget / FLUSH_ROOM_DIVISOR)
     }
 
     /// True if the open head has a record that is too large to stay in memory.

@@ -75,6 +75,26 @@ fn a_head_spills_when_memory_is_short_and_also_during_a_restart() {
     assert_eq!(visible(&engine, 0).len(), 60 * DEVICES);
 }
 
+#[test]
+fn a_head_stays_in_memory_while_flushing_its_journal_is_enough() {
+    const BUDGET: u64 = 48 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open_with(dir.path(), BUDGET as usize);
+    let mut flushes = 0;
+    let spilled_bytes = (0..1_000).find_map(|round| {
+        let rows = devices(200 * (round + 1), 0).skip(200 * round);
+        put_rows(&engine, rows, 1, 512);
+        let head = engine.measure_heads().0;
+        if engine.shared.memtables_bytes() > BUDGET / 3 * 2 {
+            engine.flush().unwrap();
+            flushes += 1;
+        }
+        (engine.measure_heads().0 == 0).then_some(head)
+    });
+    assert!(spilled_bytes > Some(BUDGET / 20 * 11), "{spilled_bytes:?}");
+    assert!(flushes < 10, "{flushes}");
+}
+
 /// INV-69, INV-106: readers see every commit whole, while heads are frozen, spilled and sealed.
 #[test]
 fn reads_miss_nothing_during_spills_and_seals() {
