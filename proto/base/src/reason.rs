@@ -178,6 +178,9 @@ pub enum Reason {
     NodeIdInUse,
     /// The node was removed from its region permanently. Empty its data directory and let it join as a new node.
     NodeRemoved,
+    /// The node's data directory is an old copy, which lacks votes and writes that the node has acknowledged. Mount the
+    /// current one, or let the node join as a new one.
+    NodeRolledBack,
     /// The server at an address belongs to another cluster or region than the client expects, and the request had no
     /// effect. Correct the addresses or the expected names. At startup: the data directory or the join address belongs
     /// to another cluster or region than the settings specify. Correct the settings, or use an empty data directory.

@@ -276,8 +276,8 @@ impl DataDir {
     }
 }
 
-/// The error of a node that can never run with its data directory again: it was removed, or its ID belongs to another
-/// directory.
+/// The error of a node that can never run with its data directory again: it was removed, its ID belongs to another
+/// directory, or the directory is an old copy.
 #[derive(Debug)]
 pub struct Excluded(pub(crate) anyhow::Error);
 

@@ -53,7 +53,9 @@ impl Layers {
             incarnation: data.identity().incarnation,
         };
         let gate = Arc::new(data.version_gate());
-        let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), shared.dialer.clone(), gate);
+        let generations = crate::saved_generation::load(data, shared.system_clock.now_micros() as u64)?;
+        let (seeds, dialer) = (settings.seeds.clone(), shared.dialer.clone());
+        let peers = NodeClients::new(identity.clone(), seeds, dialer, gate, generations);
         let log = open_log(settings, data, shared).await?;
         let host = Host::open(HostOptions {
             node: settings.node,

@@ -10,6 +10,7 @@
 //! | `shared_deps`, `layers`, `wiring` | what the layers share; constructing them; spawning their tasks |
 //! | [`mod@env`] | external dependencies: clock, randomness, network, storage |
 //! | [`identity`] | the data directory's lock and identity file |
+//! | `saved_generation`, `saved_time` | the files that reveal a rollback of the directory, and a step of the clock |
 //! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
 //! | [`memory`] | dividing `node.memory`; flushes, write throttling and the block cache's size |
@@ -34,6 +35,7 @@ pub mod logging;
 pub mod memory;
 mod open_files;
 mod registration;
+mod saved_generation;
 mod saved_time;
 pub mod serve;
 pub mod settings;

@@ -17,6 +17,7 @@ use crate::layers::Layers;
 use crate::listeners::{Listeners, Sockets};
 use crate::logging;
 use crate::open_files;
+use crate::saved_generation;
 use crate::saved_time;
 use crate::settings::Settings;
 use crate::shared_deps::SharedDeps;
@@ -79,7 +80,9 @@ pub fn run(options: &Options, exit_now: fn() -> !) -> Result<()> {
         notify(NotifyState::Stopping);
         let rejection = node.peers.rejection();
         match (node.stop(&why).await, rejection.map(|error| error.reason())) {
-            (Err(error), Some(Reason::NodeRemoved | Reason::NodeIdInUse)) => Err(Excluded(error).into()),
+            (Err(error), Some(Reason::NodeRemoved | Reason::NodeIdInUse | Reason::NodeRolledBack)) => {
+                Err(Excluded(error).into())
+            }
             (outcome, _) => outcome,
         }
     });
@@ -205,6 +208,7 @@ impl Node {
         join::establish(&mut settings, &data, &shared.dialer).await?;
         log_start(&settings);
         let layers = Layers::build(&settings, &data, &shared).await?;
+        saved_generation::raise_at_start(&data, &layers.peers).await;
         let (dir, reserve) = (
             settings.raw.node.data_dir.clone(),
             settings.raw.storage.disk_reserve.as_u64(),
@@ -399,6 +403,16 @@ mod tests {
             error.is::<Excluded>() && error.to_string().contains("NODE_REMOVED"),
             "{error}"
         );
+    }
+
+    /// INV-122. Otherwise the node could acknowledge writes while it still looks like a copy from before its start.
+    #[tokio::test]
+    async fn the_generation_rises_before_the_node_serves() {
+        let root = tempfile::tempdir().unwrap();
+        let node = Node::start(validate::single_node(root.path())).await.unwrap();
+        let saved = saved_generation::load(&node.data, 0).unwrap();
+        assert_eq!((node.peers.generations().current().0, saved.current().0), (1, 1));
+        node.stop("the test has ended").await.unwrap();
     }
 
     /// Otherwise a node that voted and then lost its log would look new and vote again.

@@ -7,6 +7,7 @@ use crate::layers::Layers;
 use crate::listeners::{Listeners, Sockets, influx_memory_bytes};
 use crate::memory::control::{Gauges, MemoryControl};
 use crate::registration;
+use crate::saved_generation;
 use crate::saved_time;
 use crate::settings::Settings;
 use crate::shared_deps::SharedDeps;
@@ -111,6 +112,9 @@ fn admission_limits(settings: &Settings) -> Limits {
 fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStatus>) {
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     let registry = &layers.registry;
+    let path = status.settings().raw.node.data_dir.join(saved_generation::FILE);
+    let saving = saved_generation::run(path, layers.peers.clone(), shared.clock.clone(), stop());
+    tasks.spawn("saved-generation", saving);
     tasks.spawn(
         "disk",
         maintenance::monitor_disk(

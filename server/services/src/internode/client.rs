@@ -9,6 +9,7 @@ mod address;
 mod scrub;
 
 use crate::convert::{clock, quarantine};
+use crate::internode::generation::Generations;
 use crate::internode::raft_stream::{RaftStream, SendError, is_one_way, is_snapshot};
 use crate::node_info::NodeIdentity;
 use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel, data_client};
@@ -60,6 +61,7 @@ pub struct NodeClients {
     identity: NodeIdentity,
     dialer: Dialer,
     version_gate: Arc<VersionGate>,
+    generations: Generations,
     /// The addresses from the settings, which are needed to reach the catalog in the first place.
     seeds: BTreeMap<NodeId, String>,
     catalog: OnceLock<Catalog>,
@@ -109,11 +111,13 @@ impl NodeClients {
         seeds: BTreeMap<NodeId, String>,
         dialer: Dialer,
         version_gate: Arc<VersionGate>,
+        generations: Generations,
     ) -> Arc<NodeClients> {
         Arc::new(NodeClients {
             identity,
             dialer,
             version_gate,
+            generations,
             seeds,
             catalog: OnceLock::new(),
             nodes: Mutex::default(),
@@ -128,14 +132,19 @@ impl NodeClients {
         &self.version_gate
     }
 
+    /// The generations that requests name.
+    pub fn generations(&self) -> &Generations {
+        &self.generations
+    }
+
     /// The dialer that opens the connections.
     pub fn dialer(&self) -> &Dialer {
         &self.dialer
     }
 
     /// Records an error that permanently excludes this node from the region: its ID belongs to another incarnation
-    /// (`NODE_ID_IN_USE`), it was removed (`NODE_REMOVED`), or it bootstrapped a second catalog (`CATALOG_MISMATCH`).
-    /// Other errors are ignored.
+    /// (`NODE_ID_IN_USE`), it was removed (`NODE_REMOVED`), its directory is an old copy (`NODE_ROLLED_BACK`), or it
+    /// bootstrapped a second catalog (`CATALOG_MISMATCH`). Other errors are ignored.
     pub fn note_rejection(&self, error: &Error) {
         note_rejection(&self.fatal_rejection, error);
     }
@@ -167,6 +176,7 @@ impl NodeClients {
     /// Closes the connections to removed nodes, and drops what is known of their addresses.
     pub fn forget(&self, removed: &BTreeSet<NodeId>) {
         self.nodes.lock().retain(|node, _| !removed.contains(node));
+        self.generations.forget(removed);
         self.address_states.lock().retain(|node, _| !removed.contains(node));
     }
 
@@ -330,6 +340,7 @@ impl NodeClients {
             from_address: self.identity.address.clone(),
             cluster_version: self.version_gate.version().0,
             catalog_id: self.catalog.get().and_then(Catalog::id).unwrap_or_default(),
+            ..self.generations.header(to)
         })
     }
 
@@ -459,7 +470,7 @@ impl CatalogForward for NodeClients {
                     ),
                     // Another node now has the leader's address. A retry may succeed once the catalog or a ping
                     // corrects it. If this node was removed, its client must retry at another one.
-                    _ if [Reason::WrongNode, Reason::NodeRemoved].contains(&error.reason()) => {
+                    _ if [Reason::WrongNode, Reason::NodeRemoved, Reason::NodeRolledBack].contains(&error.reason()) => {
                         Error::unavailable(Reason::WrongNode, error.message(), Duration::from_millis(500))
                     }
                     _ => error,
@@ -507,7 +518,10 @@ pub(super) async fn call_with_timeout<T>(
 }
 
 fn note_rejection(fatal_rejection: &watch::Sender<Option<Error>>, error: &Error) {
-    if [Reason::NodeIdInUse, Reason::NodeRemoved, Reason::CatalogMismatch].contains(&error.reason()) {
+    if matches!(
+        error.reason(),
+        Reason::NodeIdInUse | Reason::NodeRemoved | Reason::NodeRolledBack | Reason::CatalogMismatch
+    ) {
         // INV-95: no other rejection hides a removal, which the node must record.
         fatal_rejection.send_modify(|noted| {
             if noted.as_ref().is_none_or(|noted| noted.reason() != Reason::NodeRemoved) {

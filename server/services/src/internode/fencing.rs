@@ -1,7 +1,8 @@
 //! Decides from its header whether an internode request may be handled (INV-57).
 //!
 //! A node of another cluster that took over an address must not vote. Neither must a node that was removed, or one that
-//! lost its data directory and with it the votes and acknowledgements that it gave under its ID.
+//! lost its data directory and with it the votes and acknowledgements that it gave under its ID, or one that
+//! started from an old copy of it (INV-122).
 
 use crate::context::ServiceContext;
 use tidemark_base::ClusterVersion;
@@ -39,6 +40,7 @@ pub(super) fn check(
         .catalog
         .check_sender(from, &header.catalog_id, catalog_message)?;
     context.nodes.check_sender(from, &header.from_address)?;
+    check_generations(context, &view, header)?;
     // INV-119. The error has another reason, because it is this node that must exit, not the sender.
     let admitted = context
         .nodes
@@ -50,6 +52,19 @@ pub(super) fn check(
         context.nodes.note_unlisted(from, &header.from_address);
     }
     Ok(())
+}
+
+/// INV-122. The sender comes first, so that a node of a copied cluster cannot stop an original.
+fn check_generations(context: &ServiceContext, view: &CatalogView, header: &RequestHeader) -> Result<()> {
+    let (generations, sender) = (context.nodes.generations(), view.nodes.get(&NodeId(header.from)));
+    if sender.is_some_and(|record| record.incarnation == header.from_incarnation) {
+        generations.check_sender(header)?;
+    }
+    generations.check_receiver(header).map_err(|error| {
+        context.nodes.note_rejection(&error);
+        // The sender gets another reason, because it is this node that must exit.
+        Error::new(ErrorKind::Unavailable, Reason::ReplicaStopped, error.message())
+    })
 }
 
 /// Stops this node if it is a seed that lost its directory, and is about to found a region next to its old one. Once it

@@ -3,6 +3,7 @@
 pub mod client;
 mod coalesce;
 mod fencing;
+pub mod generation;
 pub mod join;
 pub(crate) mod raft_stream;
 mod recovery;

@@ -307,8 +307,7 @@ async fn another_incarnation_of_a_node_is_rejected_both_ways() {
             to_incarnation: to_incarnation.into(),
             from_address: two.address.clone(),
             region: 1,
-            catalog_id: String::new(),
-            cluster_version: Default::default(),
+            ..RequestHeader::default()
         }),
     };
     let (mine, yours) = (incarnation(two), incarnation(one));

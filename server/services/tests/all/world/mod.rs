@@ -201,7 +201,8 @@ impl Node {
             .as_ref()
             .map(|tls| tls.acceptor(tidemark_tls::Protocol::Http2).unwrap());
         let dialer = tls.map_or_else(Dialer::system, |tls| Dialer::system().with_tls(tls));
-        let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone(), Arc::default());
+        let (gate, generations) = Default::default();
+        let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone(), gate, generations);
         let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = start_catalog(&identity, seeds, &host, &nodes, &clock, dir.path()).await;
         nodes.follow(catalog.clone());
