@@ -239,6 +239,12 @@ async fn scale(cluster: &mut Kubernetes) -> Result<()> {
 
 async fn lose_a_seed(cluster: &mut Kubernetes) -> Result<()> {
     cluster.kill_pod(2);
+    // Without this file, the volume looks like an old copy. Only the operator may give that up.
+    fs::remove_file(cluster.volume(2).join("data/GENERATION"))?;
+    cluster.start_pod(2).await?;
+    cluster.wait_for_status(2, "3").await?;
+    ensure!(cluster.volume(2).join("data/tablets/tablet-2").exists());
+
     fs::remove_dir_all(cluster.volume(2))?;
     cluster.start_pod(2).await?;
     cluster.until("tidemark node list | jq -se 'any(.node == 7)'").await?;

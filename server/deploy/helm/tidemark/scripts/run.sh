@@ -12,7 +12,7 @@ VOLUME=/var/lib/tidemark
 DATA="$VOLUME/data"
 ORDINAL="${POD_NAME##*-}"
 REPLICAS_MIN=3
-# The exit status of a node that was removed, or whose ID belongs to a lost volume.
+# The exit status of a node that was removed, whose ID belongs to a lost volume, or whose volume is an old copy.
 EXCLUDED=3
 # How long an unreachable Kubernetes API delays a stop. It is then taken for a restart.
 API_WAIT_SECONDS=120
@@ -110,6 +110,8 @@ while true; do
     # A signal interrupts the first wait.
     if $stopping; then status=0 && wait "$server" || status=$?; fi
     ((status == EXCLUDED)) || exit "$status"
+    # If every volume was restored, setting the older ones aside would cost the region its quorum.
+    if jq --exit-status '.[0].is_rolled_back' "$DATA/GENERATION" >/dev/null 2>&1; then exit "$status"; fi
     server=
     set_data_aside
     if $stopping; then exit 0; fi

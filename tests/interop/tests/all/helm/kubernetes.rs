@@ -180,9 +180,13 @@ impl Kubernetes {
 
     /// Waits until the pod's main process has exited successfully, and removes the pod.
     pub async fn wait_for_exit(&mut self, ordinal: usize) -> Result<()> {
+        self.wait_for_status(ordinal, "0").await
+    }
+
+    pub async fn wait_for_status(&mut self, ordinal: usize, expected: &str) -> Result<()> {
         let read = || async { self.pods[&ordinal].run("grep . /run/status").await.map(Some) };
         let status = wait_for("the pod to exit", TIMEOUT, read).await?;
-        ensure!(status.trim() == "0", "pod {ordinal} exited with {status}");
+        ensure!(status.trim() == expected, "pod {ordinal} exited with {status}");
         self.kill_pod(ordinal);
         Ok(())
     }
