@@ -7,7 +7,7 @@ use tidemark_simulation::site::regions;
 const PINNED: u64 = 40;
 /// These run first, and should cover everything; some have three regions. If a change of the code makes them
 /// miss something, the other fixed seeds follow. Add the one that ends the run here.
-const COVER: &str = "49083,49038,49063,49059,49053,49078,49076,49082,49080,49079";
+const COVER: &str = "49083,49038,49063,29,49076,3,49079,49053,49082,174,166,4";
 
 fn simulate(arguments: &[&str]) -> Output {
     // Simulated time does not mind a busy machine, and the tests that run beside these do.
