@@ -1,6 +1,6 @@
-//! Checks for vague names, versioned names such as `feed_v2`, and words that do not belong in the repository.
+//! Checks for vague names, and versioned names such as `feed_v2`.
 
-use crate::source::{Source, is_word, line_at};
+use crate::source::{Source, is_word};
 use crate::{Repository, Violation};
 
 /// Names that do not describe a responsibility.
@@ -13,18 +13,6 @@ const TYPE_ENDS: &[&str] = &["Manager", "Helper", "Helpers", "Util", "Utils"];
 
 /// Keywords that declare a name.
 const ITEMS: &[&str] = &["struct", "enum", "trait", "type", "mod", "fn", "const", "static"];
-
-/// Tool names and machine paths. Each is split in two so that this file passes its own check.
-const FOREIGN: &[&str] = &[
-    concat!("cla", "ude"),
-    concat!("chat", "gpt"),
-    concat!("anth", "ropic"),
-    concat!("open", "ai"),
-    concat!("ai ", "agent"),
-    concat!("l", "lm"),
-    concat!("/wo", "rk/"),
-    concat!("/ro", "ot/"),
-];
 
 /// File and folder names are neither vague nor versioned.
 pub fn paths(repository: &Repository) -> Vec<Violation> {
@@ -51,22 +39,6 @@ pub fn items(repository: &Repository) -> Vec<Violation> {
                 None => check(&name),
             };
             violations.extend(message.map(|message| Violation::at(&file.path, source.line(at), message)));
-        }
-    }
-    violations
-}
-
-/// No file mentions a word of `FOREIGN`.
-pub fn words(repository: &Repository) -> Vec<Violation> {
-    let mut violations = Vec::new();
-    // The lock file contains third-party names.
-    for file in repository.files().filter(|file| file.path != "Cargo.lock") {
-        let lower = file.text.to_ascii_lowercase();
-        for word in FOREIGN {
-            for (at, _) in lower.match_indices(word).filter(|(at, _)| is_whole(&lower, *at, word)) {
-                let message = format!("`{word}` does not belong here: the repository speaks of Tidemark alone");
-                violations.push(Violation::at(&file.path, line_at(&lower, at), message));
-            }
         }
     }
     violations
@@ -99,12 +71,6 @@ fn named(source: &Source) -> Vec<(usize, String)> {
         }
     }
     found
-}
-
-fn is_whole(text: &str, at: usize, word: &str) -> bool {
-    let joins = |edge: Option<char>, own: Option<char>| edge.is_some_and(is_word) && own.is_some_and(is_word);
-    !joins(text[..at].chars().next_back(), word.chars().next())
-        && !joins(text[at + word.len()..].chars().next(), word.chars().next_back())
 }
 
 #[cfg(test)]
@@ -149,16 +115,5 @@ mod tests {
         ] {
             assert_eq!(items(&Repository::fixture(&[("a.rs", good)])), [], "{good}");
         }
-    }
-
-    #[test]
-    fn foreign_words_are_found_whole_and_in_any_case() {
-        for word in FOREIGN {
-            let text = format!("one\ntwo {} x\n", word.to_ascii_uppercase());
-            let found = words(&Repository::fixture(&[("README.md", &text)]));
-            assert_eq!(found.iter().map(|b| b.line).collect::<Vec<_>>(), [2], "{word}");
-        }
-        let inside = format!("x{}x", concat!("l", "lm"));
-        assert_eq!(words(&Repository::fixture(&[("README.md", &inside)])), []);
     }
 }

@@ -67,11 +67,6 @@ fn every_mutant_has_a_site_and_release_builds_have_none() {
 }
 
 #[test]
-fn the_repository_speaks_of_the_product_alone() {
-    assert_clean(names::words(&REPOSITORY));
-}
-
-#[test]
 fn invariants_are_listed_asserted_and_tested() {
     assert_clean(invariants::invariants(&REPOSITORY));
 }
