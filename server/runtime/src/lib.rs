@@ -5,7 +5,7 @@
 //! ```text
 //! clock     wall and monotonic time, aligned periodic wake-ups, detection of clock jumps
 //! clock_verdict  whether the wall clock is trusted, and the checked times that replace it
-//! manual_clock   a clock that tests advance (feature `testing`)
+//! manual_clock   clocks that a test or paused time advances (feature `testing`)
 //! hlc       hybrid logical clock (R7): strictly increasing commit timestamps
 //! rng       the only source of randomness; one seed reproduces a run
 //! tasks     named tasks with panic reporting
@@ -51,7 +51,7 @@ pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind}
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead};
 #[cfg(any(test, feature = "testing"))]
-pub use manual_clock::ManualClock;
+pub use manual_clock::{ManualClock, TokioClock};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
 pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::RngSource;

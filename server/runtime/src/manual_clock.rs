@@ -1,9 +1,10 @@
-//! A clock for tests (feature `testing`).
+//! Clocks for tests (feature `testing`).
 
 use crate::clock::{Clock, SharedClock, micros};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A clock that only tests advance. Clones share the time.
 #[derive(Debug, Clone)]
@@ -59,5 +60,46 @@ impl Clock for ManualClock {
 
     fn monotonic(&self) -> Duration {
         self.time.lock().monotonic
+    }
+}
+
+/// A clock that follows tokio's time. In a test with paused time it advances only when all tasks wait, so no timeout
+/// depends on the machine's speed. The clocks that one test creates agree on the wall time.
+#[derive(Debug, Clone)]
+pub struct TokioClock {
+    started: Instant,
+    /// When the wall time was [`ORIGIN_MICROS`].
+    origin: Instant,
+}
+
+/// A time in 2027 that is not a round number.
+const ORIGIN_MICROS: i64 = 1_800_001_234_567_000;
+
+impl TokioClock {
+    /// Creates the clock as a [`SharedClock`].
+    pub fn shared() -> SharedClock {
+        Arc::new(TokioClock::default())
+    }
+}
+
+impl Default for TokioClock {
+    fn default() -> TokioClock {
+        thread_local! {
+            static ORIGIN: Instant = Instant::now();
+        }
+        TokioClock {
+            origin: ORIGIN.with(|origin| *origin),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl Clock for TokioClock {
+    fn now_micros(&self) -> i64 {
+        ORIGIN_MICROS + micros(self.origin.elapsed())
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.started.elapsed()
     }
 }
