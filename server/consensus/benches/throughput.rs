@@ -1,19 +1,14 @@
-//! Benchmarks the log store alone, three replicas in one process, and leader failover. Run it on an idle machine.
+//! Benchmarks three replicas in one process, and leader failover. Run it on an idle machine.
 //!
-//! `cargo bench -p tidemark-consensus -- [DIR [cluster]]`, with DIR on the disk to be measured.
+//! `./x bench throughput [DIR]`, with DIR on the disk to be measured.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::testing::{MachineDisk, MemoryNetwork};
-use tidemark_consensus::{
-    ConsensusSettings, Entry, FileLog, FileLogOptions, Group, Host, HostOptions, LogPosition, LogStore, Payload,
-};
-use tokio::sync::oneshot;
+use tidemark_consensus::{ConsensusSettings, FileLog, FileLogOptions, Group, Host, HostOptions};
 
 /// CPU time of this process, summed from the scheduler statistics of its live threads. The usual counters are sampled
 /// at the clock tick and miss most of the cost of short wake-ups.
@@ -38,65 +33,6 @@ fn report(what: &str, count: u64, elapsed: Duration, cpu: Duration, mut latencie
         cpu.as_secs_f64() * 1e6 / count as f64,
         at(0.5),
         at(0.99),
-    );
-}
-
-/// Each group appends, waits until the append is durable, and repeats.
-async fn log_store(dir: &Path, groups: u64, entries_per_append: u64, seconds: u64) {
-    let log = FileLog::open(dir, FileLogOptions::default()).expect("the log opens");
-    let stop = Instant::now() + Duration::from_secs(seconds);
-    let count = Arc::new(AtomicU64::new(0));
-    let (started, cpu_before) = (Instant::now(), cpu());
-    let tasks: Vec<_> = (1..=groups)
-        .map(|group| {
-            let (log, count) = (log.clone(), count.clone());
-            tokio::spawn(async move {
-                let payload = Bytes::from(vec![7u8; 1024]);
-                let (mut index, mut latencies) = (0, Vec::new());
-                while Instant::now() < stop {
-                    let position = |i| LogPosition {
-                        term: 1,
-                        leader: NodeId(1),
-                        index: i,
-                    };
-                    let entries = (index..index + entries_per_append)
-                        .map(|i| Entry {
-                            position: position(i),
-                            payload: Payload::Command(payload.clone()),
-                        })
-                        .collect();
-                    index += entries_per_append;
-                    let (sender, receiver) = oneshot::channel();
-                    let started = Instant::now();
-                    let done = Box::new(move |result| {
-                        let _ = sender.send(result);
-                    });
-                    log.append(GroupId(group), entries, done).expect("the log accepts");
-                    receiver.await.expect("the completion is called").expect("durable");
-                    latencies.push(started.elapsed());
-                    count.fetch_add(entries_per_append, Ordering::Relaxed);
-                    if index % 4096 < entries_per_append {
-                        log.purge(GroupId(group), position(index - 1)).expect("the log accepts");
-                    }
-                }
-                latencies
-            })
-        })
-        .collect();
-    let mut latencies = Vec::new();
-    for task in tasks {
-        latencies.extend(task.await.expect("the task ends"));
-    }
-    let what = format!(
-        "log, {groups} groups, {entries_per_append} x 1 KiB per append, {} syncs",
-        log.syncs()
-    );
-    report(
-        &what,
-        count.load(Ordering::Relaxed),
-        started.elapsed(),
-        cpu().saturating_sub(cpu_before),
-        latencies,
     );
 }
 
@@ -265,15 +201,6 @@ async fn main() {
     let root = arguments.first().map_or_else(std::env::temp_dir, Into::into);
     let root = root.join(format!("tidemark-throughput-{}", std::process::id()));
     leader_gap(&root.join("gap"), 20).await;
-    let only_cluster = arguments.get(1).is_some_and(|what| what == "cluster");
-    let store_runs: &[(u64, u64)] = if only_cluster {
-        &[]
-    } else {
-        &[(64, 1), (64, 8), (512, 1)]
-    };
-    for (number, (groups, entries)) in store_runs.iter().copied().enumerate() {
-        log_store(&root.join(format!("log-{number}")), groups, entries, 5).await;
-    }
     for (number, (groups, writers, bytes)) in [(1, 1, 1024), (1, 64, 1024), (64, 2, 1024), (64, 16, 1024)]
         .into_iter()
         .enumerate()

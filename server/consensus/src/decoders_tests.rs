@@ -6,12 +6,11 @@ use crate::adapter::types::{Membership, Types};
 use crate::group::liveness::NodeLiveness;
 use crate::read::vote_check::{LeaderClaim, Quorum, VoteChecker};
 use crate::snapshot::{SnapshotDir, SnapshotFiles};
+use crate::transport::wire::AppendAck;
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use crate::types::{Entry, Payload, Vote};
 use futures::future::{BoxFuture, FutureExt, ready};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::{EmptyNode, RaftNetworkFactory};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,7 +163,7 @@ fn messages_between_replicas() {
     let request = VoteRequest {
         vote,
         last_log_id: last,
-        leadership_transfer: true,
+        leadership_transfer_from: Some(append(false).vote),
     };
     let granted = VoteResponse {
         vote,
@@ -178,10 +177,10 @@ fn messages_between_replicas() {
     let (_, heartbeat) = NodeLiveness::new(NodeId(3), 9).tick(&[], || 0.0);
     // As `quiesce_followers` builds it: the node and its epoch, then the leader's last heartbeat.
     let quiesce = [&heartbeat[..], &wire::encode_append(&append(false))].concat();
-    let matched = AppendEntriesResponse::PartialSuccess(last);
+    let rejected = AppendAck::HigherVote(request.vote);
     corpus::holds(&[
         message(0, "append", wire::encode_append(&append(true))),
-        message(1, "append-ack", wire::encode_append_ack(&matched)),
+        message(1, "append-ack", wire::encode_append_ack(&rejected)),
         message(2, "vote-request", wire::encode_vote_request(&request)),
         message(3, "vote-granted", wire::encode_vote_response(&granted)),
         message(

@@ -27,9 +27,6 @@ const TIME: &str = "take a tidemark_runtime::SharedClock: one seed must reproduc
 const RANDOMNESS: &str = "take a tidemark_runtime::RngSource: one seed must reproduce a run";
 const BOUND: &str = "every queue needs a bound: use a channel with a capacity and let the sender wait";
 
-/// A method that openraft's runtime trait requires. The simulation seeds that generator through `getrandom`.
-const OPENRAFT_RUNTIME: (&str, &str) = ("server/consensus/src/adapter/elections.rs", "thread_rng");
-
 const BANS: &[Ban] = &[
     Ban {
         code: "Instant::now",
@@ -132,7 +129,7 @@ const BANS: &[Ban] = &[
 pub fn bans(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (file, source) in repository.sources() {
-        for ban in BANS.iter().filter(|ban| (&*file.path, ban.code) != OPENRAFT_RUNTIME) {
+        for ban in BANS {
             for at in source
                 .find(ban.code)
                 .filter(|at| applies(ban.scope, file, &source, *at))

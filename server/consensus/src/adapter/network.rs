@@ -3,12 +3,12 @@
 use crate::adapter::commit_notice::{NoticeFilter, Urgency};
 use crate::adapter::elections::{VOTE_TIMEOUT, VotePause};
 use crate::adapter::state_machine::MachineShared;
-use crate::adapter::types::{RaftVote, Types};
+use crate::adapter::types::{LeaderId, Membership, RaftVote, Types};
 use crate::group::log_reversion::AckedIndexes;
 use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
 use crate::snapshot::{NodeSnapshots, SnapshotError, SnapshotFiles, send};
-use crate::transport::wire;
+use crate::transport::wire::{self, AppendAck};
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -16,8 +16,8 @@ use futures::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use parking_lot::Mutex;
@@ -137,7 +137,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let body = wire::encode_append(&rpc);
         // openraft allows one heartbeat interval for any append. That suits heartbeats, but entries wait for the
         // follower's disk. Timing out on a slow sync would resend the same entries and slow the disk further.
@@ -156,7 +156,7 @@ impl RaftNetworkV2<Types> for Connection {
         acknowledged.set_behind(self.target, is_behind);
         acknowledged.record(self.target, &rpc, &response);
         if was_acked
-            && response == AppendEntriesResponse::Conflict
+            && response == AppendAck::Conflict
             && let Some(index) = acknowledged.reset(self.target)
             // A replica whose log was reset on purpose says that it is behind.
             && !is_behind
@@ -167,14 +167,14 @@ impl RaftNetworkV2<Types> for Connection {
                  check whether its disk loses synced writes or was rolled back"
             );
         }
-        Ok(response)
+        response.into_result(&rpc).map_err(malformed)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -226,7 +226,7 @@ impl RaftNetworkV2<Types> for Connection {
     async fn full_snapshot(
         &mut self,
         vote: RaftVote,
-        snapshot: Snapshot<crate::adapter::types::LeaderId, u64, EmptyNode, SnapshotFiles>,
+        snapshot: Snapshot<LeaderId, Membership, SnapshotFiles>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {

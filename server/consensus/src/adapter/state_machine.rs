@@ -338,7 +338,7 @@ impl MachineShared {
         })
     }
 
-    fn metadata_snapshot(&self) -> io::Result<Snapshot<types::LeaderId, u64, openraft::EmptyNode, SnapshotFiles>> {
+    fn metadata_snapshot(&self) -> io::Result<Snapshot<types::LeaderId, types::Membership, SnapshotFiles>> {
         let state = self.applied.lock().clone();
         Ok(Snapshot {
             meta: self.meta(&state)?,
@@ -490,7 +490,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<Option<Snapshot<types::LeaderId, u64, openraft::EmptyNode, SnapshotFiles>>, io::Error> {
+    ) -> Result<Option<Snapshot<types::LeaderId, types::Membership, SnapshotFiles>>, io::Error> {
         if self.shared.applied.lock().position.is_none() {
             return Ok(None);
         }
@@ -516,7 +516,7 @@ impl RaftSnapshotBuilder<Types> for MetadataSnapshotBuilder {
 
     async fn build_snapshot(
         &mut self,
-    ) -> Result<Snapshot<types::LeaderId, u64, openraft::EmptyNode, SnapshotFiles>, io::Error> {
+    ) -> Result<Snapshot<types::LeaderId, types::Membership, SnapshotFiles>, io::Error> {
         self.shared.metadata_snapshot()
     }
 }

@@ -2,14 +2,14 @@
 
 use crate::adapter::log_storage::RaftLog;
 use crate::adapter::state_machine::{Machine, MachineShared, MetadataSnapshotBuilder};
-use crate::adapter::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, Types};
+use crate::adapter::types::{LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Types};
 use crate::log::{FileLog, FileLogOptions, LogStore, MemoryLog};
 use crate::snapshot::{SnapshotDir, SnapshotFiles};
 use crate::testing::MachineDisk;
 use futures::Stream;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::{EmptyNode, OptionalSend, Snapshot, StorageError};
+use openraft::{OptionalSend, Snapshot, StorageError};
 use std::io;
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -48,7 +48,7 @@ impl RaftStateMachine<Types> for Sender {
         self.machine.install_snapshot(meta, snapshot).await
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, u64, EmptyNode, SnapshotFiles>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, Membership, SnapshotFiles>>> {
         let Some(mut current) = self.machine.get_current_snapshot().await? else {
             return Ok(None);
         };

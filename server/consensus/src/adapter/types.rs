@@ -33,10 +33,10 @@ pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type RaftVote = openraft::Vote<LeaderId>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Membership = openraft::Membership<u64, EmptyNode>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, EmptyNode>;
-pub(crate) type RaftPayload = EntryPayload<OpaqueBytes, u64, EmptyNode>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type RaftPayload = EntryPayload<OpaqueBytes, Membership>;
 pub(crate) type RaftEntry = openraft::Entry<LeaderId, RaftPayload>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, EmptyNode>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 
 impl RaftTypeConfig for Types {
     type D = OpaqueBytes;
@@ -46,10 +46,11 @@ impl RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = RaftVote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, EmptyNode>;
     type Payload = RaftPayload;
     type Entry = RaftEntry;
-    #[allow(deprecated)]
-    type AsyncRuntime = super::elections::PatientRuntime;
+    type AsyncRuntime = openraft::impls::TokioRuntime;
     type Responder<T>
         = Reply<T>
     where
@@ -238,12 +239,14 @@ pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Co
         enable_pre_vote: Some(true),
         // Each replica turns its elections on once it knows that it may campaign; see `group::candidacy`.
         enable_elect: false,
+        // The host requests the heartbeats; see `group::timers`.
+        enable_tick: false,
         // After a restart the state machine is behind the log, so a former leader must win a new election.
         enable_leader_restore: Some(false),
         // See `group::log_reversion`. Without this, a follower's faulty disk panics the leader's task in builds with
         // assertions. In other builds the leader keeps counting entries that the follower has lost.
         allow_log_reversion: Some(true),
-        backoff: "50ms, 100ms, 200ms, ...400ms".to_string(),
+        backoff: Some("50ms, 100ms, 200ms, ...400ms".to_string()),
         // While a follower's apply is paused on a full disk, each commit queues a command. If the channel filled up,
         // openraft's task would block: it would stop responding and could not be shut down. Unused capacity costs
         // nothing.

@@ -28,6 +28,8 @@ pub(crate) struct Candidacy {
     floor: Option<LogPosition>,
     /// See [`Group::set_electable`].
     withdrawn: bool,
+    /// The replica leads, hears its leader or is quiescent. It still campaigns on request.
+    is_timer_off: bool,
 }
 
 impl Candidacy {
@@ -40,7 +42,17 @@ impl GroupInner {
     fn change_candidacy(&self, change: impl FnOnce(&mut Candidacy)) {
         let mut candidacy = self.candidacy.lock();
         change(&mut candidacy);
-        self.raft.runtime_config().elect(candidacy.may_campaign());
+        let on = candidacy.may_campaign() && !candidacy.is_timer_off;
+        let switches = self.raft.runtime_config();
+        // Setting the switch wakes openraft's task, and the host calls this on every tick.
+        if switches.is_elect_enabled() != on {
+            switches.elect(on);
+        }
+    }
+
+    /// Turns the election timer on or off. It stays off while the replica may not campaign (INV-55).
+    pub(super) fn set_election_timer(&self, on: bool) {
+        self.change_candidacy(|candidacy| candidacy.is_timer_off = !on);
     }
 }
 
@@ -72,7 +84,7 @@ impl Group {
     /// Turns elections on, at once or when the log has regained its floor.
     pub(super) fn start_elections(&self) {
         let state = self.inner.log.state(self.inner.id);
-        let floor = state.floor.filter(|_| state.is_below_floor());
+        let floor = if state.is_below_floor() { state.floor } else { None };
         let floor = mutant!(FloorIgnored => None, else floor);
         self.inner.change_candidacy(|candidacy| candidacy.floor = floor);
         if floor.is_none() {

@@ -10,7 +10,7 @@ use crate::group::transfer_leader::NO_NODE;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::vote::RaftLeaderId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -71,8 +71,8 @@ impl Group {
             entries,
         };
         match self.inner.raft.append_entries(request).await {
-            Ok(AppendEntriesResponse::Success) => Ok(()),
-            Ok(response) => Err(ConsensusError::Rejected(response.to_string())),
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(rejection)) => Err(ConsensusError::Rejected(rejection.to_string())),
             Err(error) => Err(ConsensusError::Stopped(error.to_string())),
         }
     }

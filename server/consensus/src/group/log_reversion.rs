@@ -9,7 +9,8 @@
 //! A follower that was reset on purpose says so in its response, and is not reported.
 
 use crate::adapter::types::{RaftVote, Types};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use crate::transport::wire::AppendAck;
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::NodeId;
@@ -34,14 +35,9 @@ impl AckedIndexes {
     }
 
     /// Records the index that a response acknowledges, if any.
-    pub(crate) fn record(
-        &self,
-        follower: NodeId,
-        request: &AppendEntriesRequest<Types>,
-        response: &AppendEntriesResponse<Types>,
-    ) {
+    pub(crate) fn record(&self, follower: NodeId, request: &AppendEntriesRequest<Types>, response: &AppendAck) {
         let last = request.entries.last().map(|entry| entry.log_id);
-        if let (AppendEntriesResponse::Success, Some(last)) = (response, last.or(request.prev_log_id)) {
+        if let (AppendAck::Success, Some(last)) = (response, last.or(request.prev_log_id)) {
             let acked = (request.vote, last.index);
             let mut followers = self.highest.lock();
             let highest = followers.entry(follower).or_insert(acked);
@@ -92,18 +88,18 @@ mod tests {
         let acknowledged = AckedIndexes::default();
         let record = |term, index, response| acknowledged.record(FOLLOWER, &heartbeat(term, index), &response);
         let has_acked = |term, index| acknowledged.has_acked(FOLLOWER, &heartbeat(term, index));
-        record(1, 9, AppendEntriesResponse::Conflict);
+        record(1, 9, AppendAck::Conflict);
         assert!(!has_acked(1, 0));
-        record(1, 7, AppendEntriesResponse::Success);
-        record(1, 5, AppendEntriesResponse::Success);
+        record(1, 7, AppendAck::Success);
+        record(1, 5, AppendAck::Success);
         assert!(
             has_acked(1, 7) && !has_acked(1, 8),
             "a late response must not lower the index"
         );
         assert!(!acknowledged.has_acked(NodeId(3), &heartbeat(1, 7)));
         assert!(!has_acked(3, 7), "an intervening leader may have replaced the entry");
-        record(3, 4, AppendEntriesResponse::Success);
-        record(1, 8, AppendEntriesResponse::Success);
+        record(3, 4, AppendAck::Success);
+        record(1, 8, AppendAck::Success);
         assert!(has_acked(3, 4) && !has_acked(3, 5));
         assert_eq!(acknowledged.reset(FOLLOWER), Some(4));
         assert_eq!(acknowledged.reset(FOLLOWER), None);

@@ -102,7 +102,7 @@ impl Group {
             is_committed: metrics.local_committed >= *stored.log_id(),
             voters: ids(voters),
             outgoing: outgoing.iter().flat_map(ids).collect(),
-            learners: stored.membership().learner_ids().map(NodeId).collect(),
+            learners: stored.membership().non_write_voter_ids().map(NodeId).collect(),
             caught_up: caught_up.map(|(node, _)| NodeId(*node)).chain([leader]).collect(),
             responsive: responsive.map(|(node, _)| NodeId(*node)).chain([leader]).collect(),
             behind,

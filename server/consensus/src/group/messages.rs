@@ -3,12 +3,13 @@
 use crate::adapter::types::{self, Types};
 use crate::error::HandleError;
 use crate::group::Group;
+use crate::transport::wire::AppendAck;
 use crate::transport::{MessageKind, RaftMessage, wire};
 use bytes::Bytes;
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, FlushPoint};
+use openraft::raft::{AppendEntriesRequest, FlushPoint};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::codec::Malformed;
@@ -46,7 +47,7 @@ impl Group {
                 let was_abstaining = self.is_abstaining();
                 let arrived = self.inner.liveness.now();
                 let response = self.append(request).await.map_err(failed)?;
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(response, AppendAck::HigherVote(_)) {
                     self.inner.timers.heard_leader(arrived);
                 }
                 let ack = wire::encode_append_ack(&response);
@@ -100,17 +101,14 @@ impl Group {
     /// heartbeats do not: on a slow or full disk, leaders would appear unconfirmed and linearizable reads would fail
     /// needlessly. So a delayed heartbeat is acknowledged as soon as this replica is known to still follow that leader
     /// and to have the heartbeat's previous entry on disk ([`holds_on_disk`]).
-    pub(crate) async fn append(
-        &self,
-        request: AppendEntriesRequest<Types>,
-    ) -> Result<AppendEntriesResponse<Types>, RaftError<Types>> {
+    pub(crate) async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<AppendAck, RaftError<Types>> {
         let raft = self.inner.raft.clone();
         if !request.entries.is_empty() {
-            return raft.append_entries(request).await;
+            return raft.append_entries(request).await.map(AppendAck::of);
         }
         let (vote, previous) = (request.vote, request.prev_log_id);
         let handler = raft.clone();
-        let mut response = Box::pin(async move { handler.append_entries(request).await });
+        let mut response = Box::pin(async move { handler.append_entries(request).await.map(AppendAck::of) });
         let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms / 5);
         if let Ok(response) = tokio::time::timeout(timeout, &mut response).await {
             return response;
@@ -124,7 +122,7 @@ impl Group {
         }
         let flushed = raft.watch_log_progress().get();
         if current == vote && flushed.is_some_and(|flushed| holds_on_disk(&vote, previous, &flushed)) {
-            return Ok(AppendEntriesResponse::Success);
+            return Ok(AppendAck::Success);
         }
         response.await
     }

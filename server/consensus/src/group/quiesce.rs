@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A proposal, a linearizable read or a message for the group wakes a replica. A leader that wakes sends heartbeats
-//! immediately, which wakes its followers. Its lease has expired, so it confirms its leadership before it proposes. A
+//! again, which wakes its followers. Its lease has expired, so it confirms its leadership before it proposes. A
 //! follower also wakes when:
 //! - the leader's node sent no heartbeat for an election timeout; it then campaigns after a random delay, as usual;
 //! - that node's liveness epoch changed: it restarted, or one of its leaders ended without a successor;
@@ -36,11 +36,12 @@ use crate::error::{HandleError, ReadError};
 use crate::group::liveness::{NodeEpoch, NodeLiveness, TICKS_PER_HEARTBEAT, to_ticks};
 use crate::group::status::build_status;
 use crate::group::{Group, GroupInner};
+use crate::transport::wire::AppendAck;
 use crate::transport::{MessageKind, RaftMessage, wire};
 use crate::types::Role;
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
@@ -223,22 +224,24 @@ impl GroupInner {
         }
     }
 
-    /// Sets the state and turns the Raft timers on or off to match.
+    /// Sets the state. A replica that wakes leaves its election timer to the host's next tick: the timeout has long
+    /// expired, so it would campaign before it has handled the message that woke it.
     fn set_state(&self, state: &mut MutexGuard<'_, State>, to: State) {
         let quiescent = !matches!(to, State::Awake);
-        if !quiescent {
+        if quiescent {
+            self.set_election_timer(false);
+        } else {
             self.quiescence.woke_at.store(self.liveness.now(), Ordering::SeqCst);
         }
         **state = to;
         self.quiescence.quiescent.store(quiescent, Ordering::SeqCst);
-        self.raft.runtime_config().tick(!quiescent);
     }
 
-    /// Turns openraft's ticks on or off, unless quiescence controls them. See `timers`.
-    pub(super) fn set_ticks_if_awake(&self, on: bool) {
+    /// Turns the election timer on or off, unless quiescence controls it. See `timers`.
+    pub(super) fn set_election_timer_if_awake(&self, on: bool) {
         let state = self.quiescence.state.lock();
         if matches!(*state, State::Awake) && !self.quiescence.is_delaying.load(Ordering::SeqCst) {
-            self.raft.runtime_config().tick(on);
+            self.set_election_timer(on);
         }
     }
 
@@ -286,7 +289,10 @@ impl GroupInner {
             && followers
                 .iter()
                 .all(|node| is_responsive(node) && status.matched.get(node).copied() == status.last_index);
-        let last = metrics.last_applied.filter(|_| done)?;
+        if !done {
+            return None;
+        }
+        let last = metrics.last_applied?;
         let heartbeat = AppendEntriesRequest {
             vote: metrics.vote,
             prev_log_id: Some(last),
@@ -438,8 +444,7 @@ impl Group {
     }
 
     /// During a leader transfer the leader stops responding and sends no heartbeats, so that the followers hold an
-    /// election if the target does not take over. Quiesce requests would act as heartbeats and prevent that forever
-    /// (simulation seed 51).
+    /// election if the target does not take over. Quiesce requests would act as heartbeats and prevent that forever.
     async fn quorum_confirms(&self) -> bool {
         let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms);
         matches!(self.confirm_by_heartbeat(timeout).await, Some(Ok(())))
@@ -482,7 +487,7 @@ impl Group {
             let metrics = metrics.borrow_watched();
             metrics.last_log_index == heartbeat.prev_log_id.map(|id| id.index) && metrics.state != ServerState::Leader
         };
-        if appended != AppendEntriesResponse::Success || vote != heartbeat.vote || !same_log {
+        if appended != AppendAck::Success || vote != heartbeat.vote || !same_log {
             return Ok(Bytes::from_static(NO));
         }
         self.inner.liveness.record(leader);
@@ -562,7 +567,7 @@ impl Group {
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             group.inner.quiescence.is_delaying.store(false, Ordering::SeqCst);
-            group.inner.set_ticks_if_awake(true);
+            group.inner.set_election_timer_if_awake(true);
         });
     }
 

@@ -269,7 +269,7 @@ pub(crate) fn build_status(source: &StatusSource, metrics: &RaftMetrics<Types>) 
         snapshot_index: metrics.snapshot.map(|id| id.index),
         purged_index: metrics.purged.map(|id| id.index),
         voters: members.voter_ids().map(NodeId).collect(),
-        learners: members.learner_ids().map(NodeId).collect(),
+        learners: members.non_write_voter_ids().map(NodeId).collect(),
         fault,
         matched: matched
             .filter(|(node, _)| **node != source.node.0)

@@ -8,11 +8,11 @@ use crate::host::{Host, HostOptions};
 use crate::log::{FileLog, FileLogOptions, LogStore, MemoryLog};
 use crate::settings::ConsensusSettings;
 use crate::testing::{FaultyDisk, MachineDisk, MemoryNetwork};
-use crate::transport::wire;
+use crate::transport::wire::{self, AppendAck};
 use crate::transport::{MessageKind, RaftMessage};
 use crate::types::Role;
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, FlushPoint};
+use openraft::raft::{AppendEntriesRequest, FlushPoint};
 use openraft::vote::RaftLeaderId;
 use std::path::Path;
 use std::sync::Arc;
@@ -33,13 +33,13 @@ async fn isolated_host(dir: &Path, log: Arc<dyn LogStore>) -> Host {
         settings: ConsensusSettings::default(),
         rng_source: tidemark_runtime::RngSource::from_os(),
         metrics: tidemark_runtime::Metrics::new(),
-        clock: tidemark_runtime::SystemClock::shared(),
+        clock: tidemark_runtime::TokioClock::shared(),
     };
     Host::open(options).await.unwrap()
 }
 
 /// openraft's metrics do not change when its task panics, so the fault must be detected separately.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_can_restart() {
     let dir = tempfile::tempdir().unwrap();
     let host = isolated_host(dir.path(), MemoryLog::new()).await;
@@ -81,7 +81,7 @@ async fn a_panic_in_the_raft_task_is_a_fault_and_the_group_can_restart() {
 }
 
 /// During a graceful stop the host still holds its groups briefly, and other nodes keep sending.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_stopped_replica_rejects_messages_itself() {
     let dir = tempfile::tempdir().unwrap();
     let host = isolated_host(dir.path(), MemoryLog::new()).await;
@@ -96,7 +96,7 @@ async fn a_stopped_replica_rejects_messages_itself() {
 
 /// INV-04. An entry whose sync failed is still readable in memory. A restarted replica would find it, write nothing,
 /// and acknowledge it to the leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_group_starts_on_a_poisoned_log() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultyDisk::new();
@@ -119,14 +119,14 @@ async fn no_group_starts_on_a_poisoned_log() {
 
 /// INV-01 across replica restarts. An entry that the previous incarnation appended is readable before its sync
 /// (INV-02). A replica that started with it would acknowledge the leader's retry without writing anything.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_restarted_group_acknowledges_no_unsynced_entry() {
     let dir = tempfile::tempdir().unwrap();
     let log = MemoryLog::new();
     let host = isolated_host(dir.path(), log.clone()).await;
     let machine = MachineDisk::new();
     let group = host.start_group(G, machine.machine()).await.unwrap();
-    let accepted = |response: Bytes| wire::decode_append_ack(response).unwrap() == AppendEntriesResponse::Success;
+    let accepted = |response: Bytes| wire::decode_append_ack(response).unwrap() == AppendAck::Success;
     assert!(accepted(host.handle(append(0)).await.unwrap()));
 
     log.set_manual_sync(true);
@@ -169,7 +169,7 @@ fn log_id(term: u64, node: u64, index: u64) -> LogId {
 }
 
 /// The state machine kept a new leader's entries, while the log lost them and still holds the ones they replaced.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_log_behind_its_machine_keeps_no_replaced_entries() {
     for old in [1, 3] {
         let dir = tempfile::tempdir().unwrap();

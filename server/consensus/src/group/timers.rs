@@ -1,12 +1,11 @@
 //! Runs the heartbeat and election timers of all awake replicas from the host's tick.
 //!
-//! openraft wakes each replica thirty times a second to check its timers, and sends heartbeats however busy the group
-//! is. With hundreds of active groups that costs more than their entries. So its ticks stay off while they could find
-//! nothing to do:
-//! - A leader's are always off. The host requests a heartbeat once a follower has acknowledged nothing, neither entries
-//!   nor a heartbeat, for an interval. The heartbeats of all groups then leave together.
-//! - A follower's are on only after two intervals without a message from a leader. That is before its election timeout,
-//!   and openraft still decides when it campaigns.
+//! openraft gives each replica timers of its own, and sends heartbeats however busy the group is. With hundreds of
+//! active groups that costs more than their entries. So its timers stay off while they could find nothing to do:
+//! - The heartbeat timer is always off. The host requests a heartbeat once a follower has acknowledged nothing, neither
+//!   entries nor a heartbeat, for an interval. The heartbeats of all groups then leave together.
+//! - The election timer is on only after two intervals without a message from a leader. That is before the election
+//!   timeout, and openraft still decides when the follower campaigns.
 //!
 //! Like quiescence, this only switches timers (INV-07).
 
@@ -52,7 +51,7 @@ impl Group {
             (metrics.state == ServerState::Leader, is_due)
         };
         let is_silent = inner.liveness.now() >= inner.timers.calm_until.load(Ordering::SeqCst);
-        inner.set_ticks_if_awake(!leads && is_silent);
+        inner.set_election_timer_if_awake(!leads && is_silent);
         if leads && is_due {
             self.request_heartbeat(interval);
         }

@@ -3,8 +3,8 @@
 //! Once a transfer starts, openraft's leader sends no heartbeats and accepts no proposals until it sees a higher vote.
 //! Usually one arrives, from the target or from a follower that times out. But if the live followers lack entries that
 //! the leader believes they have, it rejects their vote requests and sends them nothing, forever. Raft aborts a
-//! transfer that takes too long (Ongaro's dissertation, section 3.10). openraft has no call for that and does not let a
-//! leader campaign, so the leader steps down and then campaigns like any other replica.
+//! transfer that takes too long (Ongaro's dissertation, section 3.10). openraft has no call for that, and its own
+//! timeout needs a leader that may campaign. So the leader steps down, and is then like any other replica.
 
 use crate::adapter::types::{LeaderId, LogId, RaftVote};
 use crate::error::ConsensusError;
@@ -107,7 +107,7 @@ impl Group {
             // Used only for comparison: no entry of this leader is greater.
             last_log_id: Some(LogId::new(LeaderId::new(term, self.inner.node.0), u64::MAX)),
             // Otherwise the leader's own lease may reject the request.
-            leadership_transfer: true,
+            leadership_transfer_from: Some(RaftVote::new_committed(term, self.inner.node.0)),
         };
         if self
             .inner

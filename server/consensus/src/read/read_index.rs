@@ -81,7 +81,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use tokio::sync::Semaphore;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn readers_share_rounds_but_never_one_that_began_before_them() {
         let rounds = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(rounds.load(Ordering::SeqCst), 2);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_full_queue_rejects() {
         let queue = ReadIndexQueue::new(0);
         let round: Round = Arc::new(|| Box::pin(async { Ok(()) }));

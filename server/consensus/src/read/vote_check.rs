@@ -348,7 +348,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_quorum_must_confirm() {
         let nodes = [(2, log_with(&[(7, 3, 1)])), (3, log_with(&[(7, 4, 3)]))];
         let logs = nodes.into_iter().map(|(node, log)| (NodeId(node), log)).collect();

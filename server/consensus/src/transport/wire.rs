@@ -5,9 +5,9 @@
 //! position?     := 0 u8 | 1 u8 position
 //! append        := vote | prev position? | commit position? | count u32 | entry*
 //! entry         := position | kind u8 | len u32 | payload       kind: 0 blank, 1 command, 2 membership
-//! append ack    := 0 | 1 matched position? | 2 | 3 vote         success, partial success, conflict, higher vote
+//! append ack    := 0 | 2 | 3 vote                               success, conflict, higher vote
 //!                                                               bit 7 of the first byte: the follower is behind
-//! vote request  := vote | last position? | transfer u8
+//! vote request  := vote | last position? | (0 | 1 vote)         the leader that has asked for a transfer
 //! vote response := vote | granted u8 | last position?
 //! transfer      := vote | to u64 | last position?
 //! transfer ack  := 0 | 1 vote vote | 2 position? position?      success, vote changed, log not flushed
@@ -22,8 +22,8 @@ use crate::types::Entry;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tidemark_base::codec::{Malformed, Reader};
 
@@ -118,16 +118,45 @@ pub(crate) fn decode_append(body: Bytes) -> Result<AppendEntriesRequest<Types>, 
     })
 }
 
-pub(crate) fn encode_append_ack(response: &AppendEntriesResponse<Types>) -> Bytes {
+/// A follower's response to an append. It accepts all entries or none, so the positions follow from the request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AppendAck {
+    Success,
+    /// Its log lacks the request's previous entry.
+    Conflict,
+    HigherVote(RaftVote),
+}
+
+impl AppendAck {
+    pub(crate) fn of(result: AppendResult<Types>) -> AppendAck {
+        match result {
+            Ok(_) => AppendAck::Success,
+            Err(AppendError::Conflict { .. }) => AppendAck::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendAck::HigherVote(vote),
+        }
+    }
+
+    /// What it means as the response to `request`.
+    pub(crate) fn into_result(self, request: &AppendEntriesRequest<Types>) -> Result<AppendResult<Types>, Malformed> {
+        Ok(match self {
+            AppendAck::Success => Ok(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)),
+            AppendAck::Conflict => Err(AppendError::Conflict {
+                log_id: request
+                    .prev_log_id
+                    .ok_or(Malformed("a conflict without a previous entry"))?,
+                hint: None,
+            }),
+            AppendAck::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
+pub(crate) fn encode_append_ack(response: &AppendAck) -> Bytes {
     let mut out = Vec::with_capacity(32);
     match response {
-        AppendEntriesResponse::Success => out.push(0),
-        AppendEntriesResponse::PartialSuccess(matched) => {
-            out.push(1);
-            put_log_id_opt(&mut out, matched);
-        }
-        AppendEntriesResponse::Conflict => out.push(2),
-        AppendEntriesResponse::HigherVote(vote) => {
+        AppendAck::Success => out.push(0),
+        AppendAck::Conflict => out.push(2),
+        AppendAck::HigherVote(vote) => {
             out.push(3);
             put_raft_vote(&mut out, vote);
         }
@@ -146,13 +175,12 @@ pub(crate) fn says_behind(ack: &[u8]) -> bool {
     ack.first().is_some_and(|kind| kind & BEHIND != 0)
 }
 
-pub(crate) fn decode_append_ack(body: Bytes) -> Result<AppendEntriesResponse<Types>, Malformed> {
+pub(crate) fn decode_append_ack(body: Bytes) -> Result<AppendAck, Malformed> {
     let mut reader = Reader::new(&body);
     let response = match reader.u8()? & !BEHIND {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(read_log_id_opt(&mut reader)?),
-        2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(read_raft_vote(&mut reader)?),
+        0 => AppendAck::Success,
+        2 => AppendAck::Conflict,
+        3 => AppendAck::HigherVote(read_raft_vote(&mut reader)?),
         _ => return Err(Malformed("append ack")),
     };
     codec::finish(reader)?;
@@ -163,7 +191,10 @@ pub(crate) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
     let mut out = Vec::with_capacity(48);
     put_raft_vote(&mut out, &request.vote);
     put_log_id_opt(&mut out, &request.last_log_id);
-    out.push(u8::from(request.leadership_transfer));
+    out.push(u8::from(request.leadership_transfer_from.is_some()));
+    if let Some(leader) = &request.leadership_transfer_from {
+        put_raft_vote(&mut out, leader);
+    }
     out.into()
 }
 
@@ -171,12 +202,13 @@ pub(crate) fn decode_vote_request(body: Bytes) -> Result<VoteRequest<Types>, Mal
     let mut reader = Reader::new(&body);
     let vote = read_raft_vote(&mut reader)?;
     let last_log_id = read_log_id_opt(&mut reader)?;
-    let leadership_transfer = codec::read_flag(&mut reader)?;
+    let is_transfer = codec::read_flag(&mut reader)?;
+    let leadership_transfer_from = is_transfer.then(|| read_raft_vote(&mut reader)).transpose()?;
     codec::finish(reader)?;
     Ok(VoteRequest {
         vote,
         last_log_id,
-        leadership_transfer,
+        leadership_transfer_from,
     })
 }
 
