@@ -241,6 +241,12 @@ impl Job<'_> {
             let note = "some key ranges were copied in full, as after a delete or a change of a family's limits";
             notes.push(note.to_owned());
         }
+        let mut spans = manifest.parts.iter().flat_map(|part| &part.spans);
+        if self.as_of.is_none() && spans.any(|span| span.mark.is_none()) {
+            let note = "a tablet could not record this backup, so the next one will copy some key ranges in full; \
+                        look for a full disk: tidemark cluster health";
+            notes.push(note.to_owned());
+        }
         notes
     }
 

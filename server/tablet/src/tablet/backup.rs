@@ -23,6 +23,7 @@ use crate::state_keys::{KEY_APPLY_STATE, KEY_BACKUPS, KEY_PURGED, PREFIX_RECENT}
 use crate::sync::deletes::{Deletes, Kind};
 use bytes::Bytes;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::blocks::{BlocksBuilder, PackedBlock, for_each_block};
 use tidemark_base::cells::{CellsBuilder, PackedCell, for_each_cell};
 use tidemark_base::codec::Malformed;
@@ -42,6 +43,9 @@ const CELL_WORK: u64 = 16;
 const PAGE_BYTES_MAX: usize = 8 << 20;
 /// How long garbage collection is pinned for such a row.
 const PIN_MS: u64 = 10 * 60 * 1_000;
+/// How often a record is offered to a full write queue, and the pause in between.
+const RECORD_ATTEMPTS: u32 = 40;
+const RECORD_PAUSE: Duration = Duration::from_millis(50);
 
 /// Identifies the writes that a backup has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,6 +122,7 @@ impl Tablet {
     /// Cancellation and `guard` work as in [`Tablet::digest`].
     ///
     /// Fails with `TABLET_BEHIND` before the requested revision, and with `PIN_EXPIRED` if a position is too old.
+    /// After a leader change or a split it fails with their usual errors, and the page must be read again.
     pub async fn read_backup_page(
         &self,
         mut request: BackupPageRequest,
@@ -131,17 +136,18 @@ impl Tablet {
         };
         let as_of = request.as_of;
         if as_of.is_some() {
-            (request.since, request.previous) = (None, None);
+            request.since = None;
+            request.previous = None;
         }
         let (start, cut) = (request.rows.start.clone(), request.inside.as_ref().map(|at| at.cut));
         let (tablet, previous) = (self.clone(), request.previous);
         // Only the mark of its first page is older than the cut of a large row.
         if as_of.is_none() && !previous.is_some_and(|mark| self.has_record(mark.record)) {
             let (backup, now_micros) = (request.backup, 0);
-            let begun = cut
-                .is_none()
-                .then(|| self.record_backup(RecordBackup { backup, begins: true }));
-            let record = futures::future::OptionFuture::from(begun).await.flatten();
+            let record = match cut {
+                None => self.record_backup(RecordBackup { backup, begins: true }).await?,
+                Some(_) => None,
+            };
             request.previous = record.map(|record| BackupMark { record, now_micros });
         }
         let read = move |should_continue: CancelCheck<'_>| {
@@ -170,7 +176,8 @@ impl Tablet {
                 region: RegionId(u16::MAX),
             };
             page.rows = RowRange::row(&start);
-            (page.replaced_ranges, page.replaced_buckets) = (Vec::new(), Vec::new());
+            page.replaced_ranges.clear();
+            page.replaced_buckets.clear();
             page.inside = Some(BackupPosition {
                 cut,
                 replaced: false,
@@ -179,7 +186,7 @@ impl Tablet {
         }
         if let Some(mark) = page.mark {
             let (backup, begins) = (mark.record.backup, false);
-            let record = self.record_backup(RecordBackup { backup, begins }).await;
+            let record = self.record_backup(RecordBackup { backup, begins }).await?;
             page.mark = record.map(|record| BackupMark { record, ..mark });
         }
         Ok(page)
@@ -216,12 +223,29 @@ impl Tablet {
         found.is_ok_and(|found| found.is_some())
     }
 
-    /// A failure only makes the next backup larger, so it is no error: a tablet with a full disk can be backed up.
-    async fn record_backup(&self, command: RecordBackup) -> Option<BackupRecord> {
+    /// Without the record, the next backup copies these rows in full. So this fails if another leader or tablet could
+    /// record it, and returns `None` only if this leader cannot write: a tablet with a full disk can be backed up.
+    async fn record_backup(&self, command: RecordBackup) -> Result<Option<BackupRecord>> {
         let (backup, command) = (command.backup, record_backup::encode(command));
-        let proposed = self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder));
-        let index = response::decode_number(&proposed.await.ok()?).ok()?;
-        Some(BackupRecord { backup, index })
+        let term = self.group().leadership().term;
+        for _ in 0..RECORD_ATTEMPTS {
+            let proposal = |responder| Proposal::Encoded(command.clone(), responder);
+            let proposed = self.propose_and_wait(command.len(), proposal).await;
+            let error = match proposed.and_then(|response| response::decode_number(&response)) {
+                Ok(index) => return Ok(Some(BackupRecord { backup, index })),
+                Err(error) => error,
+            };
+            let leadership = self.group().leadership();
+            match error.reason() {
+                Reason::NotLeader | Reason::TabletSplit | Reason::ReplicaStopped => return Err(error),
+                _ if !leadership.is_leader() || leadership.term != term => {
+                    return Err(error::not_leader(self.descriptor(), self.group().leader()));
+                }
+                Reason::NodeBusy => tokio::time::sleep(RECORD_PAUSE).await,
+                _ => break,
+            }
+        }
+        Ok(None)
     }
 }
 
