@@ -97,7 +97,7 @@ fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, TlsError>, part: &str) {
     assert!(error.contains(part), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_side_learns_the_identity_of_the_other() {
     let ca = authority();
     let (client, server) = (Side::new(&ca, INGEST), Side::new(&ca, EAST));
@@ -110,7 +110,7 @@ async fn each_side_learns_the_identity_of_the_other() {
 }
 
 /// INV-62
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_server_of_another_cluster_region_role_or_ca_is_refused() {
     let ca = authority();
     let (client, server) = (Side::new(&ca, INGEST), Side::new(&ca, EAST));
@@ -139,7 +139,7 @@ fn only_a_node_is_a_server() {
     assert_fails(ExpectedServer::region("east").check(&admin), "admin/east");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_host_name_is_checked_unless_a_cluster_is_expected() {
     let side = Side::new(&authority(), EAST);
     let (server, anonymous) = (
@@ -163,7 +163,7 @@ async fn the_host_name_is_checked_unless_a_cluster_is_expected() {
     connect_to("[::1]", &client, prod, &server).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refused_client_certificate_fails_the_connect_and_not_the_first_request() {
     let ca = authority();
     let (client, server) = (Side::new(&ca, INGEST), Side::new(&ca, EAST));
@@ -176,7 +176,7 @@ async fn a_refused_client_certificate_fails_the_connect_and_not_the_first_reques
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_side_of_a_plaintext_mismatch_is_told() {
     let tls = Side::new(&authority(), EAST).load();
     let (near, mut far) = duplex(1 << 16);
@@ -236,7 +236,7 @@ async fn connections_survive_a_rotation_until_their_ca_is_removed() {
 }
 
 /// INV-62
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_revoked_server_is_refused_and_disconnected() {
     let ca = authority();
     let (client, server) = (Side::new(&ca, EAST).load(), Side::new(&ca, EAST).load());
@@ -291,7 +291,7 @@ fn a_bad_replacement_keeps_the_previous_certificate() {
 }
 
 /// INV-62
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_connection_lasts_no_longer_than_the_chain_of_its_server() {
     let ca = authority();
     let (client, server) = (Side::new(&ca, INGEST), Side::new(&ca, EAST));

@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(budget.used(), 0);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_request_above_the_capacity_is_rejected_without_queueing() {
         let budget = ByteBudget::new(100);
         let _held = budget.try_acquire(100).expect("the budget is empty");
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(budget.acquire(0).await.expect("zero bytes always fit").bytes(), 0);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_waiting_request_is_served_before_later_ones() {
         let budget = ByteBudget::new(100);
         let held = budget.try_acquire(50).expect("the budget is empty");

@@ -198,7 +198,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(30);
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn join_waits_for_tasks_that_stop_on_the_signal() {
         let (tasks, shutdown) = (Tasks::new(), CancellationToken::new());
         for n in 0..10 {
@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(tasks.join_all(LONG).await, Vec::<String>::new());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn join_lists_unfinished_tasks_and_abort_cancels_them() {
         let tasks = Tasks::new();
         tasks.spawn("stuck", std::future::pending());
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(tasks.join_all(LONG).await, Vec::<String>::new());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_panic_reaches_the_hook_with_name_and_message() {
         let seen = Arc::new(Mutex::new(Vec::new()));
         let hook: FatalHook = {
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(seen, ["feed-reader: record 7", "shipper: plain"]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_empty_set_joins_immediately() {
         assert!(Tasks::new().join_all(Duration::ZERO).await.is_empty());
     }

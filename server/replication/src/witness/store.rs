@@ -228,7 +228,7 @@ mod tests {
         (fake.clone(), Stores::new(Arc::new(move |_| Ok(fake.clone()))))
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_store_without_atomic_creation_is_rejected() {
         for flaw in [Flaw::IgnoresCondition, Flaw::ChecksBeforeWriting] {
             let error = stores(flaw).1.set_up("url", 1).await.unwrap_err();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     /// INV-114.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_term_has_one_winner() {
         let ((fake, stores), mut term) = (stores(Flaw::None), term(1, TermPhase::Closing));
         term.witness.store_id = stores.set_up("url", 1).await.unwrap();

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use crate::rpc::admission::tests::admission;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_keepalive_preserves_the_scan_position() {
         let (reader, receiver) = mpsc::channel(1);
         let (out, mut client) = mpsc::channel(MESSAGES_BUFFERED);

@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn responses_are_matched_by_id_and_closing_fails_the_rest() {
         let pending = Arc::new(Pending::default());
         let messages: Vec<PendingMessage> = (0..4).map(|_| Pending::register(&pending)).collect();

@@ -128,7 +128,7 @@ mod tests {
         std::iter::from_fn(|| slots.take(&name.into(), LONG, false).now_or_never()?.ok()).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_busy_principal_leaves_slots_and_then_shares_equally() {
         let slots = Slots::new(64);
         let (mut first, mut second) = (take_all(&slots, "a"), take_all(&slots, "b"));
