@@ -24,6 +24,8 @@
 #[cfg(feature = "server")]
 mod accepted;
 pub mod dial;
+#[doc(hidden)]
+pub mod erased;
 #[cfg(feature = "tls")]
 mod handshake;
 mod status;

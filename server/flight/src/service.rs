@@ -34,108 +34,111 @@ struct Service {
     context: ServiceContext,
 }
 
-#[tonic::async_trait]
-impl FlightService for Service {
-    type HandshakeStream = Messages<HandshakeResponse>;
-    type ListFlightsStream = Messages<FlightInfo>;
-    type DoGetStream = Messages<FlightData>;
-    type DoPutStream = Messages<PutResult>;
-    type DoExchangeStream = Messages<FlightData>;
-    type DoActionStream = Messages<arrow_flight::Result>;
-    type ListActionsStream = Messages<ActionType>;
+tidemark_services::service!(
+    #[async_trait]
+    impl FlightService for Service {
+        type HandshakeStream = Messages<HandshakeResponse>;
+        type ListFlightsStream = Messages<FlightInfo>;
+        type DoGetStream = Messages<FlightData>;
+        type DoPutStream = Messages<PutResult>;
+        type DoExchangeStream = Messages<FlightData>;
+        type DoActionStream = Messages<arrow_flight::Result>;
+        type ListActionsStream = Messages<ActionType>;
 
-    async fn list_flights(&self, request: Request<Criteria>) -> RpcResult<Messages<FlightInfo>> {
-        let (context, (metadata, authorization, criteria)) = (&self.context, authorize_later(request));
-        let work = |call| async move { list::list_flights(context, call, &authorization, &criteria.expression).await };
-        explained(handle(context, "FlightService.ListFlights", &metadata, DATA_TIMEOUT, work).await)
-    }
+        async fn list_flights(&self, request: Request<Criteria>) -> RpcResult<Messages<FlightInfo>> {
+            let (context, (metadata, authorization, criteria)) = (&self.context, authorize_later(request));
+            let work =
+                |call| async move { list::list_flights(context, call, &authorization, &criteria.expression).await };
+            explained(handle(context, "FlightService.ListFlights", &metadata, DATA_TIMEOUT, work).await)
+        }
 
-    async fn get_flight_info(&self, request: Request<FlightDescriptor>) -> RpcResult<FlightInfo> {
-        let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
-        let work = |call| async move {
-            let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
-            info::get_flight_info(context, &call, descriptor, command).await
-        };
-        let response = handle(context, "FlightService.GetFlightInfo", &metadata, QUERY_TIMEOUT, work).await;
-        response.map_err(explain)
-    }
+        async fn get_flight_info(&self, request: Request<FlightDescriptor>) -> RpcResult<FlightInfo> {
+            let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
+            let work = |call| async move {
+                let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
+                info::get_flight_info(context, &call, descriptor, command).await
+            };
+            let response = handle(context, "FlightService.GetFlightInfo", &metadata, QUERY_TIMEOUT, work).await;
+            response.map_err(explain)
+        }
 
-    async fn get_schema(&self, request: Request<FlightDescriptor>) -> RpcResult<SchemaResult> {
-        let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
-        let work = |call| async move {
-            let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
-            info::get_schema(context, &call, command).await
-        };
-        let response = handle(context, "FlightService.GetSchema", &metadata, QUERY_TIMEOUT, work).await;
-        response.map_err(explain)
-    }
+        async fn get_schema(&self, request: Request<FlightDescriptor>) -> RpcResult<SchemaResult> {
+            let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
+            let work = |call| async move {
+                let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
+                info::get_schema(context, &call, command).await
+            };
+            let response = handle(context, "FlightService.GetSchema", &metadata, QUERY_TIMEOUT, work).await;
+            response.map_err(explain)
+        }
 
-    async fn do_get(&self, request: Request<Ticket>) -> RpcResult<Messages<FlightData>> {
-        let (context, (metadata, authorization, ticket)) = (&self.context, authorize_later(request));
-        let work = |call| async move {
-            let command = authorized(&authorization, &ticket.ticket, || Command::parse(&ticket.ticket)).await?;
-            if let Some(spec) = &command.aggregate {
-                return aggregate::do_get(context, &call, &command, spec).await;
+        async fn do_get(&self, request: Request<Ticket>) -> RpcResult<Messages<FlightData>> {
+            let (context, (metadata, authorization, ticket)) = (&self.context, authorize_later(request));
+            let work = |call| async move {
+                let command = authorized(&authorization, &ticket.ticket, || Command::parse(&ticket.ticket)).await?;
+                if let Some(spec) = &command.aggregate {
+                    return aggregate::do_get(context, &call, &command, spec).await;
+                }
+                let command = columns::resolve(context, &call, command).await?;
+                scan::do_get(context, &call, command).await
+            };
+            let response = handle(context, DO_GET, &metadata, QUERY_TIMEOUT, work).await;
+            // The node that has forwarded the request explains the error.
+            if metadata.contains_key(FORWARDED) {
+                Ok(response?.map(StreamExt::boxed))
+            } else {
+                explained(response)
             }
-            let command = columns::resolve(context, &call, command).await?;
-            scan::do_get(context, &call, command).await
-        };
-        let response = handle(context, DO_GET, &metadata, QUERY_TIMEOUT, work).await;
-        // The node that has forwarded the request explains the error.
-        if metadata.contains_key(FORWARDED) {
-            Ok(response?.map(StreamExt::boxed))
-        } else {
-            explained(response)
+        }
+
+        async fn do_put(&self, request: Request<Streaming<FlightData>>) -> RpcResult<Messages<PutResult>> {
+            explained(put::do_put(&self.context, request).await)
+        }
+
+        async fn do_action(&self, request: Request<Action>) -> RpcResult<Messages<arrow_flight::Result>> {
+            let (context, (metadata, authorization, message)) = (&self.context, authorize_later(request));
+            let work = |call| async move {
+                if let Some(table) = table_of(&message.body) {
+                    authorization.check_table(&table).await?;
+                }
+                let result = match action::parse(&message)? {
+                    action::Parsed::Status(table) => {
+                        authorization.check_table(&table).await?;
+                        action::status(context, &table).await?
+                    }
+                    action::Parsed::CreateTable(request) => {
+                        TablesService::new(context.clone())
+                            .create_for(&authorization, &call, request)
+                            .await?;
+                        arrow_flight::Result::new("{}")
+                    }
+                };
+                Ok::<_, Failure>(stream::iter([Ok::<_, Status>(result)]))
+            };
+            explained(handle(context, "FlightService.DoAction", &metadata, ADMIN_TIMEOUT, work).await)
+        }
+
+        async fn list_actions(&self, _: Request<Empty>) -> RpcResult<Messages<ActionType>> {
+            Ok(Response::new(stream::iter(action::types().map(Ok)).boxed()))
+        }
+
+        async fn handshake(&self, _: Request<Streaming<HandshakeRequest>>) -> RpcResult<Messages<HandshakeResponse>> {
+            Err(Status::unimplemented(
+                "there is no handshake; send the header `authorization: Bearer TOKEN` instead",
+            ))
+        }
+
+        async fn poll_flight_info(&self, _: Request<FlightDescriptor>) -> RpcResult<PollInfo> {
+            Err(Status::unimplemented(
+                "PollFlightInfo is not supported; use GetFlightInfo",
+            ))
+        }
+
+        async fn do_exchange(&self, _: Request<Streaming<FlightData>>) -> RpcResult<Messages<FlightData>> {
+            Err(Status::unimplemented("DoExchange is not supported; use DoGet or DoPut"))
         }
     }
-
-    async fn do_put(&self, request: Request<Streaming<FlightData>>) -> RpcResult<Messages<PutResult>> {
-        explained(put::do_put(&self.context, request).await)
-    }
-
-    async fn do_action(&self, request: Request<Action>) -> RpcResult<Messages<arrow_flight::Result>> {
-        let (context, (metadata, authorization, message)) = (&self.context, authorize_later(request));
-        let work = |call| async move {
-            if let Some(table) = table_of(&message.body) {
-                authorization.check_table(&table).await?;
-            }
-            let result = match action::parse(&message)? {
-                action::Parsed::Status(table) => {
-                    authorization.check_table(&table).await?;
-                    action::status(context, &table).await?
-                }
-                action::Parsed::CreateTable(request) => {
-                    TablesService::new(context.clone())
-                        .create_for(&authorization, &call, request)
-                        .await?;
-                    arrow_flight::Result::new("{}")
-                }
-            };
-            Ok::<_, Failure>(stream::iter([Ok::<_, Status>(result)]))
-        };
-        explained(handle(context, "FlightService.DoAction", &metadata, ADMIN_TIMEOUT, work).await)
-    }
-
-    async fn list_actions(&self, _: Request<Empty>) -> RpcResult<Messages<ActionType>> {
-        Ok(Response::new(stream::iter(action::types().map(Ok)).boxed()))
-    }
-
-    async fn handshake(&self, _: Request<Streaming<HandshakeRequest>>) -> RpcResult<Messages<HandshakeResponse>> {
-        Err(Status::unimplemented(
-            "there is no handshake; send the header `authorization: Bearer TOKEN` instead",
-        ))
-    }
-
-    async fn poll_flight_info(&self, _: Request<FlightDescriptor>) -> RpcResult<PollInfo> {
-        Err(Status::unimplemented(
-            "PollFlightInfo is not supported; use GetFlightInfo",
-        ))
-    }
-
-    async fn do_exchange(&self, _: Request<Streaming<FlightData>>) -> RpcResult<Messages<FlightData>> {
-        Err(Status::unimplemented("DoExchange is not supported; use DoGet or DoPut"))
-    }
-}
+);
 
 /// Parses a command if the caller may use its table. Finding the table in `json` allocates nothing else.
 async fn authorized(

@@ -369,9 +369,10 @@ impl Admin {
     /// several Raft groups and the peer region.
     async fn execute<R, T, F, Fut>(&self, idempotency: Idempotency, request: R, rpc: F) -> Result<T>
     where
-        R: Clone,
-        F: Fn(Target, R) -> Fut,
-        Fut: Future<Output = std::result::Result<T, Failure>>,
+        R: Clone + Sync,
+        T: Send,
+        F: Fn(Target, R) -> Fut + Sync,
+        Fut: Future<Output = std::result::Result<T, Failure>> + Send,
     {
         self.execute_longer(Duration::ZERO, idempotency, request, rpc).await
     }
@@ -385,9 +386,10 @@ impl Admin {
         rpc: F,
     ) -> Result<T>
     where
-        R: Clone,
-        F: Fn(Target, R) -> Fut,
-        Fut: Future<Output = std::result::Result<T, Failure>>,
+        R: Clone + Sync,
+        T: Send,
+        F: Fn(Target, R) -> Fut + Sync,
+        Fut: Future<Output = std::result::Result<T, Failure>> + Send,
     {
         let call = Call {
             table: None,

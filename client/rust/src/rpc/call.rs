@@ -22,6 +22,7 @@ use crate::rpc::target::Target;
 use std::future::Future;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::erased::{Erased, Slot};
 use tokio::time::Instant;
 
 /// How long to wait for a leader's response before checking with the other nodes whether it still leads. Most calls
@@ -62,13 +63,29 @@ pub(crate) struct Call<'a> {
     pub(crate) deadline: Instant,
 }
 
+/// Sends one RPC to the given target.
+type Attempt<'a> = &'a (dyn Fn(Target) -> Erased<'a, Failure> + Sync);
+
 impl Shared {
     /// Runs a call, with retries. `attempt` sends one RPC to the given target.
     pub(crate) async fn call<T, F, Fut>(&self, call: Call<'_>, attempt: F) -> Result<T>
     where
-        F: Fn(Target) -> Fut,
-        Fut: Future<Output = std::result::Result<T, Failure>>,
+        T: Send,
+        F: Fn(Target) -> Fut + Sync,
+        Fut: Future<Output = std::result::Result<T, Failure>> + Send,
     {
+        let slot = Slot::default();
+        self.call_erased(call, &|target| slot.fill(attempt(target))).await?;
+        Ok(slot.take())
+    }
+
+    /// Boxed, so that the loop is compiled here and not again in each crate that uses the client.
+    #[inline(never)]
+    fn call_erased<'a>(&'a self, call: Call<'a>, attempt: Attempt<'a>) -> Erased<'a, ClientError> {
+        Box::pin(self.retry(call, attempt))
+    }
+
+    async fn retry(&self, call: Call<'_>, attempt: Attempt<'_>) -> Result<()> {
         let mut deadline = call.deadline;
         let (mut attempts, mut backoffs) = (0, 0);
         let mut maybe_applied_in = None;
@@ -81,8 +98,8 @@ impl Shared {
             let revision = stale.filter(|(of, _)| *of == region).map(|(_, revision)| revision);
             attempts += 1;
             let started = Instant::now();
-            let failure = match self.attempt_once(&call, route, revision, deadline, &attempt).await {
-                Ok(response) => return Ok(response),
+            let failure = match self.attempt_once(&call, route, revision, deadline, attempt).await {
+                Ok(()) => return Ok(()),
                 Err(failure) => failure,
             };
             let view = failure.view.map(|revision| (region, revision));
@@ -157,18 +174,14 @@ impl Shared {
         }
     }
 
-    async fn attempt_once<T, F, Fut>(
+    async fn attempt_once(
         &self,
         call: &Call<'_>,
         route: Route,
         stale: Option<u64>,
         deadline: Instant,
-        attempt: &F,
-    ) -> std::result::Result<T, FailedAttempt>
-    where
-        F: Fn(Target) -> Fut,
-        Fut: Future<Output = std::result::Result<T, Failure>>,
-    {
+        attempt: Attempt<'_>,
+    ) -> std::result::Result<(), FailedAttempt> {
         let region = route.region;
         let without_view = |failure| FailedAttempt { failure, view: None };
         let view = match call.table {

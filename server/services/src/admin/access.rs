@@ -317,63 +317,65 @@ fn still_effective(view: &CatalogView, peer: &str) -> Option<String> {
     })
 }
 
-#[tonic::async_trait]
-impl Access for AccessService {
-    async fn grant(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::GrantResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(self.add_grants(message).await?) };
-        handle(&self.context, "Access.Grant", &metadata, ADMIN_TIMEOUT, work).await
-    }
+crate::service!(
+    #[async_trait]
+    impl Access for AccessService {
+        async fn grant(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::GrantResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(self.add_grants(message).await?) };
+            handle(&self.context, "Access.Grant", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn revoke(&self, request: Request<v1::RevokeRequest>) -> RpcResult<v1::RevokeResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(self.revoke_grants(message).await?) };
-        handle(&self.context, "Access.Revoke", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn revoke(&self, request: Request<v1::RevokeRequest>) -> RpcResult<v1::RevokeResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(self.revoke_grants(message).await?) };
+            handle(&self.context, "Access.Revoke", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn list_access(&self, request: Request<v1::ListAccessRequest>) -> RpcResult<v1::ListAccessResponse> {
-        let work = |_| async move { Ok(self.list().await?) };
-        handle(
-            &self.context,
-            "Access.ListAccess",
-            request.metadata(),
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
+        async fn list_access(&self, request: Request<v1::ListAccessRequest>) -> RpcResult<v1::ListAccessResponse> {
+            let work = |_| async move { Ok(self.list().await?) };
+            handle(
+                &self.context,
+                "Access.ListAccess",
+                request.metadata(),
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
 
-    async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> RpcResult<v1::CreateTokenResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(self.add_token(message).await?) };
-        handle(&self.context, "Access.CreateToken", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> RpcResult<v1::CreateTokenResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(self.add_token(message).await?) };
+            handle(&self.context, "Access.CreateToken", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn revoke_token(&self, request: Request<v1::RevokeTokenRequest>) -> RpcResult<v1::RevokeTokenResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(self.end_token(message).await?) };
-        handle(&self.context, "Access.RevokeToken", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn revoke_token(&self, request: Request<v1::RevokeTokenRequest>) -> RpcResult<v1::RevokeTokenResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(self.end_token(message).await?) };
+            handle(&self.context, "Access.RevokeToken", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn revoke_certificate(
-        &self,
-        request: Request<v1::RevokeCertificateRequest>,
-    ) -> RpcResult<v1::RevokeCertificateResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(self.end_certificate(message).await?) };
-        handle(
-            &self.context,
-            "Access.RevokeCertificate",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
+        async fn revoke_certificate(
+            &self,
+            request: Request<v1::RevokeCertificateRequest>,
+        ) -> RpcResult<v1::RevokeCertificateResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(self.end_certificate(message).await?) };
+            handle(
+                &self.context,
+                "Access.RevokeCertificate",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
 
-    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
-        let (context, caller) = (&self.context, Authorization::of(&request).caller());
-        let work = |_| async move { Ok(who_am_i::respond(context, &caller).await) };
-        handle(context, "Access.WhoAmI", request.metadata(), ADMIN_TIMEOUT, work).await
+        async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
+            let (context, caller) = (&self.context, Authorization::of(&request).caller());
+            let work = |_| async move { Ok(who_am_i::respond(context, &caller).await) };
+            handle(context, "Access.WhoAmI", request.metadata(), ADMIN_TIMEOUT, work).await
+        }
     }
-}
+);

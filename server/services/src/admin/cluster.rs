@@ -54,91 +54,106 @@ pub(crate) fn status(
     }
 }
 
-#[tonic::async_trait]
-impl Cluster for ClusterService {
-    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
-        let (metadata, _, _) = request.into_parts();
-        let work = |call: Call| async move { Ok(super::nodes::list(&self.context, call.remaining()).await) };
-        handle(&self.context, "Cluster.ListNodes", &metadata, ADMIN_TIMEOUT, work).await
-    }
+crate::service!(
+    #[async_trait]
+    impl Cluster for ClusterService {
+        async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
+            let (metadata, _, _) = request.into_parts();
+            let work = |call: Call| async move { Ok(super::nodes::list(&self.context, call.remaining()).await) };
+            handle(&self.context, "Cluster.ListNodes", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn list_requests(&self, request: Request<v1::ListRequestsRequest>) -> RpcResult<v1::ListRequestsResponse> {
-        let (metadata, _, _) = request.into_parts();
-        let work = |call: Call| async move { Ok(super::requests::list(&self.context, &call).await) };
-        handle(&self.context, "Cluster.ListRequests", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn list_requests(
+            &self,
+            request: Request<v1::ListRequestsRequest>,
+        ) -> RpcResult<v1::ListRequestsResponse> {
+            let (metadata, _, _) = request.into_parts();
+            let work = |call: Call| async move { Ok(super::requests::list(&self.context, &call).await) };
+            handle(&self.context, "Cluster.ListRequests", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn cancel_request(&self, request: Request<v1::CancelRequestRequest>) -> RpcResult<v1::CancelRequestResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call: Call| async move { Ok(super::requests::cancel(&self.context, &call, message).await?) };
-        handle(&self.context, "Cluster.CancelRequest", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn cancel_request(
+            &self,
+            request: Request<v1::CancelRequestRequest>,
+        ) -> RpcResult<v1::CancelRequestResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call: Call| async move { Ok(super::requests::cancel(&self.context, &call, message).await?) };
+            handle(&self.context, "Cluster.CancelRequest", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn set_node_state(&self, request: Request<v1::SetNodeStateRequest>) -> RpcResult<v1::SetNodeStateResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(super::nodes::set_state(&self.context, message).await?) };
-        handle(&self.context, "Cluster.SetNodeState", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn set_node_state(
+            &self,
+            request: Request<v1::SetNodeStateRequest>,
+        ) -> RpcResult<v1::SetNodeStateResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(super::nodes::set_state(&self.context, message).await?) };
+            handle(&self.context, "Cluster.SetNodeState", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn cluster_status(
-        &self,
-        request: Request<v1::ClusterStatusRequest>,
-    ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
-        let (metadata, _, message) = request.into_parts();
-        // Pings get at most half of the remaining time: otherwise one powered-off host would fail the whole request.
-        let work = |call: Call| async move { Ok(self.status(message.tablets, call.remaining() / 2).await) };
-        handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn cluster_status(
+            &self,
+            request: Request<v1::ClusterStatusRequest>,
+        ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
+            let (metadata, _, message) = request.into_parts();
+            // Pings get at most half of the remaining time: otherwise one powered-off host would fail the whole
+            // request.
+            let work = |call: Call| async move { Ok(self.status(message.tablets, call.remaining() / 2).await) };
+            handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn cluster_health(&self, request: Request<v1::ClusterHealthRequest>) -> RpcResult<v1::ClusterHealthResponse> {
-        let (metadata, _, _) = request.into_parts();
-        let work = |call: Call| async move { Ok(health::check(&self.context, call.remaining()).await) };
-        handle(&self.context, "Cluster.ClusterHealth", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn cluster_health(
+            &self,
+            request: Request<v1::ClusterHealthRequest>,
+        ) -> RpcResult<v1::ClusterHealthResponse> {
+            let (metadata, _, _) = request.into_parts();
+            let work = |call: Call| async move { Ok(health::check(&self.context, call.remaining()).await) };
+            handle(&self.context, "Cluster.ClusterHealth", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> RpcResult<v1::FinalizeResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(super::nodes::finalize(&self.context, message.dry_run).await?) };
-        handle(&self.context, "Cluster.Finalize", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> RpcResult<v1::FinalizeResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { Ok(super::nodes::finalize(&self.context, message.dry_run).await?) };
+            handle(&self.context, "Cluster.Finalize", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn confirm_move(&self, request: Request<v1::ConfirmMoveRequest>) -> RpcResult<v1::ConfirmMoveResponse> {
-        let (metadata, _) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.check_registered()?;
-            self.context.catalog.execute(Command::ConfirmMove).await?;
-            tracing::info!("an operator confirmed the cluster's addresses");
-            Ok(v1::ConfirmMoveResponse {})
-        };
-        handle(&self.context, "Cluster.ConfirmMove", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn confirm_move(&self, request: Request<v1::ConfirmMoveRequest>) -> RpcResult<v1::ConfirmMoveResponse> {
+            let (metadata, _) = authorize(request).await?;
+            let work = |_| async move {
+                self.context.check_registered()?;
+                self.context.catalog.execute(Command::ConfirmMove).await?;
+                tracing::info!("an operator confirmed the cluster's addresses");
+                Ok(v1::ConfirmMoveResponse {})
+            };
+            handle(&self.context, "Cluster.ConfirmMove", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn detach(&self, request: Request<v1::DetachRequest>) -> RpcResult<v1::DetachResponse> {
-        let (metadata, _) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.check_registered()?;
-            let cluster_id = RequestId::random(&self.context.rng_source).to_string();
-            self.context.catalog.execute(Command::Detach { cluster_id }).await?;
-            tracing::warn!("an operator detached the cluster from all its peers");
-            Ok(v1::DetachResponse {})
-        };
-        handle(&self.context, "Cluster.Detach", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn detach(&self, request: Request<v1::DetachRequest>) -> RpcResult<v1::DetachResponse> {
+            let (metadata, _) = authorize(request).await?;
+            let work = |_| async move {
+                self.context.check_registered()?;
+                let cluster_id = RequestId::random(&self.context.rng_source).to_string();
+                self.context.catalog.execute(Command::Detach { cluster_id }).await?;
+                tracing::warn!("an operator detached the cluster from all its peers");
+                Ok(v1::DetachResponse {})
+            };
+            handle(&self.context, "Cluster.Detach", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn recover(&self, request: Request<v1::RecoverRequest>) -> RpcResult<v1::RecoverResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call: Call| async move { Ok(super::recover::recover(&self.context, &call, message).await?) };
-        handle(&self.context, "Cluster.Recover", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn recover(&self, request: Request<v1::RecoverRequest>) -> RpcResult<v1::RecoverResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call: Call| async move { Ok(super::recover::recover(&self.context, &call, message).await?) };
+            handle(&self.context, "Cluster.Recover", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
-        let authorization = Authorization::of(&request);
-        let (metadata, _, message) = request.into_parts();
-        let may_see = move |table: &str| authorization.may_see(table);
-        let work = |_| async move { Ok(probe::respond(&self.context, &message.tables, may_see)) };
-        handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
+        async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+            let authorization = Authorization::of(&request);
+            let (metadata, _, message) = request.into_parts();
+            let may_see = move |table: &str| authorization.may_see(table);
+            let work = |_| async move { Ok(probe::respond(&self.context, &message.tables, may_see)) };
+            handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
+        }
     }
-}
+);
 
 fn tablets(view: &CatalogView, groups: &Groups) -> Vec<v1::TabletStatus> {
     let all = view.tablets.values().zip(groups.tablets.values());

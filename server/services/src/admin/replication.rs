@@ -25,234 +25,236 @@ impl ReplicationService {
     }
 }
 
-#[tonic::async_trait]
-impl Replication for ReplicationService {
-    async fn add_peer(&self, request: Request<v1::AddPeerRequest>) -> RpcResult<v1::Peer> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            let mut record = convert::peer_record(message.peer.as_ref())?;
-            complete_peer(&self.context, &mut record).await?;
-            let peer = convert::peer(&record);
-            self.context.catalog.execute(Command::PutPeer(record)).await?;
-            Ok(peer)
-        };
-        handle(&self.context, "Replication.AddPeer", &metadata, ADMIN_TIMEOUT, work).await
-    }
-
-    async fn list_peers(&self, request: Request<v1::ListPeersRequest>) -> RpcResult<v1::ListPeersResponse> {
-        let (metadata, _, _) = request.into_parts();
-        let work = |_| async move {
-            self.context.refresh_catalog(0).await?;
-            let peers = self.context.catalog.view().peers.values().map(convert::peer).collect();
-            Ok(v1::ListPeersResponse { peers })
-        };
-        handle(&self.context, "Replication.ListPeers", &metadata, ADMIN_TIMEOUT, work).await
-    }
-
-    async fn remove_peer(&self, request: Request<v1::RemovePeerRequest>) -> RpcResult<v1::RemovePeerResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            self.context
-                .catalog
-                .execute(Command::RemovePeer { name: message.name })
-                .await?;
-            Ok(v1::RemovePeerResponse {})
-        };
-        handle(&self.context, "Replication.RemovePeer", &metadata, ADMIN_TIMEOUT, work).await
-    }
-
-    async fn enable_replication(
-        &self,
-        request: Request<v1::EnableReplicationRequest>,
-    ) -> RpcResult<v1::EnableReplicationResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            // The local clock decides whether a family's previous limits still hide cells (R10, R11), and supplies the
-            // creation time of added families.
-            self.context.check_clock()?;
-            self.context.refresh_catalog(0).await?;
-            let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
-            Ok(replicator.enable_with(&message.table, &message.peer, options).await?)
-        };
-        handle(
-            &self.context,
-            "Replication.EnableReplication",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn resync_replication(
-        &self,
-        request: Request<v1::ResyncReplicationRequest>,
-    ) -> RpcResult<v1::ResyncReplicationResponse> {
-        let authorization = Authorization::of(&request);
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.check_clock()?;
-            self.context.refresh_catalog(0).await?;
-            let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
-            let plan = replicator
-                .resync_with(
-                    &message.table,
-                    &message.peer,
-                    message.dry_run,
-                    message.request_id,
-                    options,
-                )
-                .await?;
-            let expiry = expiry_note(&authorization, &message.peer, &plan.expiring_tables);
-            Ok(v1::ResyncReplicationResponse {
-                new_cluster: plan.new_cluster,
-                creates_table: plan.creates_table,
-                replaces_link: plan.replaces_link,
-                members: plan.members,
-                notes: plan.notes.into_iter().chain(expiry).collect(),
-            })
-        };
-        handle(
-            &self.context,
-            "Replication.ResyncReplication",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn set_link_options(
-        &self,
-        request: Request<v1::SetLinkOptionsRequest>,
-    ) -> RpcResult<v1::SetLinkOptionsResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            let LinkOptions {
-                backlog_budget,
-                copy_rate,
-                ..
-            } = link_options(message.options)?;
-            let replicator = &self.context.replicator;
-            replicator
-                .set_link_options(&message.table, &message.peer, backlog_budget, copy_rate)
-                .await?;
-            Ok(v1::SetLinkOptionsResponse {})
-        };
-        handle(
-            &self.context,
-            "Replication.SetLinkOptions",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn disable_replication(
-        &self,
-        request: Request<v1::DisableReplicationRequest>,
-    ) -> RpcResult<v1::DisableReplicationResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            let replicator = &self.context.replicator;
-            replicator
-                .disable(&message.table, &message.peer, message.local_only)
-                .await?;
-            Ok(v1::DisableReplicationResponse {})
-        };
-        handle(
-            &self.context,
-            "Replication.DisableReplication",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn pause_replication(
-        &self,
-        request: Request<v1::PauseReplicationRequest>,
-    ) -> RpcResult<v1::PauseReplicationResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.replicator.pause(&message.table, &message.peer).await?;
-            Ok(v1::PauseReplicationResponse {})
-        };
-        handle(
-            &self.context,
-            "Replication.PauseReplication",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn resume_replication(
-        &self,
-        request: Request<v1::ResumeReplicationRequest>,
-    ) -> RpcResult<v1::ResumeReplicationResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.replicator.resume(&message.table, &message.peer).await?;
-            Ok(v1::ResumeReplicationResponse {})
-        };
-        handle(
-            &self.context,
-            "Replication.ResumeReplication",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn replication_status(
-        &self,
-        request: Request<v1::ReplicationStatusRequest>,
-    ) -> RpcResult<v1::ReplicationStatusResponse> {
-        let authorization = Authorization::of(&request);
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            if message.latest_catalog {
-                self.context.refresh_catalog(0).await?;
-            }
-            let table = (!message.table.is_empty()).then_some(message.table.as_str());
-            let replicator = &self.context.replicator;
-            let links = if message.confirm {
-                replicator.confirmed_status(table, message.tablets).await?
-            } else {
-                replicator.status(table, message.tablets).await?
+crate::service!(
+    #[async_trait]
+    impl Replication for ReplicationService {
+        async fn add_peer(&self, request: Request<v1::AddPeerRequest>) -> RpcResult<v1::Peer> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                let mut record = convert::peer_record(message.peer.as_ref())?;
+                complete_peer(&self.context, &mut record).await?;
+                let peer = convert::peer(&record);
+                self.context.catalog.execute(Command::PutPeer(record)).await?;
+                Ok(peer)
             };
-            if let (Some(table), true) = (table, links.is_empty()) {
-                return Err(not_replicated(table).into());
-            }
-            let visible = links.into_iter().filter(|link| authorization.may_see(&link.table));
-            let links = visible.map(|link| with_clock_status(&self.context, link)).collect();
-            Ok(v1::ReplicationStatusResponse { links })
-        };
-        handle(
-            &self.context,
-            "Replication.ReplicationStatus",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
+            handle(&self.context, "Replication.AddPeer", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn verify_replication(
-        &self,
-        request: Request<v1::VerifyReplicationRequest>,
-    ) -> RpcResult<v1::VerifyReplicationResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| super::verify::verify(&self.context, message);
-        let method = "Replication.VerifyReplication";
-        handle(&self.context, method, &metadata, ADMIN_TIMEOUT, work).await
+        async fn list_peers(&self, request: Request<v1::ListPeersRequest>) -> RpcResult<v1::ListPeersResponse> {
+            let (metadata, _, _) = request.into_parts();
+            let work = |_| async move {
+                self.context.refresh_catalog(0).await?;
+                let peers = self.context.catalog.view().peers.values().map(convert::peer).collect();
+                Ok(v1::ListPeersResponse { peers })
+            };
+            handle(&self.context, "Replication.ListPeers", &metadata, ADMIN_TIMEOUT, work).await
+        }
+
+        async fn remove_peer(&self, request: Request<v1::RemovePeerRequest>) -> RpcResult<v1::RemovePeerResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                self.context
+                    .catalog
+                    .execute(Command::RemovePeer { name: message.name })
+                    .await?;
+                Ok(v1::RemovePeerResponse {})
+            };
+            handle(&self.context, "Replication.RemovePeer", &metadata, ADMIN_TIMEOUT, work).await
+        }
+
+        async fn enable_replication(
+            &self,
+            request: Request<v1::EnableReplicationRequest>,
+        ) -> RpcResult<v1::EnableReplicationResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                // The local clock decides whether a family's previous limits still hide cells (R10, R11), and supplies
+                // the creation time of added families.
+                self.context.check_clock()?;
+                self.context.refresh_catalog(0).await?;
+                let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
+                Ok(replicator.enable_with(&message.table, &message.peer, options).await?)
+            };
+            handle(
+                &self.context,
+                "Replication.EnableReplication",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn resync_replication(
+            &self,
+            request: Request<v1::ResyncReplicationRequest>,
+        ) -> RpcResult<v1::ResyncReplicationResponse> {
+            let authorization = Authorization::of(&request);
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                self.context.check_clock()?;
+                self.context.refresh_catalog(0).await?;
+                let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
+                let plan = replicator
+                    .resync_with(
+                        &message.table,
+                        &message.peer,
+                        message.dry_run,
+                        message.request_id,
+                        options,
+                    )
+                    .await?;
+                let expiry = expiry_note(&authorization, &message.peer, &plan.expiring_tables);
+                Ok(v1::ResyncReplicationResponse {
+                    new_cluster: plan.new_cluster,
+                    creates_table: plan.creates_table,
+                    replaces_link: plan.replaces_link,
+                    members: plan.members,
+                    notes: plan.notes.into_iter().chain(expiry).collect(),
+                })
+            };
+            handle(
+                &self.context,
+                "Replication.ResyncReplication",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn set_link_options(
+            &self,
+            request: Request<v1::SetLinkOptionsRequest>,
+        ) -> RpcResult<v1::SetLinkOptionsResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                let LinkOptions {
+                    backlog_budget,
+                    copy_rate,
+                    ..
+                } = link_options(message.options)?;
+                let replicator = &self.context.replicator;
+                replicator
+                    .set_link_options(&message.table, &message.peer, backlog_budget, copy_rate)
+                    .await?;
+                Ok(v1::SetLinkOptionsResponse {})
+            };
+            handle(
+                &self.context,
+                "Replication.SetLinkOptions",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn disable_replication(
+            &self,
+            request: Request<v1::DisableReplicationRequest>,
+        ) -> RpcResult<v1::DisableReplicationResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                let replicator = &self.context.replicator;
+                replicator
+                    .disable(&message.table, &message.peer, message.local_only)
+                    .await?;
+                Ok(v1::DisableReplicationResponse {})
+            };
+            handle(
+                &self.context,
+                "Replication.DisableReplication",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn pause_replication(
+            &self,
+            request: Request<v1::PauseReplicationRequest>,
+        ) -> RpcResult<v1::PauseReplicationResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                self.context.replicator.pause(&message.table, &message.peer).await?;
+                Ok(v1::PauseReplicationResponse {})
+            };
+            handle(
+                &self.context,
+                "Replication.PauseReplication",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn resume_replication(
+            &self,
+            request: Request<v1::ResumeReplicationRequest>,
+        ) -> RpcResult<v1::ResumeReplicationResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                self.context.replicator.resume(&message.table, &message.peer).await?;
+                Ok(v1::ResumeReplicationResponse {})
+            };
+            handle(
+                &self.context,
+                "Replication.ResumeReplication",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn replication_status(
+            &self,
+            request: Request<v1::ReplicationStatusRequest>,
+        ) -> RpcResult<v1::ReplicationStatusResponse> {
+            let authorization = Authorization::of(&request);
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                if message.latest_catalog {
+                    self.context.refresh_catalog(0).await?;
+                }
+                let table = (!message.table.is_empty()).then_some(message.table.as_str());
+                let replicator = &self.context.replicator;
+                let links = if message.confirm {
+                    replicator.confirmed_status(table, message.tablets).await?
+                } else {
+                    replicator.status(table, message.tablets).await?
+                };
+                if let (Some(table), true) = (table, links.is_empty()) {
+                    return Err(not_replicated(table).into());
+                }
+                let visible = links.into_iter().filter(|link| authorization.may_see(&link.table));
+                let links = visible.map(|link| with_clock_status(&self.context, link)).collect();
+                Ok(v1::ReplicationStatusResponse { links })
+            };
+            handle(
+                &self.context,
+                "Replication.ReplicationStatus",
+                &metadata,
+                ADMIN_TIMEOUT,
+                work,
+            )
+            .await
+        }
+
+        async fn verify_replication(
+            &self,
+            request: Request<v1::VerifyReplicationRequest>,
+        ) -> RpcResult<v1::VerifyReplicationResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| super::verify::verify(&self.context, message);
+            let method = "Replication.VerifyReplication";
+            handle(&self.context, method, &metadata, ADMIN_TIMEOUT, work).await
+        }
     }
-}
+);
 
 /// The region ID in an `AddPeer` request that leaves it to the server to fetch the ID from the peer.
 const REGION_ID_UNSET: RegionId = RegionId(0);

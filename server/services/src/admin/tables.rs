@@ -224,98 +224,100 @@ impl TablesService {
     }
 }
 
-#[tonic::async_trait]
-impl Tables for TablesService {
-    async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { self.create(&call, message).await };
-        handle(&self.context, "Tables.CreateTable", &metadata, ADMIN_TIMEOUT, work).await
-    }
+crate::service!(
+    #[async_trait]
+    impl Tables for TablesService {
+        async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> RpcResult<v1::Table> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { self.create(&call, message).await };
+            handle(&self.context, "Tables.CreateTable", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn list_tables(&self, request: Request<v1::ListTablesRequest>) -> RpcResult<v1::ListTablesResponse> {
-        let authorization = Authorization::of(&request);
-        let (metadata, _, message) = request.into_parts();
-        let work = |_| async move {
-            // A stale view could omit tables, so by default the list requires an up-to-date catalog. A node that has no
-            // view at all must not list nothing.
-            let is_local = replica_choice(message.consistency)? == ReplicaChoice::Any;
-            if !is_local || self.context.catalog.view().cluster_id.is_none() {
-                self.context.refresh_catalog(0).await?;
-            }
-            let view = self.context.catalog.view();
-            let summary = |table| v1::Table {
-                split_at: Vec::new(),
-                ..convert::table(table, &view)
+        async fn list_tables(&self, request: Request<v1::ListTablesRequest>) -> RpcResult<v1::ListTablesResponse> {
+            let authorization = Authorization::of(&request);
+            let (metadata, _, message) = request.into_parts();
+            let work = |_| async move {
+                // A stale view could omit tables, so by default the list requires an up-to-date catalog. A node that
+                // has no view at all must not list nothing.
+                let is_local = replica_choice(message.consistency)? == ReplicaChoice::Any;
+                if !is_local || self.context.catalog.view().cluster_id.is_none() {
+                    self.context.refresh_catalog(0).await?;
+                }
+                let view = self.context.catalog.view();
+                let summary = |table| v1::Table {
+                    split_at: Vec::new(),
+                    ..convert::table(table, &view)
+                };
+                let visible = view.tables.values().filter(|table| authorization.may_see(&table.name));
+                let mut tables: Vec<_> = visible.map(summary).collect();
+                tables.sort_by(|a, b| a.name.cmp(&b.name));
+                Ok(v1::ListTablesResponse { tables })
             };
-            let visible = view.tables.values().filter(|table| authorization.may_see(&table.name));
-            let mut tables: Vec<_> = visible.map(summary).collect();
-            tables.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(v1::ListTablesResponse { tables })
-        };
-        handle(&self.context, "Tables.ListTables", &metadata, ADMIN_TIMEOUT, work).await
-    }
+            handle(&self.context, "Tables.ListTables", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn get_table(&self, request: Request<v1::GetTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            // If the catalog is unavailable, a known table is served from the local view. For an unknown table,
-            // `with_table` reports the error.
-            let _ = self.context.refresh_catalog(0).await;
-            self.table(&message.name).await
-        };
-        handle(&self.context, "Tables.GetTable", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn get_table(&self, request: Request<v1::GetTableRequest>) -> RpcResult<v1::Table> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                // If the catalog is unavailable, a known table is served from the local view. For an unknown table,
+                // `with_table` reports the error.
+                let _ = self.context.refresh_catalog(0).await;
+                self.table(&message.name).await
+            };
+            handle(&self.context, "Tables.GetTable", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { self.alter(&call, message).await };
-        let timeout = full_scan_timeout(&metadata);
-        handle(&self.context, "Tables.AlterTable", &metadata, timeout, work).await
-    }
+        async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> RpcResult<v1::Table> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { self.alter(&call, message).await };
+            let timeout = full_scan_timeout(&metadata);
+            handle(&self.context, "Tables.AlterTable", &metadata, timeout, work).await
+        }
 
-    async fn split_table(&self, request: Request<v1::SplitTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move {
-            let table = super::split::split_table(&self.context, &call, &message.name, &message.split_at).await?;
-            Ok(self.describe(table)?)
-        };
-        handle(&self.context, "Tables.SplitTable", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn split_table(&self, request: Request<v1::SplitTableRequest>) -> RpcResult<v1::Table> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move {
+                let table = super::split::split_table(&self.context, &call, &message.name, &message.split_at).await?;
+                Ok(self.describe(table)?)
+            };
+            handle(&self.context, "Tables.SplitTable", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn scrub_table(&self, request: Request<v1::ScrubTableRequest>) -> RpcResult<v1::ScrubTableResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| super::scrub::step(&self.context, message);
-        handle(&self.context, "Tables.ScrubTable", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn scrub_table(&self, request: Request<v1::ScrubTableRequest>) -> RpcResult<v1::ScrubTableResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| super::scrub::step(&self.context, message);
+            handle(&self.context, "Tables.ScrubTable", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            let (catalog, name) = (&self.context.catalog, message.name);
-            let grants = || catalog.view().access.grants_on(&name) as u32;
-            let before = grants();
-            catalog.execute(Command::DropTable { name: name.clone() }).await?;
-            Ok(v1::DropTableResponse {
-                grants_revoked: before.saturating_sub(grants()),
-                grants_kept: grants(),
-            })
-        };
-        handle(&self.context, "Tables.DropTable", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                let (catalog, name) = (&self.context.catalog, message.name);
+                let grants = || catalog.view().access.grants_on(&name) as u32;
+                let before = grants();
+                catalog.execute(Command::DropTable { name: name.clone() }).await?;
+                Ok(v1::DropTableResponse {
+                    grants_revoked: before.saturating_sub(grants()),
+                    grants_kept: grants(),
+                })
+            };
+            handle(&self.context, "Tables.DropTable", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn rename_table(&self, request: Request<v1::RenameTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            let (table, name) = (TableId(message.id), message.name);
-            let table = self.execute(Command::RenameTable { table, name }).await?;
-            Ok(self.describe(table)?)
-        };
-        handle(&self.context, "Tables.RenameTable", &metadata, ADMIN_TIMEOUT, work).await
-    }
+        async fn rename_table(&self, request: Request<v1::RenameTableRequest>) -> RpcResult<v1::Table> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move {
+                let (table, name) = (TableId(message.id), message.name);
+                let table = self.execute(Command::RenameTable { table, name }).await?;
+                Ok(self.describe(table)?)
+            };
+            handle(&self.context, "Tables.RenameTable", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> RpcResult<v1::Routing> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { self.routing(&message.table).await };
-        handle(&self.context, "Tables.GetRouting", &metadata, ADMIN_TIMEOUT, work).await
+        async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> RpcResult<v1::Routing> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { self.routing(&message.table).await };
+            handle(&self.context, "Tables.GetRouting", &metadata, ADMIN_TIMEOUT, work).await
+        }
     }
-}
+);

@@ -43,111 +43,113 @@ impl DataService {
     }
 }
 
-#[tonic::async_trait]
-impl Data for DataService {
-    type WriteStreamStream = ReceiverStream<Result<v1::WriteStreamResponse, Status>>;
-    type AggregateStream = ReceiverStream<Result<v1::AggregateResponse, Status>>;
-    type CountStream = ReceiverStream<Result<v1::CountResponse, Status>>;
-    type DigestRangesStream = ReceiverStream<Result<v1::DigestResponse, Status>>;
-    type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
+crate::service!(
+    #[async_trait]
+    impl Data for DataService {
+        type WriteStreamStream = ReceiverStream<Result<v1::WriteStreamResponse, Status>>;
+        type AggregateStream = ReceiverStream<Result<v1::AggregateResponse, Status>>;
+        type CountStream = ReceiverStream<Result<v1::CountResponse, Status>>;
+        type DigestRangesStream = ReceiverStream<Result<v1::DigestResponse, Status>>;
+        type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
-    async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { write::write(&self.context, &call, message).await };
-        handle(&self.context, "Data.Write", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { write::write(&self.context, &call, message).await };
+            handle(&self.context, "Data.Write", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn write_stream(
-        &self,
-        request: Request<Streaming<v1::WriteStreamRequest>>,
-    ) -> RpcResult<Self::WriteStreamStream> {
-        let off_thread = request.extensions().get().cloned().unwrap_or_default();
-        let (metadata, authorization, incoming) = authorize_later(request);
-        let (context, incoming) = (self.context.clone(), (incoming, off_thread));
-        let responses = write_stream::serve_on(context, metadata, authorization, incoming, STALL_TIMEOUT);
-        Ok(Response::new(responses))
-    }
+        async fn write_stream(
+            &self,
+            request: Request<Streaming<v1::WriteStreamRequest>>,
+        ) -> RpcResult<Self::WriteStreamStream> {
+            let off_thread = request.extensions().get().cloned().unwrap_or_default();
+            let (metadata, authorization, incoming) = authorize_later(request);
+            let (context, incoming) = (self.context.clone(), (incoming, off_thread));
+            let responses = write_stream::serve_on(context, metadata, authorization, incoming, STALL_TIMEOUT);
+            Ok(Response::new(responses))
+        }
 
-    async fn read(&self, request: Request<v1::ReadRequest>) -> RpcResult<v1::ReadResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { read::read(&self.context, &call, message).await };
-        handle(&self.context, "Data.Read", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn read(&self, request: Request<v1::ReadRequest>) -> RpcResult<v1::ReadResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { read::read(&self.context, &call, message).await };
+            handle(&self.context, "Data.Read", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { scan::scan(&self.context, &call, message).await };
-        handle(&self.context, "Data.Scan", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { scan::scan(&self.context, &call, message).await };
+            handle(&self.context, "Data.Scan", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn check_and_mutate(
-        &self,
-        request: Request<v1::CheckAndMutateRequest>,
-    ) -> RpcResult<v1::CheckAndMutateResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { single_row::check_and_mutate(&self.context, &call, message).await };
-        handle(&self.context, "Data.CheckAndMutate", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn check_and_mutate(
+            &self,
+            request: Request<v1::CheckAndMutateRequest>,
+        ) -> RpcResult<v1::CheckAndMutateResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { single_row::check_and_mutate(&self.context, &call, message).await };
+            handle(&self.context, "Data.CheckAndMutate", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn read_modify_write(
-        &self,
-        request: Request<v1::ReadModifyWriteRequest>,
-    ) -> RpcResult<v1::ReadModifyWriteResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { single_row::read_modify_write(&self.context, &call, message).await };
-        handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn read_modify_write(
+            &self,
+            request: Request<v1::ReadModifyWriteRequest>,
+        ) -> RpcResult<v1::ReadModifyWriteResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { single_row::read_modify_write(&self.context, &call, message).await };
+            handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn wait_for_peer(&self, request: Request<v1::WaitForPeerRequest>) -> RpcResult<v1::PeerStatus> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { peer_wait::wait_for_peer(&self.context, &call, message).await };
-        handle(&self.context, "Data.WaitForPeer", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn wait_for_peer(&self, request: Request<v1::WaitForPeerRequest>) -> RpcResult<v1::PeerStatus> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { peer_wait::wait_for_peer(&self.context, &call, message).await };
+            handle(&self.context, "Data.WaitForPeer", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { aggregate::aggregate(&self.context, &call, message).await };
-        handle(&self.context, aggregate::METHOD, &metadata, QUERY_TIMEOUT, work).await
-    }
+        async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { aggregate::aggregate(&self.context, &call, message).await };
+            handle(&self.context, aggregate::METHOD, &metadata, QUERY_TIMEOUT, work).await
+        }
 
-    async fn count(&self, request: Request<v1::CountRequest>) -> RpcResult<Self::CountStream> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { count::count(&self.context, &call, message).await };
-        handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
-    }
+        async fn count(&self, request: Request<v1::CountRequest>) -> RpcResult<Self::CountStream> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { count::count(&self.context, &call, message).await };
+            handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
+        }
 
-    async fn read_backup_page(
-        &self,
-        request: Request<v1::ReadBackupPageRequest>,
-    ) -> RpcResult<v1::ReadBackupPageResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { backup_page::read_backup_page(&self.context, &call, message).await };
-        let timeout = full_scan_timeout(&metadata);
-        handle(&self.context, "Data.ReadBackupPage", &metadata, timeout, work).await
-    }
+        async fn read_backup_page(
+            &self,
+            request: Request<v1::ReadBackupPageRequest>,
+        ) -> RpcResult<v1::ReadBackupPageResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { backup_page::read_backup_page(&self.context, &call, message).await };
+            let timeout = full_scan_timeout(&metadata);
+            handle(&self.context, "Data.ReadBackupPage", &metadata, timeout, work).await
+        }
 
-    async fn load(&self, request: Request<v1::LoadRequest>) -> RpcResult<v1::LoadResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { load::load(&self.context, &call, message).await };
-        handle(&self.context, "Data.Load", &metadata, DATA_TIMEOUT, work).await
-    }
+        async fn load(&self, request: Request<v1::LoadRequest>) -> RpcResult<v1::LoadResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { load::load(&self.context, &call, message).await };
+            handle(&self.context, "Data.Load", &metadata, DATA_TIMEOUT, work).await
+        }
 
-    async fn undo(&self, request: Request<v1::UndoRequest>) -> RpcResult<v1::UndoResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { history::undo(&self.context, &call, message).await };
-        handle(
-            &self.context,
-            "Data.Undo",
-            &metadata,
-            full_scan_timeout(&metadata),
-            work,
-        )
-        .await
-    }
+        async fn undo(&self, request: Request<v1::UndoRequest>) -> RpcResult<v1::UndoResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { history::undo(&self.context, &call, message).await };
+            handle(
+                &self.context,
+                "Data.Undo",
+                &metadata,
+                full_scan_timeout(&metadata),
+                work,
+            )
+            .await
+        }
 
-    async fn digest_ranges(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestRangesStream> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { digest::digest(&self.context, &call, message).await };
-        handle(&self.context, digest::METHOD, &metadata, QUERY_TIMEOUT, work).await
+        async fn digest_ranges(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestRangesStream> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { digest::digest(&self.context, &call, message).await };
+            handle(&self.context, digest::METHOD, &metadata, QUERY_TIMEOUT, work).await
+        }
     }
-}
+);

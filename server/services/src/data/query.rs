@@ -159,15 +159,15 @@ impl Query {
     }
 
     /// Reads a part on a replica that the consistency level allows. See [`at_leader`] for `local` and `remote`.
-    pub(super) async fn read_part<T, LF, RF>(
+    pub(super) async fn read_part<T: Send, LF, RF>(
         &self,
         part: &Part,
-        local: impl Fn(Tablet) -> LF,
-        remote: impl Fn(DataClient<Channel>, Hop) -> RF,
+        local: impl Fn(Tablet) -> LF + Sync,
+        remote: impl Fn(DataClient<Channel>, Hop) -> RF + Sync,
     ) -> std::result::Result<T, Failure>
     where
-        LF: Future<Output = Result<T>>,
-        RF: Future<Output = std::result::Result<T, Status>>,
+        LF: Future<Output = Result<T>> + Send,
+        RF: Future<Output = std::result::Result<T, Status>> + Send,
     {
         let policy = Forwarding::read(self.replicas);
         let (result, _) = at_leader(&self.context, &self.call, &part.tablet, policy, local, remote).await?;

@@ -156,125 +156,127 @@ impl RegionService {
     }
 }
 
-#[tonic::async_trait]
-impl Region for RegionService {
-    async fn identify(&self, request: Request<wire::IdentifyRequest>) -> RpcResult<wire::IdentifyResponse> {
-        let (metadata, message) = authorize(request).await?;
-        handle(
-            &self.context,
-            "Region.Identify",
-            &metadata,
-            ADMIN_TIMEOUT,
-            |_| async move {
-                let caller = convert::region(message.from)?;
-                let query = FamilyQuery {
-                    fingerprints: message.fingerprints,
-                    linearizable: message.linearizable,
-                };
-                let identity = self.context.replicator.on_identify(caller, query).await?;
-                Ok(convert::wire_identity(identity))
-            },
-        )
-        .await
-    }
+crate::service!(
+    #[async_trait]
+    impl Region for RegionService {
+        type ShipStream = Replies;
 
-    async fn clock(&self, request: Request<wire::ClockRequest>) -> RpcResult<wire::ClockResponse> {
-        let (metadata, verdict) = (request.metadata(), &self.context.clock_verdict);
-        let target = self.check_target(metadata);
-        handle(&self.context, "Region.Clock", metadata, ADMIN_TIMEOUT, |_| async move {
-            target?;
-            self.context.replicator.check_address()?;
-            let (now_ms, state) = verdict.report();
-            let confirmed = state == ClockState::CONFIRMED && self.context.check_clock().is_ok();
-            Ok(wire::ClockResponse {
-                now_ms,
-                confirmed,
-                address: self.context.identity.address.clone(),
-                nodes: super::addresses::of_region(&self.context.catalog.view()),
-            })
-        })
-        .await
-    }
+        async fn identify(&self, request: Request<wire::IdentifyRequest>) -> RpcResult<wire::IdentifyResponse> {
+            let (metadata, message) = authorize(request).await?;
+            handle(
+                &self.context,
+                "Region.Identify",
+                &metadata,
+                ADMIN_TIMEOUT,
+                |_| async move {
+                    let caller = convert::region(message.from)?;
+                    let query = FamilyQuery {
+                        fingerprints: message.fingerprints,
+                        linearizable: message.linearizable,
+                    };
+                    let identity = self.context.replicator.on_identify(caller, query).await?;
+                    Ok(convert::wire_identity(identity))
+                },
+            )
+            .await
+        }
 
-    async fn release_table(
-        &self,
-        request: Request<wire::ReleaseTableRequest>,
-    ) -> RpcResult<wire::ReleaseTableResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let target = self.check_target(&metadata);
-        handle(
-            &self.context,
-            "Region.ReleaseTable",
-            &metadata,
-            ADMIN_TIMEOUT,
-            |_| async move {
+        async fn clock(&self, request: Request<wire::ClockRequest>) -> RpcResult<wire::ClockResponse> {
+            let (metadata, verdict) = (request.metadata(), &self.context.clock_verdict);
+            let target = self.check_target(metadata);
+            handle(&self.context, "Region.Clock", metadata, ADMIN_TIMEOUT, |_| async move {
                 target?;
-                let request = convert::release(message)?;
-                self.context.refresh_catalog(0).await?;
-                self.context.replicator.on_release_table(request).await?;
-                Ok(wire::ReleaseTableResponse {})
-            },
-        )
-        .await
-    }
-
-    async fn call(&self, request: Request<wire::CallRequest>) -> RpcResult<wire::CallResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let target = self.check_target(&metadata);
-        handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
-            target?;
-            let (from, call) = (convert::region(message.from)?, known(message.peer_call)?);
-            if matches!(
-                call,
-                PeerCall::RoundStatus(_) | PeerCall::JoinRound(_) | PeerCall::SyncRetention(_)
-            ) {
-                // A freeze or a change of retention needs the time. Failing the first call keeps it from starting.
-                self.context.check_clock()?;
-            }
-            if matches!(call, PeerCall::CheckTarget(_)) {
-                self.context.check_clock()?;
-                self.context.admission.check_disk()?;
-            }
-            // These change the catalog themselves, and a switchover that was rolled back must not start again.
-            let is_command = matches!(call, PeerCall::Switchover(_) | PeerCall::SetMode(_));
-            let revision = self.context.catalog.view().revision;
-            let attempt = || self.context.replicator.on_call(from.clone(), call.clone());
-            let reply = match attempt().await {
-                // A rejection counts only if it is based on an up-to-date view.
-                Err(error) if !is_command && is_link_gone(&error) && self.is_stale(revision).await? => {
-                    attempt().await?
-                }
-                response => response?,
-            };
-            Ok(wire::CallResponse {
-                peer_reply: Some(reply),
+                self.context.replicator.check_address()?;
+                let (now_ms, state) = verdict.report();
+                let confirmed = state == ClockState::CONFIRMED && self.context.check_clock().is_ok();
+                Ok(wire::ClockResponse {
+                    now_ms,
+                    confirmed,
+                    address: self.context.identity.address.clone(),
+                    nodes: super::addresses::of_region(&self.context.catalog.view()),
+                })
             })
-        })
-        .await
-    }
+            .await
+        }
 
-    async fn pull_access(&self, request: Request<wire::PullAccessRequest>) -> RpcResult<wire::PullAccessResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let (context, target) = (&self.context, self.check_target(&metadata));
-        handle(context, "Region.PullAccess", &metadata, ADMIN_TIMEOUT, |_| async move {
-            target?;
-            context.replicator.check_address()?;
-            let (view, from) = (context.catalog.view(), convert::region(message.from)?);
-            check_current(view.revision, &context.catalog.voters(), &context.region.get())?;
-            Ok(self.shared_access.respond(&view, &from, &message.digest)?)
-        })
-        .await
-    }
+        async fn release_table(
+            &self,
+            request: Request<wire::ReleaseTableRequest>,
+        ) -> RpcResult<wire::ReleaseTableResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let target = self.check_target(&metadata);
+            handle(
+                &self.context,
+                "Region.ReleaseTable",
+                &metadata,
+                ADMIN_TIMEOUT,
+                |_| async move {
+                    target?;
+                    let request = convert::release(message)?;
+                    self.context.refresh_catalog(0).await?;
+                    self.context.replicator.on_release_table(request).await?;
+                    Ok(wire::ReleaseTableResponse {})
+                },
+            )
+            .await
+        }
 
-    type ShipStream = Replies;
+        async fn call(&self, request: Request<wire::CallRequest>) -> RpcResult<wire::CallResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let target = self.check_target(&metadata);
+            handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
+                target?;
+                let (from, call) = (convert::region(message.from)?, known(message.peer_call)?);
+                if matches!(
+                    call,
+                    PeerCall::RoundStatus(_) | PeerCall::JoinRound(_) | PeerCall::SyncRetention(_)
+                ) {
+                    // A freeze or a change of retention needs the time. Failing the first call keeps it from starting.
+                    self.context.check_clock()?;
+                }
+                if matches!(call, PeerCall::CheckTarget(_)) {
+                    self.context.check_clock()?;
+                    self.context.admission.check_disk()?;
+                }
+                // These change the catalog themselves, and a switchover that was rolled back must not start again.
+                let is_command = matches!(call, PeerCall::Switchover(_) | PeerCall::SetMode(_));
+                let revision = self.context.catalog.view().revision;
+                let attempt = || self.context.replicator.on_call(from.clone(), call.clone());
+                let reply = match attempt().await {
+                    // A rejection counts only if it is based on an up-to-date view.
+                    Err(error) if !is_command && is_link_gone(&error) && self.is_stale(revision).await? => {
+                        attempt().await?
+                    }
+                    response => response?,
+                };
+                Ok(wire::CallResponse {
+                    peer_reply: Some(reply),
+                })
+            })
+            .await
+        }
 
-    async fn ship(&self, request: Request<Streaming<wire::ShipChunk>>) -> RpcResult<Replies> {
-        let (metadata, authorization, chunks) = authorize_later(request);
-        let service = self.clone();
-        let work = |incoming| async move { service.serve_ship(&metadata, &authorization, incoming).await };
-        Ok(Response::new(respond(chunks, work)))
+        async fn pull_access(&self, request: Request<wire::PullAccessRequest>) -> RpcResult<wire::PullAccessResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let (context, target) = (&self.context, self.check_target(&metadata));
+            handle(context, "Region.PullAccess", &metadata, ADMIN_TIMEOUT, |_| async move {
+                target?;
+                context.replicator.check_address()?;
+                let (view, from) = (context.catalog.view(), convert::region(message.from)?);
+                check_current(view.revision, &context.catalog.voters(), &context.region.get())?;
+                Ok(self.shared_access.respond(&view, &from, &message.digest)?)
+            })
+            .await
+        }
+
+        async fn ship(&self, request: Request<Streaming<wire::ShipChunk>>) -> RpcResult<Replies> {
+            let (metadata, authorization, chunks) = authorize_later(request);
+            let service = self.clone();
+            let work = |incoming| async move { service.serve_ship(&metadata, &authorization, incoming).await };
+            Ok(Response::new(respond(chunks, work)))
+        }
     }
-}
+);
 
 /// True for a catalog-based rejection that means the link is gone. A node with a stale view must not return it: the
 /// origin keeps using that node, and its operator is advised to remove the link. `LINK_NOT_READY` is excluded because

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::TIME_HEADER;
+use tidemark_proto::erased::{Erased, Slot};
 use tidemark_runtime::SharedClock;
 use tokio::sync::mpsc;
 use tonic::metadata::MetadataMap;
@@ -151,11 +152,25 @@ pub async fn handle<T, F>(
     work: impl FnOnce(Call) -> F,
 ) -> RpcResult<T>
 where
-    F: Future<Output = Result<T, Failure>>,
+    T: Send,
+    F: Future<Output = Result<T, Failure>> + Send,
 {
     let call = Call::new(&context.clock, metadata, limit);
     let remaining = call.remaining();
-    let work = AssertUnwindSafe(work(call).instrument(tracing::debug_span!("request", method))).catch_unwind();
+    let slot = Slot::default();
+    let headers = supervise(context, method, metadata, remaining, slot.fill(work(call))).await?;
+    Ok(Response::from_parts(headers, slot.take(), Default::default()))
+}
+
+/// The part of [`handle`] that is compiled once instead of for each method. Returns the response's headers.
+async fn supervise(
+    context: &ServiceContext,
+    method: &'static str,
+    metadata: &MetadataMap,
+    remaining: Duration,
+    work: Erased<'_, Failure>,
+) -> Result<MetadataMap, Status> {
+    let work = AssertUnwindSafe(work.instrument(tracing::debug_span!("request", method))).catch_unwind();
     // Timers are coarse, so check explicitly whether the deadline has already expired.
     let running = async {
         if let Err(error) = check_authorized(metadata).and_then(|()| check_cluster(context, metadata)) {
@@ -180,11 +195,9 @@ where
     if let Err(failure) = &outcome {
         tracing::debug!(method, error = %failure.error, "request failed");
     }
-    let mut outcome = outcome.map(Response::new).map_err(Status::from);
+    let mut outcome = outcome.map(|()| MetadataMap::new()).map_err(Status::from);
     if let Some(time_ms) = reported_time_ms(context) {
-        let headers = outcome
-            .as_mut()
-            .map_or_else(Status::metadata_mut, Response::metadata_mut);
+        let headers = outcome.as_mut().unwrap_or_else(Status::metadata_mut);
         headers.insert(TIME_HEADER, time_ms.into());
     }
     outcome

@@ -32,6 +32,7 @@ use hop::{Candidates, intact_replica};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
 use tidemark_catalog::TabletRecord;
+use tidemark_proto::erased::{Erased, Slot};
 use tidemark_proto::v1::{Redirect, data_client::DataClient};
 use tidemark_tablet::Tablet;
 use tonic::Status;
@@ -142,15 +143,14 @@ pub async fn at_leader<T, L, LF, R, RF>(
     remote: R,
 ) -> std::result::Result<(T, Option<Redirect>), Failure>
 where
-    L: Fn(Tablet) -> LF,
-    LF: Future<Output = Result<T>>,
-    R: Fn(DataClient<Channel>, Hop) -> RF,
-    RF: Future<Output = std::result::Result<T, Status>>,
+    T: Send,
+    L: Fn(Tablet) -> LF + Sync,
+    LF: Future<Output = Result<T>> + Send,
+    R: Fn(DataClient<Channel>, Hop) -> RF + Sync,
+    RF: Future<Output = std::result::Result<T, Status>> + Send,
 {
     let remote = move |channel: Channel, hop: Hop| remote(data_client(channel), hop);
-    let mut attempts = Attempts::default();
-    let served = search(context, call, tablet, policy, &mut attempts, &local, &remote).await;
-    served.map_err(|failure| with_uncertainty(failure, attempts.uncertain))
+    at_leader_on_channel(context, call, tablet, policy, local, remote).await
 }
 
 /// Like [`at_leader`], for another service than `Data`.
@@ -163,14 +163,22 @@ pub async fn at_leader_on_channel<T, L, LF, R, RF>(
     remote: R,
 ) -> std::result::Result<(T, Option<Redirect>), Failure>
 where
-    L: Fn(Tablet) -> LF,
-    LF: Future<Output = Result<T>>,
-    R: Fn(Channel, Hop) -> RF,
-    RF: Future<Output = std::result::Result<T, Status>>,
+    T: Send,
+    L: Fn(Tablet) -> LF + Sync,
+    LF: Future<Output = Result<T>> + Send,
+    R: Fn(Channel, Hop) -> RF + Sync,
+    RF: Future<Output = std::result::Result<T, Status>> + Send,
 {
+    let slot = Slot::default();
+    let request = Request {
+        run: &|replica| slot.fill(local(replica)),
+        send: &|channel, hop| slot.fill(remote(channel, hop)),
+    };
     let mut attempts = Attempts::default();
-    let served = search(context, call, tablet, policy, &mut attempts, &local, &remote).await;
-    served.map_err(|failure| with_uncertainty(failure, attempts.uncertain))
+    match search(context, call, tablet, policy, &mut attempts, &request).await {
+        Ok(redirect) => Ok((slot.take(), redirect)),
+        Err(failure) => Err(with_uncertainty(failure, attempts.uncertain)),
+    }
 }
 
 /// Like [`at_leader`] for the tablet that holds `row`, and follows the row through splits. The children inherit the
@@ -184,39 +192,44 @@ pub async fn at_leader_of_row<T, L, LF, R, RF>(
     remote: R,
 ) -> std::result::Result<(T, Option<Redirect>), Failure>
 where
-    L: Fn(Tablet) -> LF,
-    LF: Future<Output = Result<T>>,
-    R: Fn(DataClient<Channel>, Hop) -> RF,
-    RF: Future<Output = std::result::Result<T, Status>>,
+    T: Send,
+    L: Fn(Tablet) -> LF + Sync,
+    LF: Future<Output = Result<T>> + Send,
+    R: Fn(DataClient<Channel>, Hop) -> RF + Sync,
+    RF: Future<Output = std::result::Result<T, Status>> + Send,
 {
     let remote = move |channel: Channel, hop: Hop| remote(data_client(channel), hop);
+    let slot = Slot::default();
+    let request = Request {
+        run: &|replica| slot.fill(local(replica)),
+        send: &|channel, hop| slot.fill(remote(channel, hop)),
+    };
     let mut attempts = Attempts::default();
     loop {
         let tablet = table.view.route(table.id, row).ok_or_else(no_tablet)?;
-        let rerouted = match search(context, call, tablet, policy, &mut attempts, &local, &remote).await {
-            Ok(served) => return Ok(served),
+        let rerouted = match search(context, call, tablet, policy, &mut attempts, &request).await {
+            Ok(redirect) => return Ok((slot.take(), redirect)),
             Err(failure) => context.after_split(call, &table, tablet.id, failure),
         };
         table = rerouted.map_err(|failure| with_uncertainty(failure, attempts.uncertain))?;
     }
 }
 
+/// How to run a request on the local replica, and how to send it to another node.
+struct Request<'a> {
+    run: &'a (dyn Fn(Tablet) -> Erased<'a, Error> + Sync),
+    send: &'a (dyn Fn(Channel, Hop) -> Erased<'a, Status> + Sync),
+}
+
 /// Repeats rounds until the request is served, fails, or its tablet has left the view.
-async fn search<T, L, LF, R, RF>(
+async fn search(
     context: &ServiceContext,
     call: &Call,
     tablet: &TabletRecord,
     policy: Forwarding,
     attempts: &mut Attempts,
-    local: &L,
-    remote: &R,
-) -> std::result::Result<(T, Option<Redirect>), Failure>
-where
-    L: Fn(Tablet) -> LF,
-    LF: Future<Output = Result<T>>,
-    R: Fn(Channel, Hop) -> RF,
-    RF: Future<Output = std::result::Result<T, Status>>,
-{
+    request: &Request<'_>,
+) -> std::result::Result<Option<Redirect>, Failure> {
     let mut retired_at = None;
     loop {
         let view = context.catalog.view();
@@ -225,11 +238,11 @@ where
         }
         // The replicas may have moved since the request began.
         let record = view.tablets.get(&tablet.id).unwrap_or(tablet);
-        let outcome = round(context, call, record, policy, attempts, local, remote).await;
+        let outcome = round(context, call, record, policy, attempts, request).await;
         let is_gone = || has_split(&context.catalog.view(), tablet.table, tablet.id);
         let is_late = || call.remaining() < 2 * ROUND_PAUSE;
         let last = match outcome {
-            Ok(Round::Served(response, redirect)) => return Ok((response, redirect)),
+            Ok(Round::Served(redirect)) => return Ok(redirect),
             // Either this node's view or that of the node that responded lacks the children.
             Err(failure) if matches!(failure.error.reason(), Reason::TabletSplit | Reason::TabletNotFound) => {
                 let now = context.clock.monotonic();
@@ -314,29 +327,22 @@ fn with_uncertainty(failure: Failure, uncertain: bool) -> Failure {
 }
 
 /// The result of trying each candidate once.
-enum Round<T> {
-    Served(T, Option<Redirect>),
+enum Round {
+    Served(Option<Redirect>),
     /// No leader was reached; holds the last error. Another round is safe.
     NoLeader(Option<Error>),
     /// The replica on that node failed with `REPLICA_DAMAGED`.
     Damaged(NodeId, Error),
 }
 
-async fn round<T, L, LF, R, RF>(
+async fn round(
     context: &ServiceContext,
     call: &Call,
     tablet: &TabletRecord,
     policy: Forwarding,
     attempts: &mut Attempts,
-    local: &L,
-    remote: &R,
-) -> std::result::Result<Round<T>, Failure>
-where
-    L: Fn(Tablet) -> LF,
-    LF: Future<Output = Result<T>>,
-    R: Fn(Channel, Hop) -> RF,
-    RF: Future<Output = std::result::Result<T, Status>>,
-{
+    request: &Request<'_>,
+) -> std::result::Result<Round, Failure> {
     let mut last = None;
     let here = context.tablets.get(tablet.id);
     let is_any = policy.replicas == ReplicaChoice::Any;
@@ -348,11 +354,11 @@ where
             Ok(())
         };
         let served = match checked {
-            Ok(()) => unless_disk_hangs(context, &replica, policy.idempotency, local(replica.clone())).await,
+            Ok(()) => unless_disk_hangs(context, &replica, policy.idempotency, (request.run)(replica.clone())).await,
             Err(error) => Err(error),
         };
         match served.map_err(|error| name_peers(context, &replica, error)) {
-            Ok(response) => return Ok(Round::Served(response, None)),
+            Ok(()) => return Ok(Round::Served(None)),
             Err(error) if error.reason() == Reason::ReplicaDamaged && !call.forwarded => {
                 return Ok(Round::Damaged(context.identity.node, error));
             }
@@ -375,9 +381,9 @@ where
             continue;
         };
         let started_at = context.clock.monotonic();
-        let rpc = remote(channel, Hop::of(call, candidates.relays(target.node)));
+        let rpc = (request.send)(channel, Hop::of(call, candidates.relays(target.node)));
         let failure = match await_response(context, tablet.id, target.node, policy.idempotency, rpc).await {
-            Ok(response) => return Ok(Round::Served(response, Some(target.redirect()))),
+            Ok(()) => return Ok(Round::Served(Some(target.redirect()))),
             Err(failure) => failure,
         };
         let unreachable = matches!(failure.error.reason(), Reason::PeerUnreachable | Reason::TlsFailed);

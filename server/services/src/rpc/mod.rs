@@ -16,6 +16,7 @@ pub mod metrics;
 pub(crate) mod off_thread;
 pub(crate) mod registry;
 pub(crate) mod running;
+mod service;
 pub(crate) mod slots;
 mod throttle;
 

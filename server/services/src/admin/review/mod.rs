@@ -28,20 +28,22 @@ impl ReviewService {
     }
 }
 
-#[tonic::async_trait]
-impl Review for ReviewService {
-    async fn list_review(&self, request: Request<v1::ListReviewRequest>) -> RpcResult<v1::ListReviewResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { pager::list(&self.context, &message).await };
-        handle(&self.context, "Review.ListReview", &metadata, ADMIN_TIMEOUT, work).await
-    }
+crate::service!(
+    #[async_trait]
+    impl Review for ReviewService {
+        async fn list_review(&self, request: Request<v1::ListReviewRequest>) -> RpcResult<v1::ListReviewResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| async move { pager::list(&self.context, &message).await };
+            handle(&self.context, "Review.ListReview", &metadata, ADMIN_TIMEOUT, work).await
+        }
 
-    async fn clear_review(&self, request: Request<v1::ClearReviewRequest>) -> RpcResult<v1::ClearReviewResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { clear(&self.context, &call, message).await };
-        handle(&self.context, "Review.ClearReview", &metadata, ADMIN_TIMEOUT, work).await
+        async fn clear_review(&self, request: Request<v1::ClearReviewRequest>) -> RpcResult<v1::ClearReviewResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { clear(&self.context, &call, message).await };
+            handle(&self.context, "Review.ClearReview", &metadata, ADMIN_TIMEOUT, work).await
+        }
     }
-}
+);
 
 async fn clear(
     context: &ServiceContext,
