@@ -94,6 +94,9 @@ pub struct RocksEngine {
     pub(super) corrupt: Mutex<Option<String>>,
     /// Set by `cancel_background_work`.
     pub(super) cancelled: AtomicBool,
+    /// Counts down to the step that `interrupt_at` has chosen; 0 if there is none.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) steps_left: AtomicU64,
     pub(super) row_cache: RowCache,
     pub(super) shared: Arc<RocksShared>,
 }
@@ -206,7 +209,26 @@ impl RocksEngine {
         }
     }
 
+    /// Makes the `step`-th step from now fail with [`EngineError::Cancelled`], so that a test can crash there. A step
+    /// is a write to RocksDB, or the end of a flush. 0 chooses none.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn interrupt_at(&self, step: u64) {
+        self.steps_left.store(step, Ordering::Relaxed);
+    }
+
+    /// Fails if a test has chosen this step.
+    pub(super) fn begin_step(&self) -> Result<(), EngineError> {
+        #[cfg(any(test, feature = "testing"))]
+        if self.steps_left.load(Ordering::Relaxed) > 0 && self.steps_left.fetch_sub(1, Ordering::Relaxed) == 1 {
+            return Err(EngineError::Cancelled);
+        }
+        Ok(())
+    }
+
     pub(super) fn write_raw(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
+        if !batch.is_empty() {
+            self.begin_step()?;
+        }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.db.write_opt(batch, &options).map_err(|e| self.on_write_error(&e))

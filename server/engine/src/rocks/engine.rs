@@ -81,6 +81,7 @@ impl RocksEngine {
                 self.filter.set_flushed(state);
                 self.filter.set_schemas(schema, self.schema.load().as_deref());
                 drop(writer);
+                self.begin_step()?;
                 self.delete_retired_files(oldest)
             }
             Err(e) => {

@@ -103,6 +103,8 @@ impl RocksEngine {
             poisoned: Mutex::default(),
             corrupt: Mutex::default(),
             cancelled: AtomicBool::new(false),
+            #[cfg(any(test, feature = "testing"))]
+            steps_left: AtomicU64::new(0),
             row_cache: RowCache::new(shared.row_cache().clone()),
             shared: shared.clone(),
         };

@@ -79,6 +79,10 @@ pub struct RocksSettings {
     pub row_cache_bytes: u64,
     /// The tombstones that all reads hold for their current rows.
     pub tombstone_bytes: usize,
+    /// A spill or a seal writes this much at a time. Commits wait for that write.
+    pub slice_bytes: usize,
+    /// Whether RocksDB starts compactions by itself. A simulation starts them, so that its runs can be repeated.
+    pub compacts_automatically: bool,
 }
 
 impl Default for RocksSettings {
@@ -93,6 +97,8 @@ impl Default for RocksSettings {
             block_bytes: 16 << 10,
             row_cache_bytes: 64 << 20,
             tombstone_bytes: 1 << 30,
+            slice_bytes: 256 << 10,
+            compacts_automatically: true,
         }
     }
 }
@@ -110,7 +116,7 @@ pub struct RocksShared {
     settling: (Mutex<i32>, Condvar),
     /// The directories of the open engines.
     claimed: (Mutex<BTreeSet<PathBuf>>, Condvar),
-    settings: RocksSettings,
+    pub(super) settings: RocksSettings,
 }
 
 /// Reserves a directory for one engine, until it is dropped.
@@ -159,6 +165,7 @@ impl RocksShared {
         // The compaction filter must see each row whole and in order.
         options.set_max_subcompactions(1);
         options.set_max_open_files(settings.files_open_max);
+        options.set_disable_auto_compactions(!settings.compacts_automatically);
         options.set_paranoid_checks(true);
         options.set_bytes_per_sync(1 << 20);
         options.set_skip_stats_update_on_db_open(true);

@@ -29,8 +29,6 @@ use tidemark_base::codec::Malformed;
 use tidemark_base::{FamilyId, TimestampRange};
 use tidemark_runtime::mutant;
 
-/// A spill writes this much at a time. Commits wait for that write.
-const SLICE_BYTES: usize = 256 << 10;
 /// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
 const SPILL_FLUSH_DIVISOR: u64 = 6;
 const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
@@ -353,7 +351,9 @@ impl RocksEngine {
             }
             let mut writer = HeadWriter::new(self, *self.series.cycles().end());
             let mut batch = rocksdb::WriteBatch::default();
-            while batch.size_in_bytes() < SLICE_BYTES && take_record(&mut cursor, &mut key, &mut parts)? {
+            while batch.size_in_bytes() < self.shared.settings.slice_bytes
+                && take_record(&mut cursor, &mut key, &mut parts)?
+            {
                 let merged = writer.merge(&mut batch, &key, &parts);
                 merged.map_err(|e| self.corruption(format!("{e}: series record {key:02x?}")))?;
             }

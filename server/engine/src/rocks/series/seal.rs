@@ -30,9 +30,8 @@ use tidemark_base::TableSchema;
 use tidemark_base::codec::Malformed;
 use tidemark_runtime::{CoverageMark, Yielder, failpoint, mark, mutant};
 
-/// A slice ends after reading or writing this much. Commits wait for its write, and sweeps for all of it.
+/// A slice ends after reading this much, even if it has little to write. Sweeps wait for all of it.
 const SLICE_READ_BYTES: usize = 4 << 20;
-const SLICE_WRITE_BYTES: usize = 256 << 10;
 
 /// A larger record of an unfinished time block is sealed as a part instead of being carried over.
 const CARRIED_BYTES_MAX: usize = 64 << 10;
@@ -260,7 +259,7 @@ impl<'a> Sealer<'a> {
         // On saturated cores a seal that yields gets a fifth of one, which may never catch up.
         let may_yield = !self.plan.is_overdue && engine.sealing_backlog_bytes() == 0;
         while read < SLICE_READ_BYTES
-            && self.batch.size_in_bytes() < SLICE_WRITE_BYTES
+            && self.batch.size_in_bytes() < engine.shared.settings.slice_bytes
             && self.records_left > 0
             && take_record(&mut heads, &mut key, &mut parts)?
         {

@@ -41,6 +41,11 @@ impl RocksFactory {
         })
     }
 
+    /// The tablet's engine, if it is open.
+    pub fn engine(&self, tablet: TabletId) -> Option<Arc<RocksEngine>> {
+        self.engines.lock().live.get(&tablet)?.0.upgrade()
+    }
+
     fn slots(&self, tablet: TabletId) -> Slots {
         Slots::of(self.root.join(tablet.to_string()))
     }
@@ -123,12 +128,7 @@ impl EngineFactory for RocksFactory {
     }
 
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
-        let source = self
-            .engines
-            .lock()
-            .live
-            .get(&parent)
-            .and_then(|(engine, _)| engine.upgrade());
+        let source = self.engine(parent);
         let source = source.ok_or_else(|| EngineError::Io(format!("{parent} is not open")))?;
         self.slots(child).create_from(|dir| source.checkpoint(dir))
     }
