@@ -43,14 +43,6 @@ impl CoverageMark {
     /// All marks.
     pub const ALL: &[CoverageMark] = CoverageMark::VARIANTS;
 
-    /// True for the events of series storage, which the in-memory engine does not have.
-    pub fn needs_rocksdb(self) -> bool {
-        matches!(
-            self,
-            Self::SealSuspended | Self::UnfinishedSealFound | Self::PartitionDropped
-        )
-    }
-
     /// The name in reports.
     pub fn name(self) -> &'static str {
         self.into()

@@ -62,7 +62,7 @@ impl Binaries {
                 let key = ((*package).to_owned(), target.map(str::to_owned));
                 self.tests.get(&key)
             }
-            Runner::Seeds { .. } => self.simulation.as_ref(),
+            Runner::Scenario { .. } => self.simulation.as_ref(),
             Runner::Servers { .. } => self.nemesis.as_ref(),
         }
     }
@@ -177,7 +177,15 @@ mod tests {
             (Some("/t/engine-conformance"), Some("/r/engine"))
         );
         assert!(binaries.program(&test(None)).is_some() && binaries.program(&test(Some("other"))).is_none());
-        assert!(binaries.program(&Runner::Seeds { first: 1, count: 1 }).is_some());
+        assert!(
+            binaries
+                .program(&Runner::Scenario {
+                    name: "x",
+                    first: 1,
+                    count: 1
+                })
+                .is_some()
+        );
         let servers = Runner::Servers {
             profile: "kill",
             seed: 1,

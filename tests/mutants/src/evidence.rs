@@ -43,8 +43,10 @@ pub enum Runner {
         /// The test's full path.
         name: &'static str,
     },
-    /// Simulation seeds, run in order until one fails.
-    Seeds {
+    /// A scenario of the simulation, with one seed after another until it fails.
+    Scenario {
+        /// Its name.
+        name: &'static str,
         /// The first seed.
         first: u64,
         /// The maximum number of seeds.
@@ -83,7 +85,8 @@ impl Runner {
                     None => format!("{package} {name}"),
                 }
             }
-            Runner::Seeds { first, count } => format!("seeds {first} to {}", first + count - 1),
+            Runner::Scenario { name, first, count: 1 } => format!("{name}, seed {first}"),
+            Runner::Scenario { name, .. } => (*name).to_owned(),
             Runner::Servers { profile, seed, count } => format!("{profile}, seed {seed}, {count} steps"),
         }
     }
@@ -121,10 +124,13 @@ const fn file(
     }
 }
 
-/// Simulation seeds starting at `first`, which is known to detect the mutant. The following seeds are tried when a code
-/// change has altered that seed's schedule.
-const fn seeds(first: u64, expected: &'static [&'static str]) -> Evidence {
-    let runner = Runner::Seeds { first, count: SEEDS };
+/// A named scenario, which forces the situation in which the bug can show.
+const fn scenario(name: &'static str, expected: &'static [&'static str]) -> Evidence {
+    let runner = Runner::Scenario {
+        name,
+        first: 1,
+        count: SEEDS,
+    };
     Evidence {
         layer: Layer::Simulation,
         runner,
@@ -142,9 +148,8 @@ const fn servers(profile: &'static str, seed: u64, count: u64, expected: &'stati
     }
 }
 
-/// The most seeds to try. A run ends at the first detection, so only a miss pays for all of them. The rarest symptom,
-/// that of `increment-twice`, needs a lost response to an increment.
-const SEEDS: u64 = 60;
+/// The most seeds to try, because some symptoms also need a certain timing. A run ends at the first detection.
+const SEEDS: u64 = 20;
 const CONSENSUS: &str = "tidemark-consensus";
 const ENGINE: &str = "tidemark-engine";
 const TABLET: &str = "tidemark-tablet";
@@ -228,7 +233,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         Mutant::ExpiredWriteCommitted => vec![file(
             Layer::Groups,
             TABLET,
-            "all",
+            "tablets",
             "deadlines::no_write_commits_after_its_deadline",
             &["a write was committed after its deadline"],
         )],
@@ -251,8 +256,8 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                 &["was reported durable without a sync"],
             ),
             // The usual symptom is a gap in the log, where a crash lost a frame that later frames follow.
-            seeds(
-                3,
+            scenario(
+                "power-loss",
                 &[
                     "log corrupt",
                     "the Raft log of this node is gone",
@@ -269,7 +274,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                 &["was reported durable without a sync"],
             ),
             // Frames written after the lost vote survive, which leaves a gap in the log.
-            seeds(14, &["log corrupt", "election safety"]),
+            scenario("power-loss", &["log corrupt", "election safety"]),
         ],
         Mutant::FailedSyncTrusted => vec![
             rules(
@@ -277,7 +282,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                 "log::file_tests::a_failed_sync_poisons_the_store_permanently",
                 &["Err(LogError::Poisoned(_))"],
             ),
-            seeds(14, &["log corrupt", "committed on a quorum", "O6"]),
+            scenario("failing-disks", &["log corrupt", "committed on a quorum", "O6"]),
         ],
         Mutant::TornTailTrusted => vec![rules(
             CONSENSUS,
@@ -287,7 +292,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::ReadNotConfirmed => vec![file(
             Layer::Groups,
             CONSENSUS,
-            "all",
+            "groups",
             "cluster::a_partitioned_old_leader_serves_no_linearizable_read",
             &["unwrap_err"],
         )],
@@ -299,14 +304,14 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::FloorIgnored => vec![file(
             Layer::Groups,
             CONSENSUS,
-            "all",
+            "groups",
             "moves::a_replica_that_moved_away_and_back_elects_no_stale_voter",
             &["a stale voter was elected"],
         )],
         Mutant::FollowerFinishesSplit => vec![file(
             Layer::Groups,
             TABLET,
-            "all",
+            "tablets",
             "split::a_leader_whose_apply_stalls_serves_no_stale_read",
             &["the children may serve while the parent still does"],
         )],
@@ -314,16 +319,16 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
             file(
                 Layer::Groups,
                 TABLET,
-                "all",
+                "tablets",
                 "cluster::a_leader_without_a_quorum_acknowledges_no_write",
                 &["a write that no quorum has was acknowledged"],
             ),
-            seeds(3, &["O6", "linearizable"]),
+            scenario("partitions", &["O6", "linearizable"]),
         ],
         Mutant::SnapshotWithoutMembership => vec![file(
             Layer::Groups,
             CONSENSUS,
-            "all",
+            "groups",
             "cluster::a_follower_behind_a_purged_log_gets_a_snapshot_with_its_membership",
             &["right: [n1, n2, n3]"],
         )],
@@ -344,12 +349,12 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 "ties::the_greater_region_wins_whichever_comes_first",
                 &["written in the order [2, 1]"],
             ),
-            seeds(4, &["O5 converged"]),
+            scenario("split-with-backlog", &["O5 converged"]),
         ],
         Mutant::TombstoneDroppedEarly | Mutant::CompactionRestamps => {
             vec![
                 file(Layer::Rules, ENGINE, "conformance", NEUTRAL, SHOWN),
-                seeds(1, &[STATE, WATERMARK, "O5", "O6", "O8"]),
+                scenario("split-with-backlog", &[STATE, WATERMARK, "O5", "O6", "O8"]),
             ]
         }
         Mutant::DeleteOvertakesPut => vec![
@@ -358,7 +363,7 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::a_delete_hides_an_older_put_that_comes_behind_it",
                 &["a put came back that a newer delete covers"],
             ),
-            seeds(4, &[STATE, WATERMARK, "O5"]),
+            scenario("split-with-backlog", &[STATE, WATERMARK, "O5"]),
         ],
         Mutant::RowNotNormalised => vec![
             rules(
@@ -366,7 +371,7 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
                 "propose::validate::tests::two_values_at_one_coordinate_of_a_row_mutation_become_the_later_one",
                 &["one commit timestamp cannot order two values (R5)"],
             ),
-            seeds(1, &["two values with the same commit timestamp"]),
+            scenario("power-loss", &["two values with the same commit timestamp"]),
         ],
         Mutant::DroppedFamilyReturns => vec![rules(
             CATALOG,
@@ -378,12 +383,12 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
             file(
                 Layer::Groups,
                 TABLET,
-                "all",
+                "tablets",
                 "cluster::conditional_writes_are_decided_once",
                 &["each request ID counts once"],
             ),
             // The counter shows a value that no operation wrote. Other findings may precede this one in the report.
-            seeds(27, &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
+            scenario("lost-responses", &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
         ],
         _ => Vec::new(),
     }
@@ -421,11 +426,11 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
             file(
                 Layer::Groups,
                 REPLICATION,
-                "all",
+                "regions",
                 "copy::a_row_and_a_value_larger_than_an_entry_batch_are_copied",
                 &["a complete region lacks cells"],
             ),
-            seeds(1, &[RESYNC, "O5"]),
+            scenario("late-link", &[RESYNC, "O5"]),
         ],
         Mutant::PurgedDeleteForgotten => vec![
             rules(
@@ -433,7 +438,7 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::sync::a_resync_keeps_deletes_merges_new_writes_and_salvages_the_rest",
                 &["the visible cells of east and west"],
             ),
-            seeds(49_071, &[RESYNC]),
+            scenario("relink", &[RESYNC]),
         ],
         Mutant::RelayedCellTrusted => vec![rules(
             TABLET,
@@ -459,14 +464,14 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::a_full_quarantine_parks_the_stream",
                 &["a rejected batch does not advance the cursor"],
             ),
-            seeds(93, &[WATERMARK, "O5", "O6"]),
+            scenario("slow-peer", &[WATERMARK, "O5", "O6"]),
         ],
         Mutant::HlcNotMerged => vec![
             rules(TABLET, KEPT, &["R7"]),
             file(
                 Layer::Groups,
                 TABLET,
-                "all",
+                "tablets",
                 "cluster::an_idle_tablet_closes_timestamps_and_applies_remote_rows",
                 // The replica's own check notices the clock that stays behind (INV-86).
                 &["the group stopped before the proposal completed"],
@@ -477,11 +482,11 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
             file(
                 Layer::Groups,
                 REPLICATION,
-                "all",
+                "regions",
                 "convergence::three_regions_in_a_mesh_ship_each_write_once_over_each_link",
                 &["ships what was written there, once"],
             ),
-            seeds(1, &[FEED, "O13"]),
+            scenario("power-loss", &[FEED, "O13"]),
         ],
         Mutant::QuarantineNotCounted => vec![
             rules(
@@ -489,7 +494,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
                 &["quarantined rows are not complete"],
             ),
-            seeds(49_077, &[WATERMARK]),
+            scenario("slow-peer", &[WATERMARK]),
         ],
         Mutant::RowCutInTheMiddle => vec![
             rules(
@@ -497,7 +502,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 "tests::operations::a_row_mutation_never_spans_feed_records",
                 &["a record for each batch"],
             ),
-            seeds(1, &[FEED, "O12"]),
+            scenario("power-loss", &[FEED, "O12"]),
         ],
         Mutant::PausedStreamRetried => vec![rules(
             REPLICATION,
@@ -507,7 +512,7 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::QueueStuckOnBadRecord => vec![file(
             Layer::Groups,
             REPLICATION,
-            "all",
+            "regions",
             "receiving::an_unreadable_record_is_quarantined_once_and_the_rest_is_applied",
             &["one of its records is unreadable"],
         )],
@@ -602,12 +607,12 @@ fn witness_and_history_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::ReleasedTermArmed => rules(CATALOG, RELEASE, &["a released term was armed again"]),
         Mutant::PromotionIgnoresRelease => rules(CATALOG, RELEASE, &["promoted after its release"]),
         Mutant::WindowIgnoresEpochs => rules(TABLET, WINDOW, &["an entry in the window may be purged"]),
-        Mutant::LeaseCheckedOnce => seeds(1_000_003, &["INV-113"]),
-        Mutant::ClaimSkipsWait => seeds(1_000_001, &["INV-113"]),
-        Mutant::TermClosedAlone => seeds(1_000_001, &["INV-113", "INV-114"]),
-        Mutant::StandbyLagIgnored => seeds(1_000_007, &["INV-115"]),
-        Mutant::WindowStartIgnored => seeds(1_000_000, &["INV-116"]),
-        Mutant::AsOfIgnoresPeers => seeds(1_000_005, &["INV-116"]),
+        Mutant::LeaseCheckedOnce => scenario("owner-stalled", &["INV-113"]),
+        Mutant::ClaimSkipsWait => scenario("owner-isolated", &["INV-113"]),
+        Mutant::TermClosedAlone => scenario("owner-isolated", &["INV-113", "INV-114"]),
+        Mutant::StandbyLagIgnored => scenario("standby-lagging", &["INV-115"]),
+        Mutant::WindowStartIgnored => scenario("owner-killed", &["INV-116"]),
+        Mutant::AsOfIgnoresPeers => scenario("link-cut-one-way", &["INV-116"]),
         _ => return Vec::new(),
     }]
 }
@@ -617,7 +622,7 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
     const SEAL: &str = "rocks::series::tests::a_seal_encodes_finished_blocks_and_carries_the_current_one";
     const JOURNAL: &str = "rocks::series::head::tests::a_restart_rebuilds_the_head_from_the_journal";
     const RECORD: &str = "rocks::series::head::tests::a_copy_reads_a_partition_only_after_a_change";
-    match mutant {
+    let mut tests = match mutant {
         Mutant::SealSkipsDirectory => vec![
             rules(ENGINE, SEAL, &["the seal changed the entries"]),
             servers("kill", 1, 1, &[ACKNOWLEDGED]),
@@ -646,8 +651,11 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
             "rocks::series::expiry::tests::a_changed_ttl_expires_nothing_until_it_is_flushed",
             &["an unflushed TTL took effect"],
         )],
-        _ => Vec::new(),
-    }
+        _ => return Vec::new(),
+    };
+    let symptoms = &["wrong readings", "the incremental backup lacks", STATE, WATERMARK];
+    tests.insert(1, scenario("series-crashes", symptoms));
+    tests
 }
 
 fn upgrades(mutant: Mutant) -> Vec<Evidence> {

@@ -48,17 +48,21 @@ pub fn run(
             let reproducer = *runner;
             Ok(RunResult { verdict, reproducer })
         }
-        Runner::Seeds { first, count } => {
+        Runner::Scenario { name, first, count } => {
             let mut result = RunResult {
                 verdict: Verdict::Inconclusive("there is no seed".to_owned()),
                 reproducer: *runner,
             };
             for seed in first..first + count {
-                let arguments = ["--here".to_owned(), "--seed".to_owned(), seed.to_string()];
+                let arguments = ["--here", "--scenario", name, "--seed", &seed.to_string()].map(str::to_owned);
                 let (termination, output) = process(program, &arguments, mutant, dir)?;
                 let verdict = verdict::from_seed(&termination, &output);
                 if verdict != Verdict::Passed {
-                    result.reproducer = Runner::Seeds { first: seed, count: 1 };
+                    result.reproducer = Runner::Scenario {
+                        name,
+                        first: seed,
+                        count: 1,
+                    };
                 } else if matches!(result.verdict, Verdict::Failed(_)) {
                     // An unexpected failure explains a miss better than a later seed that passes.
                     continue;

@@ -2,10 +2,10 @@
 
 use crate::control::{Control, Stage};
 use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
+use crate::scenario::Scenario;
 use crate::site::{NODES, REGIONS, Site, address};
-use crate::sync::{self, Story};
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, counter_family, own_table, rows};
-use crate::{dr, failover, rng, time, topology};
+use crate::{dr, failover, rng, sync, time, topology};
 use futures::future::try_join_all;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,12 +69,9 @@ fn table_specs(region: usize) -> [TableSpec; 2] {
 }
 
 /// Creates the tables and links, and waits until their sync rounds have ended.
-pub(crate) async fn setup(
-    seed: u64,
-    regions: usize,
-    story: Option<&Story>,
-    owned: Option<&dr::Story>,
-) -> turmoil::Result {
+pub(crate) async fn setup(scenario: &Scenario) -> turmoil::Result {
+    let (seed, regions) = (scenario.shape.seed, scenario.shape.regions);
+    let (story, owned) = (scenario.sync.as_ref(), scenario.dr.as_ref());
     let clients = connect_all("setup", regions).await;
     let create = async |(region, client): (usize, &Client)| {
         let admin = client.admin();
@@ -166,16 +163,21 @@ where
     }
 }
 
-/// Adds a family to the shared table in one region during the faults and writes to it there. The first rows usually
-/// overtake the schema change, and wait in quarantine.
+/// The region in which [`change_schema`] adds its family.
+pub(crate) fn altered_region(seed: u64, regions: usize) -> usize {
+    rng::stream(seed, "altered region").random_range(0..regions)
+}
+
+/// Adds a family to the shared table in one region during the faults and writes to it there. If a peer is slow, the
+/// first rows overtake the schema change, and wait in quarantine.
 pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmoil::Result {
     control.reached(Stage::Begin).await;
     control.join();
     let mut rng = rng::stream(seed, "schema");
-    let first = rng.random_range(0..regions);
+    let first = altered_region(seed, regions);
     tokio::time::sleep(Duration::from_millis(rng.random_range(200..3_000))).await;
     let clients = connect_all("schema", regions).await;
-    add_family(&clients[first]).await?;
+    add_family(&clients[first]).await;
     let table = clients[first].table(SHARED);
     let id = u64::MAX / 2;
     for n in 0..10 {
@@ -203,29 +205,36 @@ pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmo
     Ok(())
 }
 
-/// Adds the family if it is missing. A response can be lost, so success is checked by reading the schema.
-async fn add_family(client: &Client) -> turmoil::Result {
+/// Returns as soon as the client's region has the family, while the command may still wait for the peers.
+async fn add_family(client: &Client) {
     let admin = client.admin();
+    let mut command: Option<tokio::task::JoinHandle<_>> = None;
     loop {
         if let Ok(table) = admin.get_table(SHARED).await
             && table.families.iter().any(|family| family.name == LATER_FAMILY)
         {
-            return Ok(());
+            return;
         }
-        let change = TableChange::default().add_families([Family::new(LATER_FAMILY)]);
-        if let Err(error) = admin.alter_table(SHARED, change).await {
-            tracing::debug!(%error, "retrying");
+        if command.as_ref().is_none_or(|command| command.is_finished()) {
+            let (admin, change) = (
+                client.admin(),
+                TableChange::default().add_families([Family::new(LATER_FAMILY)]),
+            );
+            command = Some(tokio::task::spawn_local(async move {
+                admin.alter_table(SHARED, change).await
+            }));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE / 10).await;
     }
 }
 
 /// Waits for the regions to converge, then records each region's final state.
-pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
+pub async fn audit(scenario: &Scenario, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
+    let (seed, regions) = (scenario.shape.seed, scenario.shape.regions);
     while control.clients() > 0 {
         tokio::time::sleep(PAUSE).await;
     }
-    topology::await_settled(seed, &sites, &control).await;
+    topology::await_settled(scenario.changes_nodes(), &sites, &control).await;
     let schedule = Schedule::of(seed, regions);
     while !schedule.is_applied(&sites) {
         control.awaits("a tablet has not applied the last TTLs and limits".to_owned());
@@ -265,7 +274,7 @@ pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<S
         });
     }
     count_links(&mut finals, &sites, &control).await;
-    topology::await_healthy(seed, &clients, &control).await;
+    topology::await_healthy(&scenario.shape, &clients, &control).await;
     control.trace.event("audit", format!("{finals:?}").as_bytes());
     control.finish(finals, rows);
     control.enter(Stage::End);

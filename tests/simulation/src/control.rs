@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{Phase, PhaseName, Record};
 use tidemark_checkers::{FinalState, Recorder};
+use tidemark_runtime::{CoverageMark, coverage};
 use tokio::sync::{RwLock, watch};
 
 /// The stage of a run.
@@ -204,6 +205,14 @@ impl Control {
     /// Counts a coverage mark, if it was hit.
     pub fn mark(&self, name: &'static str, is_hit: bool) {
         *self.counts.lock().marks.entry(name).or_default() += u64::from(is_hit);
+    }
+
+    /// Whether the run or a node has hit the coverage mark.
+    pub fn has_mark(&self, name: &str) -> bool {
+        match CoverageMark::ALL.iter().find(|mark| mark.name() == name) {
+            Some(mark) => coverage::count(*mark) > 0,
+            None => self.counts.lock().marks.get(name).is_some_and(|count| *count > 0),
+        }
     }
 
     /// The coverage marks so far.

@@ -92,6 +92,19 @@ impl Faults {
         self.begun = Some(now);
     }
 
+    /// Adds these faults again, with times that are relative to `now`.
+    pub fn repeat(&mut self, faults: &[Planned], now: Duration) {
+        let offset = now - self.begun.unwrap_or(now);
+        for planned in faults {
+            self.plan.push(Planned {
+                id: format!("{} again at {offset:?}", planned.id),
+                from: planned.from + offset,
+                until: planned.until + offset,
+                ..planned.clone()
+            });
+        }
+    }
+
     /// The observed effect of a fault.
     pub fn effect(&self, id: &str) -> Option<&String> {
         self.effects.get(id)

@@ -1,9 +1,10 @@
 //! Deterministic simulation of two or three regions on one thread.
 //!
-//! The real node, client and replication code runs on simulated time, randomness, network and disks. The seed
-//! determines the workload, the faults and every delay, so a failing run can be replayed with one command.
+//! The real node, client and replication code runs on simulated time, randomness, network and disks. A scenario and a
+//! seed determine the workload, the faults and every delay, so a failing run can be replayed with one command.
 //!
 //! ```text
+//! scenario    what a run does: named ones force rare events, random ones follow from the seed
 //! run         the driver: setup, faults, heal, liveness, audit
 //! plan        derives the faults from the seed; `faults` injects them
 //! workload    client operations, recorded as a history; `conflicts` adds colliding writes, `lag` polls watermarks
@@ -13,11 +14,12 @@
 //! dr          a table whose owner and mode an operator changes, by switchover and by force
 //! topology    lost disks, joins, drains, splits and damaged replicas, and the state in which a region must end
 //! epilogue    wiping, rollback and cloning of a region, after the audit
-//! protected   seeds of their own for a table with a witness and with history
+//! series      a table on RocksDB, whose nodes crash in spills, seals and flushes
+//! protected   runs of their own for a table with a witness and with history
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
 //! time, rng   simulated clocks and random number streams
 //! network     turmoil connections with latency, partitions and held messages
-//! disk        Raft log files with a simulated page cache; `storage` adds in-memory engines
+//! disk        Raft log files with a simulated page cache; `storage` adds the engines
 //! invariants  safety checks during the run; `verify` runs the history checkers after it
 //! logs        captures each node's log
 //! watchdog    CPU-based timeout of a seed's process
@@ -47,6 +49,8 @@ pub mod protected;
 pub mod retention;
 pub mod rng;
 pub mod run;
+pub mod scenario;
+mod series;
 pub mod site;
 pub mod storage;
 pub mod sync;

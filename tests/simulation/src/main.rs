@@ -3,21 +3,26 @@
 mod os;
 
 use clap::Parser;
+use clap::builder::PossibleValuesParser;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tidemark_simulation::run::{Options, Outcome, marks, run};
+use tidemark_simulation::run::{Options, Outcome, kinds, marks, run};
+use tidemark_simulation::scenario::{self, RANDOM, RANDOM_WITNESS, Scenario};
 use tidemark_simulation::watchdog::Watchdog;
-use tidemark_simulation::{dr, epilogue, logs, panics, plan, protected, rng, sync, topology};
+use tidemark_simulation::{logs, panics, protected, rng};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
 
-/// A batch of at least this many seeds must hit every coverage mark and every kind of fault.
+/// A batch of at least this many random runs must hit every coverage mark and every kind of fault.
 const ALL_FROM_SEEDS: u64 = 40;
+
+/// Stands for all named scenarios.
+const NAMED: &str = "named";
 
 /// Refers to the running binary even if a build replaces the file during the batch.
 const THIS_PROGRAM: &str = "/proc/self/exe";
@@ -25,7 +30,11 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 /// Simulates two or three regions of three nodes under faults, deterministically from a seed.
 #[derive(Clone, Debug, Parser)]
 struct Args {
-    /// The first seed. Those from 1000000 to 1999999 test automatic failover and history.
+    /// What to run. The random ones take their faults from the seed, and `named` stands for all the others.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', default_value = RANDOM)]
+    #[arg(value_parser = scenario_names())]
+    scenario: Vec<String>,
+    /// The first seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// The number of consecutive seeds.
@@ -34,13 +43,10 @@ struct Args {
     /// Keep running further seeds for this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// Run these seeds first, and the others only until every kind of fault and every coverage mark has occurred.
-    #[arg(long, value_name = "SEED,...", value_delimiter = ',')]
-    cover: Vec<u64>,
     /// The number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: u64,
-    /// Simulated seconds during which faults are injected.
+    /// Simulated seconds during which the scenario `random` injects faults.
     #[arg(long, default_value_t = 8)]
     fault_seconds: u64,
     /// A client's longest pause between operations. Longer pauses use less CPU and let Raft groups quiesce.
@@ -60,8 +66,16 @@ struct Args {
     here: bool,
 }
 
+fn scenario_names() -> PossibleValuesParser {
+    PossibleValuesParser::new([RANDOM, RANDOM_WITNESS, NAMED].into_iter().chain(scenario::names()))
+}
+
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let mut args = Args::parse();
+    if args.scenario.iter().any(|name| name == NAMED) {
+        args.scenario.retain(|name| name != NAMED);
+        args.scenario.extend(scenario::names().map(str::to_owned));
+    }
     if args.here {
         return here(&args);
     }
@@ -82,17 +96,18 @@ fn here(args: &Args) -> ExitCode {
         .init();
     panics::watch();
     tidemark_runtime::blocking::use_single_thread();
+    let seed = args.seed;
+    let scenario = Scenario::new(&args.scenario[0], seed, Duration::from_secs(args.fault_seconds));
+    let scenario = scenario.expect("the parser accepts only known names");
+    let scenario = if args.calm { scenario.without_faults() } else { scenario };
     let options = Options {
-        seed: args.seed,
-        faults: Duration::from_secs(args.fault_seconds),
         pause_ms_max: args.pause_ms_max,
-        calm: args.calm,
         history: args.history.clone(),
     };
     // Use a new thread, so that the hash keys of all its maps come from the seed.
     let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
-        os::simulate(rng::stream(options.seed, "operating system"));
-        let mut outcome = run(&options);
+        os::simulate(rng::stream(seed, "operating system"));
+        let mut outcome = run(scenario, &options);
         outcome.cpu_ms = os::cpu_ms();
         println!(
             "{}",
@@ -142,51 +157,41 @@ impl Runner {
     }
 
     fn run(&self) -> ExitCode {
-        let (cover, next) = (&self.args.cover, AtomicUsize::new(0));
-        self.run_each(|| cover.get(next.fetch_add(1, Ordering::Relaxed)).copied());
-        self.run_each(|| {
-            let seed = std::iter::from_fn(|| self.take()).find(|seed| !cover.contains(seed));
-            seed.filter(|_| cover.is_empty() || !self.has_covered_all())
+        std::thread::scope(|scope| {
+            for _ in 0..self.args.jobs.max(1) {
+                scope.spawn(|| {
+                    while let Some((scenario, seed)) = self.take() {
+                        self.one(scenario, seed);
+                    }
+                });
+            }
         });
         self.report()
     }
 
-    fn run_each(&self, take: impl Fn() -> Option<u64> + Sync) {
-        std::thread::scope(|scope| {
-            for _ in 0..self.args.jobs.max(1) {
-                scope.spawn(|| std::iter::from_fn(&take).for_each(|seed| self.one(seed)));
-            }
-        });
-    }
-
-    /// The kinds of fault and the coverage marks of the batch's seeds.
+    /// The kinds of fault and the coverage marks of a large batch. Each run of a named scenario checks its own.
     fn to_cover(&self) -> (Vec<&'static str>, Vec<&'static str>) {
-        if protected::SEEDS.contains(&self.args.seed) {
-            return (protected::NAMES.to_vec(), protected::MARKS.to_vec());
+        match &self.args.scenario[..] {
+            [only] if only == RANDOM => (kinds().collect(), marks().collect()),
+            [only] if only == RANDOM_WITNESS => (protected::NAMES.to_vec(), protected::MARKS.to_vec()),
+            _ => (Vec::new(), Vec::new()),
         }
-        (kinds().collect(), marks().collect())
     }
 
-    fn has_covered_all(&self) -> bool {
-        let totals = self.totals.lock().expect("no thread panics while holding the lock");
-        let has = |counts: &BTreeMap<String, u64>, name: &str| counts.get(name).is_some_and(|count| *count > 0);
-        let (kinds, marks) = self.to_cover();
-        kinds.iter().all(|kind| has(&totals.kinds, kind)) && marks.iter().all(|mark| has(&totals.marks, mark))
+    /// The next run. Every scenario runs with one seed before any runs with the next.
+    fn take(&self) -> Option<(&str, u64)> {
+        let (run, count) = (
+            self.next.fetch_add(1, Ordering::Relaxed),
+            self.args.scenario.len() as u64,
+        );
+        let (scenario, nth_seed) = (&self.args.scenario[(run % count) as usize], run / count);
+        let is_in_time = self.began.elapsed().as_secs() / 60 < self.args.minutes.unwrap_or(0);
+        (nth_seed < self.args.seeds || is_in_time).then(|| (scenario.as_str(), self.args.seed.wrapping_add(nth_seed)))
     }
 
-    fn take(&self) -> Option<u64> {
-        let n = self.next.fetch_add(1, Ordering::Relaxed);
-        let in_time = self
-            .args
-            .minutes
-            .map(|minutes| self.began.elapsed() < Duration::from_secs(60 * minutes));
-        let more = n < self.args.seeds || in_time.unwrap_or(false);
-        more.then(|| self.args.seed.wrapping_add(n))
-    }
-
-    fn one(&self, seed: u64) {
+    fn one(&self, scenario: &str, seed: u64) {
         let began = Instant::now();
-        let ended = self.child(seed);
+        let ended = self.child(scenario, seed);
         let mut totals = self.totals.lock().expect("no thread panics while holding the lock");
         totals.seeds += 1;
         let failure = match &ended {
@@ -200,7 +205,8 @@ impl Runner {
                 add(&mut totals.marks, &outcome.marks);
                 add(&mut totals.kinds, &outcome.kinds);
                 println!(
-                    "seed {seed}: {} trace {} operations {}/{} faults {} simulated {:.1} s cpu {:.1} s wall {:.1} s",
+                    "{scenario} seed {seed}: {} trace {} operations {}/{} faults {} \
+                     simulated {:.1} s cpu {:.1} s wall {:.1} s",
                     if outcome.failure.is_empty() { "ok" } else { "FAILED" },
                     outcome.trace,
                     outcome.succeeded,
@@ -210,7 +216,7 @@ impl Runner {
                     outcome.cpu_ms as f64 / 1e3,
                     began.elapsed().as_secs_f64(),
                 );
-                if self.args.seeds == 1 && self.args.minutes.is_none() {
+                if self.args.seeds == 1 && self.args.scenario.len() == 1 && self.args.minutes.is_none() {
                     println!("{}", serde_json::to_string_pretty(outcome).unwrap_or_default());
                 }
                 outcome.failure.clone()
@@ -219,23 +225,29 @@ impl Runner {
         };
         if !failure.is_empty() {
             self.failed.store(true, Ordering::Relaxed);
-            println!("seed {seed} FAILED: {failure}\n  again: {}", self.replay_command(seed));
-            totals.failures.push(format!("{seed}: {failure}"));
+            println!(
+                "{scenario} seed {seed} FAILED: {failure}\n  again: {}",
+                self.replay_command(scenario, seed)
+            );
+            totals.failures.push(format!("{scenario} seed {seed}: {failure}"));
         }
     }
 
     /// The command that replays a seed.
-    fn replay_command(&self, seed: u64) -> String {
+    fn replay_command(&self, scenario: &str, seed: u64) -> String {
         let calm = if self.args.calm { " --calm" } else { "" };
         format!(
-            "./x simulate --seed {seed} --fault-seconds {} --pause-ms-max {}{calm}",
+            "./x simulate --scenario {scenario} --seed {seed} --fault-seconds {} --pause-ms-max {}{calm}",
             self.args.fault_seconds, self.args.pause_ms_max
         )
     }
 
-    fn child(&self, seed: u64) -> Result<Outcome, String> {
+    fn child(&self, scenario: &str, seed: u64) -> Result<Outcome, String> {
         let mut command = Command::new(THIS_PROGRAM);
-        command.arg("--here").arg("--seed").arg(seed.to_string());
+        command
+            .args(["--here", "--scenario", scenario])
+            .arg("--seed")
+            .arg(seed.to_string());
         command.arg("--fault-seconds").arg(self.args.fault_seconds.to_string());
         command.arg("--pause-ms-max").arg(self.args.pause_ms_max.to_string());
         if self.args.calm {
@@ -271,8 +283,8 @@ impl Runner {
     fn report(&self) -> ExitCode {
         let totals = self.totals.lock().expect("no thread panics while holding the lock");
         println!(
-            "{} seeds ({} of three regions), {} failed; {} of {} operations succeeded, {} faults; \
-             {:.2} simulated hours; {:.1} s of CPU, {:.2} a seed; {:.1} s",
+            "{} runs ({} of three regions), {} failed; {} of {} operations succeeded, {} faults; \
+             {:.2} simulated hours; {:.1} s of CPU, {:.2} a run; {:.1} s",
             totals.seeds,
             totals.of_three_regions,
             totals.failures.len(),
@@ -290,7 +302,7 @@ impl Runner {
         let (kinds, marks) = self.to_cover();
         let kinds = missing("fault", kinds, &totals.kinds);
         let marks = missing("mark", marks, &totals.marks);
-        let must_cover = totals.seeds >= ALL_FROM_SEEDS || !self.args.cover.is_empty();
+        let must_cover = totals.seeds >= ALL_FROM_SEEDS;
         if must_cover && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
             println!("FAILED: marks that never fired: {marks:?}; faults that had no effect anywhere: {kinds:?}");
             return ExitCode::FAILURE;
@@ -300,16 +312,6 @@ impl Runner {
         }
         ExitCode::SUCCESS
     }
-}
-
-/// The kinds of fault, and the stories and epilogues.
-fn kinds() -> impl Iterator<Item = &'static str> {
-    plan::KIND_NAMES
-        .into_iter()
-        .chain(epilogue::NAMES)
-        .chain(sync::NAMES)
-        .chain(dr::NAMES)
-        .chain(topology::NAMES)
 }
 
 fn add(totals: &mut BTreeMap<String, u64>, more: &BTreeMap<String, u64>) {

@@ -5,10 +5,10 @@
 
 mod disaster;
 
-pub use disaster::{Disaster, DisasterKind};
+pub use disaster::{Disaster, DisasterKind, JUMP_MICROS};
 
 use crate::rng;
-use crate::site::{self, NODES, REGIONS, name, names, region_of};
+use crate::site::{NODES, REGIONS, name, names, region_of};
 use crate::workload::{ADMIN_HOST, clients};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -266,11 +266,11 @@ impl Kind {
 const MARGIN: Duration = Duration::from_millis(1_500);
 
 /// Derives a plan of the given length. Only a disaster may last longer.
-pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
+pub fn plan(seed: u64, regions: usize, lasting: Duration) -> Vec<Planned> {
     let mut rng = rng::stream(seed, "plan");
     let wanted = rng.random_range(4..=10);
     let mut plan: Vec<Planned> = Vec::new();
-    let disaster = Disaster::of(seed);
+    let disaster = Disaster::of(seed, regions);
     let spared = disaster.as_ref().and_then(|disaster| disaster.spared);
     plan.extend(disaster.map(|disaster| Planned {
         id: format!("f1 {} {}", disaster.name(), disaster.target()),
@@ -284,7 +284,7 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
         if plan.len() >= wanted {
             break;
         }
-        let kind = kind(&mut rng, site::regions(seed), &plan);
+        let kind = kind(&mut rng, regions, &plan);
         let failing = FAILING[rng.random_range(0..FAILING.len())];
         let from = Duration::from_millis(rng.random_range(0..lasting.as_millis() as u64 * 3 / 4));
         let until = (from + Duration::from_millis(rng.random_range(kind.lasts()))).min(lasting);
@@ -306,11 +306,11 @@ pub fn plan(seed: u64, lasting: Duration) -> Vec<Planned> {
 }
 
 /// Derives a few crashes and network faults for the resync of an epilogue.
-pub fn during_resync(seed: u64) -> Vec<Planned> {
+pub fn during_resync(seed: u64, regions: usize) -> Vec<Planned> {
     let mut rng = rng::stream(seed, "resync plan");
     let mut plan = Vec::new();
     for n in 1..=4 {
-        let kind = kind(&mut rng, site::regions(seed), &plan);
+        let kind = kind(&mut rng, regions, &plan);
         let from = Duration::from_millis(rng.random_range(0..2_500));
         let until = from + Duration::from_millis(rng.random_range(200..2_000));
         // The epilogue's clients are not on the hosts to which responses get lost.
@@ -423,11 +423,14 @@ mod tests {
 
     #[test]
     fn a_seed_has_one_plan_and_all_kinds_come_up() {
-        assert_eq!(plan(7, LASTING), plan(7, LASTING));
+        assert_eq!(plan(7, 2, LASTING), plan(7, 2, LASTING));
         let mut words = BTreeSet::new();
         for seed in 0..200 {
-            let plan = plan(seed, LASTING);
-            assert!(plan.len() >= 3 || Disaster::of(seed).is_some(), "seed {seed}: {plan:?}");
+            let plan = plan(seed, 2, LASTING);
+            assert!(
+                plan.len() >= 3 || Disaster::of(seed, 2).is_some(),
+                "seed {seed}: {plan:?}"
+            );
             words.extend(plan.iter().map(|planned| planned.kind.name()));
             assert!(plan.iter().all(|planned| planned.until <= LASTING));
         }
@@ -438,7 +441,7 @@ mod tests {
     fn faults_overlap_and_no_two_share_a_link() {
         let (mut overlapping, mut links) = (0, 0);
         for seed in 0..200 {
-            let plan = plan(seed, LASTING);
+            let plan = plan(seed, 2, LASTING);
             for (at, one) in plan.iter().enumerate() {
                 for other in &plan[at + 1..] {
                     if one.until <= other.from || other.until <= one.from {

@@ -194,7 +194,13 @@ pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result
     let operate = async |(region, client): (usize, &Client)| {
         for (at, family) in &schedule.changes[region] {
             tokio::time::sleep((began + *at).saturating_sub(time::elapsed())).await;
-            set(client, &clients, family, &control).await;
+            let change = set(client, &clients, family, &control);
+            if family.name == BACKFILL {
+                let worker = Worker::new(seed, region, CLIENT + (regions + region) as u64, control.clone());
+                futures::future::join(change, backfill_early(worker)).await;
+            } else {
+                change.await;
+            }
         }
     };
     futures::future::join_all(clients.iter().enumerate().map(operate)).await;
@@ -221,6 +227,14 @@ pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result
     futures::future::join_all((0..regions).map(backfill)).await;
     control.leave();
     Ok(())
+}
+
+/// Tries to backfill while the TTL is being raised, so that some attempts come before the peers know of that.
+async fn backfill_early(mut worker: Worker) {
+    let end = time::elapsed() + Duration::from_secs(3);
+    while time::elapsed() < end && !(worker.is_connected().await && worker.backfill(BACKFILL_DAYS).await) {
+        tokio::time::sleep(PAUSE / 20).await;
+    }
 }
 
 async fn has(client: &Client, wanted: &Family) -> bool {

@@ -5,6 +5,8 @@ use crate::failover::check::{FAILED_OVER, STAYED_DELETED};
 use crate::faults::{EFFECT_TIMEOUT, Faults};
 use crate::invariants::{self, Invariants};
 use crate::plan::{self, Planned};
+use crate::scenario::Scenario;
+use crate::series::{self, Crashes};
 use crate::site::{NODES, REGIONS, SPARE, Shape, Site};
 use crate::sync::Ledger;
 use crate::topology::{self, Topology};
@@ -18,6 +20,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{Mark as MarkRecord, Record, Run};
@@ -32,6 +35,8 @@ pub(crate) const TICK: Duration = Duration::from_millis(2);
 pub(crate) const CHECK_INTERVAL: u64 = 10;
 /// Timeout of the setup.
 const SETUP_LIMIT: Duration = Duration::from_secs(60);
+/// A scenario's faults are not repeated after this long.
+const REPEAT_LIMIT: Duration = Duration::from_secs(120);
 /// Each region must serve requests within this time after the heal. It covers detecting broken connections (five
 /// seconds), elections and leader discovery.
 pub(crate) const SERVE_LIMIT: Duration = Duration::from_secs(30);
@@ -43,14 +48,8 @@ pub(crate) const AUDIT_LIMIT: Duration = Duration::from_secs(90);
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed.
-    pub seed: u64,
-    /// How long faults are injected.
-    pub faults: Duration,
     /// A client's longest pause between operations, in milliseconds.
     pub pause_ms_max: u64,
-    /// Disables faults, for measurements and debugging.
-    pub calm: bool,
     /// Where the history goes.
     pub history: Option<PathBuf>,
 }
@@ -101,12 +100,24 @@ impl Outcome {
     }
 }
 
-/// The coverage marks that a large batch of seeds must hit.
+/// The kinds of fault, stories and epilogues that a large batch of random runs must have.
+pub fn kinds() -> impl Iterator<Item = &'static str> {
+    plan::KIND_NAMES
+        .into_iter()
+        .chain(epilogue::NAMES)
+        .chain(sync::NAMES)
+        .chain(dr::NAMES)
+        .chain(topology::NAMES)
+}
+
+/// The coverage marks that it must hit.
 pub fn marks() -> impl Iterator<Item = &'static str> {
     CoverageMark::ALL
         .iter()
-        .filter(|mark| !mark.needs_rocksdb())
+        // Only the nemesis arms that failpoint.
+        .filter(|mark| **mark != CoverageMark::SealSuspended)
         .map(|mark| mark.name())
+        .filter(|name| !series::marks().contains(name))
         .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
         .chain(retention::MARKS)
         .chain(sync::MARKS)
@@ -136,56 +147,56 @@ impl Write for Buffer {
     }
 }
 
-/// Runs a seed.
-pub fn run(options: &Options) -> Outcome {
-    if protected::SEEDS.contains(&options.seed) {
-        return protected::run(options.seed);
-    }
-    let history_file = options.history.as_ref().and_then(|path| std::path::absolute(path).ok());
-    let buffer = Buffer::default();
-    let trace = Trace::new();
-    let control = Control::new(Recorder::new(buffer.clone()), trace.clone());
-    let shape = Shape::of(options.seed);
-    let mut plan = if options.calm {
-        Vec::new()
-    } else {
-        plan::plan(options.seed, options.faults)
-    };
-    let topology = Topology::of(options.seed, &plan);
-    plan.extend(topology.faults.iter().filter(|_| !options.calm).cloned());
+/// Runs a scenario.
+pub fn run(scenario: Scenario, options: &Options) -> Outcome {
+    let (scenario, trace) = (Rc::new(scenario), Trace::new());
     let mut outcome = Outcome {
-        seed: options.seed,
-        regions: shape.regions,
+        seed: scenario.shape.seed,
+        regions: scenario.shape.regions,
         ..Outcome::default()
     };
-    let ledger = Ledger::of(options.seed, verify::clock_margin(&shape, &plan), &trace);
-    let owned = dr::Ledger::of(options.seed, &plan, &trace);
-    plan.extend(owned.as_ref().and_then(|owned| owned.story.partition.clone()));
-    let driven = drive(
-        options,
-        &shape,
-        (&plan, &topology),
-        &control,
-        (ledger.clone(), owned.clone()),
-        &mut outcome,
-    );
-    let stories = topology
-        .names
-        .iter()
-        .chain(owned.as_ref().map(|owned| &owned.story.name));
-    outcome.kinds.extend(stories.map(|name| ((*name).to_owned(), 1)));
+    let ran = if scenario.protected.is_empty() {
+        run_with_history(&scenario, options, &trace, &mut outcome)
+    } else {
+        protected::run(&scenario, &trace, &mut outcome)
+    };
+    outcome
+        .kinds
+        .extend(scenario.stories().into_iter().map(|name| (name.to_owned(), 1)));
+    if let Err(error) = ran.and_then(|()| check_required(&scenario, &outcome)) {
+        outcome.failure = format!("{error:#}");
+    }
+    let (hash, events) = trace.sum();
+    outcome.trace = format!("{hash:016x}");
+    outcome.events = events;
+    outcome.simulated_ms = crate::time::elapsed().as_millis() as u64;
+    outcome
+}
+
+fn check_required(scenario: &Scenario, outcome: &Outcome) -> Result<()> {
+    let mut missing = scenario.required.clone();
+    missing.retain(|name| !outcome.marks.contains_key(*name) && !outcome.kinds.contains_key(*name));
+    ensure!(missing.is_empty(), "the scenario did not force {missing:?}");
+    Ok(())
+}
+
+fn run_with_history(scenario: &Rc<Scenario>, options: &Options, trace: &Trace, outcome: &mut Outcome) -> Result<()> {
+    let history_file = options.history.as_ref().and_then(|path| std::path::absolute(path).ok());
+    let buffer = Buffer::default();
+    let control = Control::new(Recorder::new(buffer.clone()), trace.clone());
+    let ledger = Ledger::of(scenario, verify::clock_margin(&scenario.shape, &scenario.plan()), trace);
+    let owned = dr::Ledger::of(scenario, trace);
+    let driven = drive(scenario, options, &control, (ledger.clone(), owned.clone()), outcome);
     control
         .marks()
         .into_iter()
         .for_each(|(name, count)| outcome.add_mark(name, count));
     if let Some(ledger) = &ledger {
-        outcome.kinds.insert(ledger.story.name.to_owned(), 1);
         ledger
             .marks()
             .into_iter()
             .for_each(|(name, count)| outcome.add_mark(name, count));
     }
-    outcome.simulated_ms = crate::time::elapsed().as_millis() as u64;
     (outcome.asked, outcome.succeeded) = control.totals();
     for mark in CoverageMark::ALL {
         let count = tidemark_runtime::coverage::count(*mark);
@@ -198,13 +209,8 @@ pub fn run(options: &Options) -> Outcome {
     }
     let driven = driven.and_then(|logs| {
         verify::close(&control)?;
-        verify::verify(&shape, &plan, &buffer.bytes(), &logs, &control, &mut outcome)
+        verify::verify(scenario, &buffer.bytes(), &logs, &control, outcome)
     });
-    let (hash, events) = trace.sum();
-    (outcome.trace, outcome.events) = (format!("{hash:016x}"), events);
-    if let Err(error) = driven {
-        outcome.failure = format!("{error:#}");
-    }
     if let Some(path) = &history_file {
         save(path, &buffer.bytes());
         if let Some(ledger) = &ledger {
@@ -214,7 +220,7 @@ pub fn run(options: &Options) -> Outcome {
             save(Path::new(&format!("{}.owned", path.display())), &owned.history());
         }
     }
-    outcome
+    driven
 }
 
 fn save(path: &Path, history: &[u8]) {
@@ -273,8 +279,8 @@ async fn join_tasks(tasks: Vec<Task>) -> turmoil::Result {
 }
 
 /// The client tasks of a region.
-fn clients(options: &Options, region: usize, regions: usize, control: &Control) -> Vec<Task> {
-    let (seed, pause_ms_max) = (options.seed, options.pause_ms_max);
+fn clients(options: &Options, shape: &Shape, region: usize, control: &Control) -> Vec<Task> {
+    let (seed, regions, pause_ms_max) = (shape.seed, shape.regions, options.pause_ms_max);
     let workers =
         (0..workload::CLIENTS).map(|number| workload::run(seed, region, number, pause_ms_max, control.clone()));
     let mut tasks: Vec<Task> = workers.map(|worker| Box::pin(worker) as Task).collect();
@@ -285,27 +291,35 @@ fn clients(options: &Options, region: usize, regions: usize, control: &Control) 
 
 /// The tasks that use all regions: setup, the schema changes, the failover client, the stories and the audit.
 async fn admin_tasks(
-    seed: u64,
-    regions: usize,
+    scenario: Rc<Scenario>,
     control: Control,
     sites: Vec<Arc<Site>>,
     (ledger, owned): Ledgers,
-    topology: Topology,
+    crashes: Crashes,
 ) -> turmoil::Result {
-    let story = ledger.as_ref().map(|ledger| &*ledger.story);
-    audit::setup(seed, regions, story, owned.as_ref().map(|owned| &*owned.story)).await?;
+    let (seed, regions) = (scenario.shape.seed, scenario.shape.regions);
+    audit::setup(&scenario).await?;
     control.enter(Stage::Begin);
-    let changes = topology::run(topology, regions, control.clone(), sites.clone());
+    let mut tasks: Vec<Task> = Vec::new();
+    if scenario.shape.uses_rocksdb {
+        tasks.push(Box::pin(series::run(seed, control.clone(), sites.clone(), crashes)));
+    }
+    let client = failover::run(scenario.preferred_region(), regions, control.clone());
+    let changes = topology::run(scenario.topology.clone(), regions, control.clone(), sites.clone());
     let owners = owned.map(|owned| Box::pin(dr::run(owned, control.clone(), sites.clone())) as Task);
     let end = control.clone();
     let audit = async move {
         end.reached(Stage::Quiet).await;
-        audit::audit(seed, regions, end, sites).await
+        audit::audit(&scenario, end, sites).await
     };
-    let client = failover::run(seed, regions, control.clone());
     let retention = retention::run(seed, regions, control.clone());
     let schema = audit::change_schema(seed, regions, control.clone());
-    let mut tasks: Vec<Task> = vec![Box::pin(schema), Box::pin(retention), Box::pin(client), Box::pin(audit)];
+    tasks.extend([
+        Box::pin(schema) as Task,
+        Box::pin(retention),
+        Box::pin(client),
+        Box::pin(audit),
+    ]);
     tasks.push(Box::pin(changes));
     tasks.extend(owners);
     tasks.extend(ledger.map(|ledger| Box::pin(sync::run(ledger, control)) as Task));
@@ -314,39 +328,38 @@ async fn admin_tasks(
 
 /// Returns the logs up to the end of the audit.
 fn drive(
+    scenario: &Rc<Scenario>,
     options: &Options,
-    shape: &Shape,
-    (plan, topology): (&[Planned], &Topology),
     control: &Control,
     (ledger, owned): Ledgers,
     outcome: &mut Outcome,
 ) -> Result<Vec<NodeLog>> {
-    let (seed, regions) = (options.seed, shape.regions);
+    let (shape, plan) = (&scenario.shape, &scenario.plan());
+    let (seed, regions) = (shape.seed, shape.regions);
     let _directory = enter_new_directory()?;
-    let sites = sites(shape, topology, &control.trace);
+    let sites = sites(shape, &scenario.topology, &control.trace);
     control.recorder.write(&Record::Run(Run {
         format: tidemark_checkers::history::FORMAT,
         name: "simulation".into(),
         seed,
         regions: REGIONS[..regions].iter().map(|name| (*name).to_owned()).collect(),
         tables: audit::tables(seed, regions),
-        command: format!("./x simulate --seed {seed}"),
+        command: format!("./x simulate --scenario {} --seed {seed}", scenario.name),
     }));
     control.recorder.write(&Record::Retention(retention::first_limit()));
     let mut sim = build_simulation(shape, &sites);
-    sim.client(
-        workload::ADMIN_HOST,
-        admin_tasks(
-            seed,
-            regions,
-            control.clone(),
-            sites.clone(),
-            (ledger.clone(), owned.clone()),
-            topology.clone(),
-        ),
+    let crashes = Crashes::default();
+    let ledgers = (ledger.clone(), owned.clone());
+    let admin = admin_tasks(
+        scenario.clone(),
+        control.clone(),
+        sites.clone(),
+        ledgers,
+        crashes.clone(),
     );
+    sim.client(workload::ADMIN_HOST, admin);
     for region in 0..regions {
-        let tasks = clients(options, region, regions, control);
+        let tasks = clients(options, shape, region, control);
         sim.client(workload::clients(region), join_tasks(tasks));
     }
     let mut driver = Driver {
@@ -356,14 +369,15 @@ fn drive(
         invariants: Invariants::new(sites.clone(), control.clone(), owned),
         sites,
         regions,
+        crashes,
         steps: 0,
     };
-    let driven = driver.all(options, outcome);
+    let driven = driver.all(scenario, outcome);
     outcome.invariant_counts = driver.invariants.counts();
     outcome.faults = driver.faults.report(&control.recorder);
     outcome.kinds = driver.faults.kinds();
     let outages = [driver.faults.outages(), control.losses()].concat();
-    let preferred = failover::preferred_region(seed);
+    let preferred = scenario.preferred_region();
     let live = failover::check::liveness(&control.puts(), &outages, regions, preferred, driver.sim.elapsed());
     if let (Err(first), Err(second)) = (&driven, &live) {
         return Err(anyhow!("{first:#}; also {second:#}"));
@@ -372,9 +386,8 @@ fn drive(
     outcome.add_mark(FAILED_OVER, live?);
     check_effects(plan, &driver.faults)?;
     let logs = logs::captured();
-    let played = epilogue::play(seed, &mut driver.sim, &driver.sites, control, ledger)?;
+    epilogue::play(scenario, &mut driver.sim, &driver.sites, control, ledger)?;
     verify::no_false_alarm(&logs::captured())?;
-    outcome.kinds.extend(played.map(|name| (name.to_owned(), 1)));
     Ok(logs)
 }
 
@@ -433,17 +446,16 @@ struct Driver<'a> {
     invariants: Invariants,
     sites: Vec<Arc<Site>>,
     regions: usize,
+    crashes: Crashes,
     steps: u64,
 }
 
 impl Driver<'_> {
-    fn all(&mut self, options: &Options, outcome: &mut Outcome) -> Result<()> {
+    fn all(&mut self, scenario: &Scenario, outcome: &mut Outcome) -> Result<()> {
         let control = self.control;
         self.until(SETUP_LIMIT, "the regions to begin", |_| control.stage() >= Stage::Begin)?;
         self.faults.begin(self.sim.elapsed());
-        self.run_for(options.faults, |_| false)?;
-        // Wait for faults whose effect has not been observed yet; `check_effects` fails the run if it never is.
-        self.run_for(2 * EFFECT_TIMEOUT, |driver| driver.faults.all_done())?;
+        self.inject_faults(scenario)?;
         self.faults.heal(&mut self.sim);
         control.enter(Stage::Healed);
         let healed = self.sim.elapsed();
@@ -466,6 +478,20 @@ impl Driver<'_> {
         self.until(AUDIT_LIMIT, "the audit", |_| control.stage() == Stage::End)?;
         outcome.audited_ms = (self.sim.elapsed() - quiet).as_millis() as u64;
         self.invariants.final_check()
+    }
+
+    /// Plays the faults, and repeats them until the scenario has the marks that it awaits.
+    fn inject_faults(&mut self, scenario: &Scenario) -> Result<()> {
+        let limit = self.sim.elapsed() + REPEAT_LIMIT;
+        loop {
+            self.run_for(scenario.fault_time, |_| false)?;
+            // Wait for faults whose effect has not been observed yet; `check_effects` fails the run if it never is.
+            self.run_for(2 * EFFECT_TIMEOUT, |driver| driver.faults.all_done())?;
+            if scenario.awaited.iter().all(|mark| self.control.has_mark(mark)) || self.sim.elapsed() > limit {
+                return Ok(());
+            }
+            self.faults.repeat(&scenario.faults, self.sim.elapsed());
+        }
     }
 
     fn run_for(&mut self, at_most: Duration, enough: impl Fn(&Self) -> bool) -> Result<()> {
@@ -495,6 +521,7 @@ impl Driver<'_> {
         let now = self.sim.elapsed();
         step_hosts(&mut self.sim)?;
         self.faults.step(&mut self.sim);
+        self.crashes.execute(&mut self.sim, self.control)?;
         if self.steps.is_multiple_of(CHECK_INTERVAL) {
             for site in &self.sites {
                 if let Some(why) = site.rejected() {

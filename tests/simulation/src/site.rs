@@ -7,7 +7,6 @@ pub use service::{Request, Startup};
 use crate::disk::SimulatedDisk;
 use crate::logs;
 use crate::network::{PORT, SimulatedNetwork};
-use crate::plan::{Disaster, DisasterKind};
 use crate::rng;
 use crate::storage::{SimulatedEngines, SimulatedStorage};
 use crate::time::SiteClock;
@@ -42,8 +41,6 @@ pub const STABLE_FOR: Duration = Duration::from_secs(1);
 /// The size of each node's disk. It is small so that leaked space shows.
 const DISK_BYTES: u64 = 64 << 20;
 
-/// One seed in this many has three regions, which costs 50% more to simulate.
-const THREE_REGIONS_EVERY: u32 = 4;
 /// A quarantine limit that the workload exceeds, so that batches are rejected. An entry counts as 1 KiB.
 const SMALL_QUARANTINE_BYTES: u64 = 3 << 10;
 /// The smallest shipping batch size, so that a backlog needs several batches.
@@ -52,7 +49,7 @@ const SMALL_BATCH_BYTES: usize = 4 << 10;
 const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
 const SCRUB_SLICE_BYTES: u64 = 16 << 10;
 
-/// The settings that the seed chooses for all nodes.
+/// The settings of all nodes.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// The run's seed.
@@ -81,6 +78,8 @@ pub struct Shape {
     pub scrubs: bool,
     /// What makes tablets split by themselves, if anything does.
     pub auto_split: Option<AutoSplit>,
+    /// Tablets use the production engine. Faults of engines, and copies of nodes, need the one in memory.
+    pub uses_rocksdb: bool,
 }
 
 /// A threshold that the workload exceeds.
@@ -99,16 +98,14 @@ const SKEW_MAX_MS: u64 = MAX_SKEW_MS * 2 / 5;
 pub const WAN_MS_MAX: u64 = 80;
 
 impl Shape {
-    /// Derives the settings from a seed.
+    /// Derives the settings from a seed. A scenario then changes those that it depends on.
     pub fn of(seed: u64) -> Shape {
         let mut rng = rng::stream(seed, "shape");
         // Often keep few entries, so that logs are purged constantly and lagging followers need snapshots.
         let lag_entries_below = if rng.random_bool(0.5) { 40 } else { 200 };
-        let (mut cluster, has_story) = (rng::stream(seed, "cluster"), crate::topology::story(seed).is_some());
-        let auto_splits = [AutoSplit::Size, AutoSplit::Load];
-        let mut shape = Shape {
+        Shape {
             seed,
-            regions: regions(seed),
+            regions: 2,
             flush_bytes: rng.random_range(2..40) << 10,
             lag_entries: rng.random_range(8..lag_entries_below),
             segment_bytes: rng::stream(seed, "segments").random_range(2..20) << 10,
@@ -121,19 +118,11 @@ impl Shape {
             small_quarantine: rng.random_bool(0.25),
             quiesces_quickly: rng::stream(seed, "rest").random_bool(0.5),
             skew: Duration::from_millis(if rng.random_bool(0.4) { SKEW_MAX_MS } else { 0 }),
-            dead_node_timeout: Duration::from_millis(cluster.random_range(2_000..4_000)),
-            // Only the scrub finds damage that no read meets.
-            scrubs: cluster.random_bool(0.25) || has_story,
-            auto_split: auto_splits
-                .get(cluster.random_range(0..6))
-                .copied()
-                .filter(|_| has_story),
-        };
-        // A wrong clock purges rows only if GC runs while it is wrong.
-        if Disaster::of(seed).is_some_and(|disaster| matches!(disaster.kind, DisasterKind::ClockJump { .. })) {
-            shape.gc_interval_ms = shape.gc_interval_ms.min(3_000);
+            dead_node_timeout: Duration::from_millis(rng.random_range(2_000..4_000)),
+            scrubs: false,
+            auto_split: None,
+            uses_rocksdb: false,
         }
-        shape
     }
 
     /// The size of a copy's entry batches. A copy takes several, so that it can resume between them.
@@ -158,15 +147,6 @@ impl Shape {
     }
 }
 
-/// How many regions a seed has.
-pub fn regions(seed: u64) -> usize {
-    if rng::stream(seed, "regions").random_ratio(1, THREE_REGIONS_EVERY) {
-        REGIONS.len()
-    } else {
-        REGIONS.len() - 1
-    }
-}
-
 /// The host that the seed's story replaces, drains or relieves.
 pub fn replaced_host(seed: u64) -> u64 {
     rng::stream(seed, "replaced host").random_range(1..=NODES)
@@ -184,7 +164,7 @@ pub struct Site {
     pub clock: SiteClock,
     /// Its disk and engines.
     pub storage: SimulatedStorage,
-    shape: Shape,
+    pub(crate) shape: Shape,
     /// Ends the host names of all nodes of its cluster. It is empty except in a copy.
     suffix: &'static str,
     data_dir: PathBuf,
@@ -290,6 +270,7 @@ impl Site {
             storage: SimulatedStorage {
                 disk: SimulatedDisk::new(&name, rng, DISK_BYTES, trace.clone()),
                 engines: SimulatedEngines::default(),
+                rocks: shape.uses_rocksdb.then(Arc::default),
                 segment_bytes: shape.segment_bytes,
             },
             shape: shape.clone(),
@@ -413,7 +394,8 @@ impl Site {
         bounds.planner.down_node_timeout = STABLE_FOR;
         bounds.planner.stable_for = STABLE_FOR;
         if self.shape.scrubs {
-            (bounds.scrub.interval, bounds.scrub.slice_bytes) = (SCRUB_INTERVAL, SCRUB_SLICE_BYTES);
+            bounds.scrub.interval = SCRUB_INTERVAL;
+            bounds.scrub.slice_bytes = SCRUB_SLICE_BYTES;
         }
         match self.shape.auto_split {
             Some(AutoSplit::Size) => bounds.split.size_bytes = self.shape.split_bytes(),

@@ -9,12 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
 use tidemark_consensus::{FileLogOptions, LogDisk, LogWriter};
-use tidemark_engine::{Engine, EngineError, Maintenance, MemoryEngine, OnVerified};
+use tidemark_engine::{Engine, EngineError, Maintenance, MemoryEngine, OnVerified, RocksSettings, RocksShared};
 use tidemark_node::env::{Space, Storage};
 use tidemark_node::identity::DataDir;
 use tidemark_node::settings::Settings;
 use tidemark_runtime::SharedClock;
-use tidemark_tablet::{EngineFactory, MemoryFactory, Note};
+use tidemark_tablet::{EngineFactory, MemoryFactory, Note, RocksFactory};
+
+/// About one record, so that a spill or a seal has many steps between which a node can crash.
+const SLICE_BYTES: usize = 64;
 
 /// A node's storage. Clones share it.
 #[derive(Clone)]
@@ -23,8 +26,25 @@ pub struct SimulatedStorage {
     pub disk: SimulatedDisk,
     /// The tablets' engines. A reopened engine returns to its last flush.
     pub engines: SimulatedEngines,
+    /// Set if the node uses RocksDB instead. It holds the factory of the node's last start.
+    pub rocks: Option<Arc<Mutex<Option<Arc<RocksFactory>>>>>,
     /// The log segment size, far below a real server's so that segments are constantly sealed, rewritten and removed.
     pub segment_bytes: u64,
+}
+
+impl SimulatedStorage {
+    /// The factory of a node that uses RocksDB and has started.
+    pub fn rocks(&self) -> Option<Arc<RocksFactory>> {
+        self.rocks.as_ref()?.lock().clone()
+    }
+
+    /// The tablets that have files.
+    pub fn tablets(&self) -> Result<BTreeSet<TabletId>> {
+        match self.rocks() {
+            Some(factory) => Ok(factory.stored()?),
+            None => Ok(self.engines.inner.lock().open.clone()),
+        }
+    }
 }
 
 impl Storage for SimulatedStorage {
@@ -44,8 +64,19 @@ impl Storage for SimulatedStorage {
         }
     }
 
-    fn engines(&self, _settings: &Settings, _data: &DataDir, _clock: &SharedClock) -> Result<Arc<dyn EngineFactory>> {
-        Ok(Arc::new(self.engines.clone()))
+    fn engines(&self, _settings: &Settings, data: &DataDir, clock: &SharedClock) -> Result<Arc<dyn EngineFactory>> {
+        let Some(rocks) = &self.rocks else {
+            return Ok(Arc::new(self.engines.clone()));
+        };
+        // No memtable fills up, so RocksDB's threads work only while the simulation waits for them.
+        let shared = RocksShared::new(RocksSettings {
+            compacts_automatically: false,
+            slice_bytes: SLICE_BYTES,
+            ..RocksSettings::default()
+        })?;
+        let factory = Arc::new(RocksFactory::new(data.join("tablets"), shared, clock.clone())?);
+        *rocks.lock() = Some(factory.clone());
+        Ok(factory)
     }
 
     fn space(&self, _path: &Path) -> Option<Space> {
@@ -127,11 +158,6 @@ impl SimulatedEngines {
     pub fn is_damaged(&self, tablet: TabletId) -> bool {
         let engine = self.memory.engine(tablet);
         engine.is_some_and(|engine| engine.verify_files(0, &mut |_| true).is_err())
-    }
-
-    /// The tablets that have files.
-    pub fn tablets(&self) -> BTreeSet<TabletId> {
-        self.inner.lock().open.clone()
     }
 
     /// Tablets that were opened again after a failed write.

@@ -3,8 +3,8 @@
 use crate::control::Control;
 use crate::plan::{self, Kind, Planned};
 use crate::run::{AUDIT_LIMIT, Outcome, SERVE_LIMIT};
+use crate::scenario::Scenario;
 use crate::site::Shape;
-use crate::sync::Story;
 use crate::{failover, retention, workload};
 use anyhow::{Result, anyhow, bail, ensure};
 use std::collections::BTreeMap;
@@ -40,13 +40,13 @@ const INJECTED: &str = "injected checksum mismatch";
 
 /// Checks the history and the regions' final states.
 pub(crate) fn verify(
-    shape: &Shape,
-    faults: &[Planned],
+    scenario: &Scenario,
     history: &[u8],
     logs: &[NodeLog],
     control: &Control,
     outcome: &mut Outcome,
 ) -> Result<()> {
+    let (shape, faults) = (&scenario.shape, &scenario.plan());
     let history = History::read(history);
     let clock_margin = clock_margin(shape, faults);
     let plan = Plan {
@@ -61,7 +61,7 @@ pub(crate) fn verify(
         links_counted: true,
         serve_within: SERVE_LIMIT.as_nanos() as u64,
         converge_within: AUDIT_LIMIT.as_nanos() as u64,
-        errors_allowed: errors_allowed(shape.seed, faults),
+        errors_allowed: errors_allowed(scenario),
         // User data must never appear in a log.
         secrets: vec![workload::PRIVATE.to_owned()],
         logs_needed: true,
@@ -76,7 +76,7 @@ pub(crate) fn verify(
         outcome.add_mark(name, count);
     }
     ensure!(report.passed(), "{report}");
-    let preferred = failover::preferred_region(shape.seed);
+    let preferred = scenario.preferred_region();
     let deleted = failover::check::once(&control.puts(), &control.final_rows(), preferred, clock_margin)?;
     outcome.add_mark(failover::check::STAYED_DELETED, deleted);
     clients_learn(&history)
@@ -105,12 +105,12 @@ fn clients_learn(history: &History) -> Result<()> {
 }
 
 /// The ERROR lines that the planned faults explain. Only the affected node may log them.
-fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
+fn errors_allowed(scenario: &Scenario) -> Vec<AllowedError> {
     let mut allowed = vec![AllowedError::anywhere(INJECTED)];
-    if Story::of(seed).is_some_and(|story| story.expires_a_link()) {
+    if scenario.sync.as_ref().is_some_and(|story| story.expires_a_link()) {
         allowed.extend(EXPIRY_ERRORS.map(AllowedError::anywhere));
     }
-    for planned in faults {
+    for planned in scenario.plan() {
         let (node, lines) = match &planned.kind {
             Kind::FailedSync(node) => (
                 node,

@@ -3,10 +3,10 @@
 use super::late::{self, Promotion};
 use super::{Story, TABLE};
 use crate::control::Control;
-use crate::plan::Planned;
 use crate::retention::{FIRST_LIMIT, VERSIONS, first_limit};
 use crate::run::Buffer;
-use crate::site::{self, REGIONS};
+use crate::scenario::Scenario;
+use crate::site::REGIONS;
 use crate::trace::Trace;
 use crate::workload::{FAMILY, Worker};
 use crate::{sync, time};
@@ -21,8 +21,8 @@ use tidemark_checkers::{History, Recorder};
 use tidemark_client::ReplicationMode;
 use tidemark_tablet::Tablet;
 
-const NOT_PRIMARY: &str = "write rejected by a standby";
-const LATE_LISTED: &str = "late write listed";
+pub(crate) const NOT_PRIMARY: &str = "write rejected by a standby";
+pub(crate) const LATE_LISTED: &str = "late write listed";
 /// The checker's counters that are coverage marks.
 const COUNTED: [&str; 3] = [ownership::HANDED_OVER, ownership::MOVED_COUNTER, ownership::LATE];
 pub(super) const MARKS: [&str; 5] = [NOT_PRIMARY, LATE_LISTED, COUNTED[0], COUNTED[1], COUNTED[2]];
@@ -64,13 +64,13 @@ struct State {
 }
 
 impl Ledger {
-    /// The ledger of a seed that has a story.
-    pub(crate) fn of(seed: u64, plan: &[Planned], trace: &Trace) -> Option<Ledger> {
+    /// The ledger of a scenario that has a story.
+    pub(crate) fn of(scenario: &Scenario, trace: &Trace) -> Option<Ledger> {
         let history = Buffer::default();
         let ledger = Ledger {
-            seed,
-            regions: site::regions(seed),
-            story: Rc::new(Story::of(seed, plan)?),
+            seed: scenario.shape.seed,
+            regions: scenario.shape.regions,
+            story: Rc::new(scenario.dr.clone()?),
             control: Control::new(Recorder::new(history.clone()), trace.clone()),
             history,
             state: Rc::default(),

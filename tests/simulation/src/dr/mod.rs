@@ -7,17 +7,17 @@
 //! late        checks the list of late writes against that history
 //! ```
 //!
-//! The seeds that have this table are those without the table of [`crate::sync`], so they cost about the same.
+//! The random runs that have this table are those without the table of [`crate::sync`], so they cost about the same.
 
 mod late;
 mod ledger;
 mod operator;
 mod story;
 
-pub(crate) use ledger::Ledger;
-pub(crate) use operator::await_owner;
+pub(crate) use ledger::{LATE_LISTED, Ledger, NOT_PRIMARY};
+pub(crate) use operator::{ABORTED, FORCED, MODE_CHANGED, SWITCHED_OVER, await_owner};
 pub use story::NAMES;
-pub(crate) use story::{Story, is_played};
+pub(crate) use story::Story;
 
 use crate::control::{Control, Stage};
 use crate::retention::{FIRST_LIMIT, VERSIONS};

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tidemark_base::Writer;
 use tidemark_client::{Admin, ClientError, ErrorKind, FailoverOptions, Ownership, Reason, ReplicationMode};
 
-const SWITCHED_OVER: &str = "switchover during the faults";
-const ABORTED: &str = "switchover refused or rolled back";
-const MODE_CHANGED: &str = "mode changed";
-const FORCED: &str = "failover from an unreachable owner";
+pub(crate) const SWITCHED_OVER: &str = "switchover during the faults";
+pub(crate) const ABORTED: &str = "switchover refused or rolled back";
+pub(crate) const MODE_CHANGED: &str = "mode changed";
+pub(crate) const FORCED: &str = "failover from an unreachable owner";
 pub(super) const MARKS: [&str; 4] = [SWITCHED_OVER, ABORTED, MODE_CHANGED, FORCED];
 
 /// The operator abandons a mode change after this long.

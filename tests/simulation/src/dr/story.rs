@@ -3,7 +3,8 @@
 //! For a forced failover, a story gives the table to a region that the fault plan takes away.
 
 use crate::plan::{DisasterKind, Failing, Kind, Planned};
-use crate::{rng, site, sync};
+use crate::rng;
+use crate::site::Shape;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::ops::Range;
@@ -65,15 +66,34 @@ struct Outage {
     is_disaster: bool,
 }
 
-/// Whether the seed has a story. Three seeds in seven do.
-pub(crate) fn is_played(seed: u64) -> bool {
-    sync::Story::of(seed).is_none()
-}
-
 impl Story {
-    /// The story of a seed with this fault plan.
-    pub(crate) fn of(seed: u64, plan: &[Planned]) -> Option<Story> {
-        let (rng, regions) = (&mut rng::stream(seed, "dr story"), site::regions(seed));
+    /// Like [`Story::new`], but leaves less to the seed. A failover interrupts no switchover, which could have moved
+    /// the table already. Without a failover, the story begins with a switchover that has too little time, one that has
+    /// enough, and a change of the mode.
+    pub(crate) fn forced(shape: &Shape, plan: &[Planned], mode: ReplicationMode) -> Story {
+        let mut story = Story::new(shape, plan, true);
+        story.mode = mode;
+        match story.steps.iter().position(|step| matches!(step, Step::Failover(_))) {
+            // The wait for the outage stays.
+            Some(failover) => drop(story.steps.drain(..failover - 1)),
+            None => {
+                let pause = Step::Wait(Duration::from_millis(700));
+                let [aborted, completed] = [Duration::from_millis(1), APART].map(|catch_up_timeout| Step::Switchover {
+                    via: story.owner,
+                    by: 1,
+                    catch_up_timeout,
+                    timeout: APART,
+                });
+                let first = [pause, aborted, pause, completed, pause, Step::ChangeMode(story.owner)];
+                story.steps.splice(..0, first);
+            }
+        }
+        story
+    }
+
+    /// A story for this fault plan. The operator forces a failover in a disaster, or in any outage if `is_eager`.
+    pub(crate) fn new(shape: &Shape, plan: &[Planned], is_eager: bool) -> Story {
+        let (rng, regions) = (&mut rng::stream(shape.seed, "dr story"), shape.regions);
         let mut story = Story {
             name: NAMES[0],
             owner: rng.random_range(0..regions),
@@ -87,10 +107,13 @@ impl Story {
         };
         let outages = plan.iter().filter_map(|planned| outage(planned, regions));
         let outage = outages.max_by_key(|outage| (outage.is_disaster, outage.lasts));
-        if let Some(outage) = outage.filter(|outage| outage.is_disaster || rng.random_bool(0.5)) {
-            (story.name, story.owner) = (outage.name, outage.lost);
+        if let Some(outage) = outage.filter(|outage| outage.is_disaster || is_eager) {
+            story.name = outage.name;
+            story.owner = outage.lost;
             story.steps = fail_over(rng, &outage, regions);
-            story.partition = partition(&outage).filter(|_| rng::stream(seed, "dr partition").random_ratio(3, 4));
+            if rng.random_ratio(3, 4) {
+                story.partition = partition(&outage);
+            }
         }
         for _ in 0..STEPS {
             let via = rng.random_range(0..regions);
@@ -106,7 +129,7 @@ impl Story {
             };
             story.steps.extend([Step::Wait(millis(rng, 50..700)), step]);
         }
-        is_played(seed).then_some(story)
+        story
     }
 
     pub(crate) fn forces_a_failover(&self) -> bool {
@@ -169,20 +192,4 @@ fn fail_over(rng: &mut ChaCha8Rng, outage: &Outage, regions: usize) -> Vec<Step>
         Step::Failover(outage.survivor),
     ]);
     steps
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn the_pinned_seeds_cover_every_story_and_both_modes() {
-        let story = |seed| Story::of(seed, &crate::plan::plan(seed, Duration::from_secs(8)));
-        let stories: Vec<Story> = (1..=40).filter_map(story).collect();
-        let names: BTreeSet<&str> = stories.iter().map(|story| story.name).collect();
-        assert_eq!(names, BTreeSet::from(NAMES));
-        let kind = |story: &Story| (story.forces_a_failover(), story.mode.to_string());
-        assert_eq!(stories.iter().map(kind).collect::<BTreeSet<_>>().len(), 4);
-    }
 }

@@ -13,6 +13,7 @@ use crate::faults::Faults;
 use crate::invariants::Invariants;
 use crate::network::{self, PORT};
 use crate::run::CHECK_INTERVAL;
+use crate::scenario::Scenario;
 use crate::site::{REGIONS, Site};
 use crate::sync::Ledger;
 use crate::{rng, time};
@@ -26,7 +27,11 @@ use tidemark_client::{Client, ClientOptions, LinkStatus, RowMutation, StreamStat
 use turmoil::Sim;
 
 /// The names of the epilogues. A large batch of seeds must cover each.
-pub const NAMES: [&str; 4] = ["rollback", "clone", "wipe", "node-loss"];
+pub const NAMES: [&str; 4] = [ROLLBACK, CLONE, WIPE, NODE_LOSS];
+pub(crate) const ROLLBACK: &str = "rollback";
+pub(crate) const CLONE: &str = "clone";
+pub(crate) const WIPE: &str = "wipe";
+pub(crate) const NODE_LOSS: &str = "node-loss";
 /// The time limit of each step.
 const STEP_LIMIT: Duration = Duration::from_secs(40);
 /// The rows that a rollback loses.
@@ -36,22 +41,19 @@ const RESTORED: &str = "restored";
 /// How long a clone gets to do damage, after its writes and again after it disables replication.
 const DAMAGE_TIME: Duration = Duration::from_millis(1_500);
 
-/// Whether the seed's epilogue is a rollback or a wipe.
-pub(crate) fn loses_disks(seed: u64) -> bool {
-    matches!(seed % 7, 0 | 2)
-}
-
-/// Plays the seed's epilogue, if it has one, and returns its name.
+/// Plays the scenario's epilogue, if it has one.
 pub(crate) fn play(
-    seed: u64,
+    scenario: &Scenario,
     sim: &mut Sim<'static>,
     sites: &[Arc<Site>],
     control: &Control,
     ledger: Option<Ledger>,
-) -> Result<Option<&'static str>> {
-    let mut rng = rng::stream(seed, "epilogue");
-    let regions = crate::site::regions(seed);
+) -> Result<()> {
+    let Some(name) = scenario.epilogue else { return Ok(()) };
+    let mut rng = rng::stream(scenario.shape.seed, "epilogue");
+    let regions = scenario.shape.regions;
     let mut epilogue = Epilogue {
+        scenario,
         sim,
         sites,
         copies: Vec::new(),
@@ -63,19 +65,17 @@ pub(crate) fn play(
         faults: None,
         invariants: None,
     };
-    // The modulus is coprime to that of the disasters, so every combination occurs.
-    let (name, played) = match seed % 7 {
-        0 => (NAMES[0], epilogue.rollback(rng.random_bool(0.5))),
-        2 => (NAMES[2], epilogue.wipe()),
-        4 => (NAMES[1], epilogue.start_clone()),
-        6 => (NAMES[3], epilogue.lose_leaders()),
-        _ => return Ok(None),
+    let played = match name {
+        ROLLBACK => epilogue.rollback(rng.random_bool(0.5)),
+        WIPE => epilogue.wipe(),
+        CLONE => epilogue.start_clone(),
+        _ => epilogue.lose_leaders(),
     };
-    played.with_context(|| format!("{name} of {}", REGIONS[epilogue.region]))?;
-    Ok(Some(name))
+    played.with_context(|| format!("{name} of {}", REGIONS[epilogue.region]))
 }
 
 struct Epilogue<'a> {
+    scenario: &'a Scenario,
     sim: &'a mut Sim<'static>,
     sites: &'a [Arc<Site>],
     copies: Vec<Arc<Site>>,

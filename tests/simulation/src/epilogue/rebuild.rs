@@ -4,7 +4,7 @@ use super::Epilogue;
 use crate::audit::{HOME, register_peers, until_done};
 use crate::faults::Faults;
 use crate::invariants::Invariants;
-use crate::site::{REGIONS, Shape};
+use crate::site::REGIONS;
 use crate::sync::{self, Ledger, Step};
 use crate::workload::SHARED;
 use crate::{dr, failover, plan, topology};
@@ -72,12 +72,18 @@ impl Epilogue<'_> {
     pub(super) fn resync(&mut self, restored: Vec<String>) -> Result<()> {
         let (ledger, region) = (self.ledger()?, self.region);
         let survivor = (region + 1 + (ledger.seed / 7) as usize % (self.regions - 1)) % self.regions;
-        let (shape, trace) = (Shape::of(ledger.seed), self.control.trace.clone());
-        let mut faults = Faults::new(self.sites.to_vec(), &shape, plan::during_resync(ledger.seed), trace);
+        let (shape, trace) = (&self.scenario.shape, self.control.trace.clone());
+        let mut faults = Faults::new(
+            self.sites.to_vec(),
+            shape,
+            plan::during_resync(ledger.seed, self.regions),
+            trace,
+        );
         faults.begin(self.sim.elapsed());
         self.faults = Some(faults);
         self.invariants = Some(Invariants::within_regions(self.sites.to_vec()));
         let (sites, control) = (self.sites.to_vec(), self.control.clone());
+        let changes_nodes = self.scenario.changes_nodes();
         self.step("resyncing the region", &[], async move |operator| {
             let operator = sync::Operator::connect(&ledger, operator.control).await;
             let expected = content(&operator, survivor).await;
@@ -108,7 +114,7 @@ impl Epilogue<'_> {
                     return Err(format!("after the resync {} owns {table}", REGIONS[owner]).into());
                 }
             }
-            topology::await_settled(ledger.seed, &sites, &control).await;
+            topology::await_settled(changes_nodes, &sites, &control).await;
             Ok(())
         })
     }

@@ -6,7 +6,6 @@
 pub mod check;
 
 use crate::control::{Control, Stage};
-use crate::plan::Disaster;
 use crate::site::{NODES, REGIONS, address};
 use crate::workload::{ADMIN_HOST, FAMILY, PRIVATE, rows};
 use crate::{network, time};
@@ -33,11 +32,6 @@ const DELETE_AFTER: Duration = Duration::from_millis(800);
 pub fn table_spec() -> TableSpec {
     let family = Family::new(FAMILY).ttl(TTL);
     TableSpec::new(TABLE, [family])
-}
-
-/// The region that the client prefers: the one that a disaster will hit, if there is one.
-pub fn preferred_region(seed: u64) -> usize {
-    Disaster::of(seed).map_or(0, |disaster| disaster.region)
 }
 
 /// A put of one live cell.
@@ -68,9 +62,9 @@ pub(crate) async fn connect(host: &str, preferred: usize, regions: usize) -> Res
 }
 
 /// Runs the client for the duration of the workload.
-pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result {
+pub async fn run(preferred: usize, regions: usize, control: Control) -> turmoil::Result {
     control.join();
-    let client = connect(ADMIN_HOST, preferred_region(seed), regions).await?;
+    let client = connect(ADMIN_HOST, preferred, regions).await?;
     let table = client.table(TABLE);
     let writer = table.writer(WriterOptions::default());
     let mut tasks = Vec::new();

@@ -114,7 +114,7 @@ impl Faults {
     pub(super) fn end_disaster(&self, sim: &mut Sim<'_>, on: &ActiveDisaster) {
         on.killed.iter().for_each(|node| sim.bounce(node.as_str()));
         self.existing(on.disaster.links()).for_each(|(a, b)| sim.release(a, b));
-        if matches!(on.disaster.kind, DisasterKind::ClockJump { .. }) {
+        if on.disaster.is_clock_jump() {
             self.set_clocks(&on.disaster, 0);
         }
     }

@@ -123,7 +123,8 @@ impl CommitTsMonotonic {
         let region = group_key.0;
         let owned = self.owned.as_ref().filter(|_| table == dr::TABLE);
         let recorder = owned.map_or(&self.control.recorder, dr::Ledger::recorder);
-        if table != failover::TABLE && self.recorded.insert((region, seq, xxh3_64(bytes))) {
+        let has_history = table != failover::TABLE && table != crate::series::TABLE;
+        if has_history && self.recorded.insert((region, seq, xxh3_64(bytes))) {
             for decided in decided(REGIONS[region], table, &entry)? {
                 self.control.note_originated(region, u64::from(table == SHARED));
                 recorder.write(&Record::Decided(decided));

@@ -10,7 +10,7 @@ mod election_safety;
 #[cfg(test)]
 mod fake;
 mod owners;
-mod placement;
+pub(crate) mod placement;
 mod state_hash;
 mod watermark_truth;
 

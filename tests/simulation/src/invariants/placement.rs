@@ -19,12 +19,12 @@ use std::sync::Arc;
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::{CatalogView, Operation, TabletRecord};
 
-const MOVED: &str = "replica moved";
-const CATALOG_MOVED: &str = "catalog voter replaced";
-const RESEEDED: &str = "replica reseeded";
-const SPLIT: &str = "tablet split";
-const SPLIT_WITH_BACKLOG: &str = "tablet split with a backlog";
-const SPLIT_IN_ROUND: &str = "tablet split during a sync round";
+pub(crate) const MOVED: &str = "replica moved";
+pub(crate) const CATALOG_MOVED: &str = "catalog voter replaced";
+pub(crate) const RESEEDED: &str = "replica reseeded";
+pub(crate) const SPLIT: &str = "tablet split";
+pub(crate) const SPLIT_WITH_BACKLOG: &str = "tablet split with a backlog";
+pub(crate) const SPLIT_IN_ROUND: &str = "tablet split during a sync round";
 /// The coverage marks that this invariant counts.
 pub const MARKS: [&str; 6] = [
     MOVED,

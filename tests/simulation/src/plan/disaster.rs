@@ -1,15 +1,15 @@
-//! Long faults that take a region out of service without killing it cleanly. A run has at most one.
+//! Long faults that take a region out of service without killing it cleanly. A random run has at most one.
 //!
 //! The kind follows from the seed's remainder instead of a random draw, so any twelve consecutive seeds cover them all.
 
 use crate::rng;
-use crate::site::{self, NODES, REGIONS, name, names};
+use crate::site::{NODES, REGIONS, name, names};
 use crate::workload::{ADMIN_HOST, clients};
 use rand::Rng;
 use std::time::Duration;
 
 /// The size of a clock jump. It exceeds the TTL of the failover client's rows.
-const JUMP: Duration = Duration::from_secs(30 * 24 * 3_600);
+pub const JUMP_MICROS: i64 = 30 * 24 * 3_600 * 1_000_000;
 
 /// A long fault of one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,8 @@ pub struct Disaster {
     pub lasts: Duration,
     /// A region that the run's other faults leave alone, so that clients have somewhere to go.
     pub spared: Option<usize>,
-    regions: usize,
+    /// How many regions the run has.
+    pub regions: usize,
 }
 
 /// What happens in a [`Disaster`].
@@ -55,14 +56,13 @@ pub enum DisasterKind {
 
 impl Disaster {
     /// The disaster of a seed. Half of the seeds have none.
-    pub fn of(seed: u64) -> Option<Disaster> {
+    pub fn of(seed: u64, regions: usize) -> Option<Disaster> {
         let mut rng = rng::stream(seed, "disaster");
-        let regions = site::regions(seed);
         let region = rng.random_range(0..regions);
         // Repeats of a kind alternate between its variants.
         let round = seed / 12;
         let jump = |restart_after, backwards: bool| DisasterKind::ClockJump {
-            micros: JUMP.as_micros() as i64 * if backwards { -1 } else { 1 },
+            micros: JUMP_MICROS * if backwards { -1 } else { 1 },
             restart_after,
             wan_cut: round % 4 >= 2,
         };
@@ -85,6 +85,11 @@ impl Disaster {
             spared: (is_regional && rng.random_ratio(3, 4)).then_some((region + 1) % regions),
             regions,
         })
+    }
+
+    /// Whether it steps clocks.
+    pub fn is_clock_jump(&self) -> bool {
+        matches!(self.kind, DisasterKind::ClockJump { .. })
     }
 
     /// The kind's name.

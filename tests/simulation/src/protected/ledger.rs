@@ -21,12 +21,12 @@ use tidemark_tablet::{FeedEntry, Tablet};
 
 /// What a large batch of seeds must show.
 pub const MARKS: [&str; 6] = [PROMOTED, CLOSED, PAST_DIFFERS, TOO_OLD, PEER_AWAITED, UNDONE];
-const PROMOTED: &str = "standby_promoted";
-const CLOSED: &str = "term_closed";
-const PAST_DIFFERS: &str = "as_of_saw_replaced_cell";
-pub(super) const TOO_OLD: &str = "as_of_before_window";
-pub(super) const PEER_AWAITED: &str = "as_of_lacked_peer";
-pub(super) const UNDONE: &str = "undo_restored_cells";
+pub(crate) const PROMOTED: &str = "standby_promoted";
+pub(crate) const CLOSED: &str = "term_closed";
+pub(crate) const PAST_DIFFERS: &str = "as_of_saw_replaced_cell";
+pub(crate) const TOO_OLD: &str = "as_of_before_window";
+pub(crate) const PEER_AWAITED: &str = "as_of_lacked_peer";
+pub(crate) const UNDONE: &str = "undo_restored_cells";
 /// A lease, and the skew of two clocks.
 const LAG_MARGIN: Duration = Duration::from_millis(3_500);
 /// The rows that are read as of a time.

@@ -1,6 +1,6 @@
-//! The seeds of a table with a witness and with history (R26, R27).
+//! The runs of a table with a witness and with history (R26, R27).
 //!
-//! A failover takes longer than all faults of another seed together. These seeds therefore have two regions, one table
+//! A failover takes longer than all faults of another run together. These runs therefore have two regions, one table
 //! and few operations, on the same nodes, network and disks.
 //!
 //! ```text
@@ -16,31 +16,29 @@ mod story;
 pub(crate) mod witness;
 
 pub use ledger::MARKS;
+pub(crate) use ledger::{CLOSED, PAST_DIFFERS, PEER_AWAITED, PROMOTED, TOO_OLD, UNDONE};
 pub use story::NAMES;
 
 use crate::invariants::Invariants;
 use crate::run::{CHECK_INTERVAL, Outcome, build_simulation, enter_new_directory, step_hosts};
+use crate::scenario::Scenario;
 use crate::site::{NODES, Shape, Site};
 use crate::trace::Trace;
 use crate::workload::ADMIN_HOST;
 use crate::{logs, rng, time, verify};
 use anyhow::{Context, Result, ensure};
 use ledger::Ledger;
-use rand::Rng;
 use std::cell::RefCell;
-use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// The seeds that run this.
-pub const SEEDS: Range<u64> = 1_000_000..2_000_000;
 const TABLE: &str = "protected";
 const LAG_MAX: Duration = Duration::from_secs(1);
 /// The limit of the setup, of the recovery after a fault, and of the audit.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
-/// The other seeds check Raft this much more often.
+/// The other runs check Raft this much more often.
 const RAFT_CHECK_INTERVAL: u64 = 10;
 
 struct Driver {
@@ -51,31 +49,19 @@ struct Driver {
     steps: u64,
 }
 
-pub(crate) fn run(seed: u64) -> Outcome {
-    let (trace, ledger) = (Trace::new(), Rc::new(RefCell::new(Ledger::default())));
-    let mut outcome = Outcome {
-        seed,
-        regions: 2,
-        ..Outcome::default()
-    };
-    if let Err(error) = drive(seed, &trace, &ledger, &mut outcome) {
-        outcome.failure = format!("{error:#}");
-    }
-    ledger.borrow().report(&mut outcome);
-    let (hash, events) = trace.sum();
-    (outcome.trace, outcome.events) = (format!("{hash:016x}"), events);
-    outcome.simulated_ms = time::elapsed().as_millis() as u64;
-    outcome
+pub(crate) fn run(scenario: &Scenario, trace: &Trace, outcome: &mut Outcome) -> Result<()> {
+    let ledger = Rc::new(RefCell::new(Ledger::default()));
+    let driven = drive(scenario, trace, &ledger, outcome);
+    ledger.borrow().report(outcome);
+    driven
 }
 
-fn drive(seed: u64, trace: &Trace, ledger: &Rc<RefCell<Ledger>>, outcome: &mut Outcome) -> Result<()> {
+fn drive(scenario: &Scenario, trace: &Trace, ledger: &Rc<RefCell<Ledger>>, outcome: &mut Outcome) -> Result<()> {
     let _directory = enter_new_directory()?;
+    let seed = scenario.shape.seed;
     let shape = Shape {
-        regions: 2,
         gc_interval_ms: 1_500,
-        scrubs: false,
-        auto_split: None,
-        ..Shape::of(seed)
+        ..scenario.shape.clone()
     };
     let places = (0..2).flat_map(|region| (1..=NODES).map(move |host| (region, host)));
     let sites: Vec<Arc<Site>> = places
@@ -93,11 +79,9 @@ fn drive(seed: u64, trace: &Trace, ledger: &Rc<RefCell<Ledger>>, outcome: &mut O
         ledger.protected_owner.is_some()
     })?;
     let mut rng = rng::stream(seed, "protected");
-    let second = rng.random_ratio(1, 4).then(|| rng.random_range(0..NAMES.len()));
-    for fault in [seed as usize % NAMES.len()].into_iter().chain(second) {
-        outcome.faults.push(NAMES[fault].to_owned());
-        driver.play(fault, &mut rng).context(NAMES[fault])?;
-        outcome.kinds.insert(NAMES[fault].to_owned(), 1);
+    for &fault in &scenario.protected {
+        outcome.faults.push(fault.to_owned());
+        driver.play(fault, &mut rng).context(fault)?;
     }
     ledger.borrow_mut().is_quiet = true;
     driver.until(WAIT_LIMIT, "the audit", |ledger| ledger.is_audited)?;

@@ -9,7 +9,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 
-/// The kinds of fault. A seed starts with the one at its remainder.
+/// The kinds of fault. Each is also a named scenario.
 pub const NAMES: [&str; 10] = [
     "owner-killed",
     "owner-isolated",
@@ -31,12 +31,12 @@ const OUTAGE: Duration = Duration::from_secs(7);
 
 impl Driver {
     /// Injects a fault, heals it, and waits until the table is protected again.
-    pub(super) fn play(&mut self, fault: usize, rng: &mut ChaCha8Rng) -> Result<()> {
+    pub(super) fn play(&mut self, fault: &str, rng: &mut ChaCha8Rng) -> Result<()> {
         let owner = self.ledger.borrow().protected_owner.context("no protection")?;
         let standby = 1 - owner;
         self.run_for(Duration::from_millis(rng.random_range(0..1_000)))?;
-        tracing::info!(fault = NAMES[fault], owner, "fault");
-        match NAMES[fault] {
+        tracing::info!(fault, owner, "fault");
+        match fault {
             "owner-killed" => self.expect_failover(standby, |driver| driver.kill(owner, 0)),
             "owner-isolated" => self.expect_failover(standby, |driver| driver.isolate(owner)),
             "owner-without-quorum" => {

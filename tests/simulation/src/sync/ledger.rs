@@ -4,7 +4,8 @@ use super::{Operator, Story, TABLE};
 use crate::control::Control;
 use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};
 use crate::run::Buffer;
-use crate::site::{self, REGIONS};
+use crate::scenario::Scenario;
+use crate::site::REGIONS;
 use crate::time;
 use crate::trace::Trace;
 use crate::workload::{ADMIN_HOST, FAMILY, Worker, connect, recorded_cell};
@@ -18,8 +19,8 @@ use tidemark_checkers::history::{FORMAT, Family, Nanos, Record, Run, Table, Wate
 use tidemark_checkers::{History, Plan, Recorder};
 use tidemark_client::{Client, ClientError, LinkStatus, ReviewContent, ReviewKind};
 
-pub(super) const VERIFIED_LIVE: &str = "regions verified under live writes";
-const SEEN_INCOMPLETE: &str = "region reported incomplete";
+pub(crate) const VERIFIED_LIVE: &str = "regions verified under live writes";
+pub(crate) const SEEN_INCOMPLETE: &str = "region reported incomplete";
 /// The checker's counters that are coverage marks.
 const COUNTED: [&str; 3] = [resync::STAYED_HIDDEN, resync::SALVAGED, resync::AT_RISK];
 /// The coverage marks that a ledger counts.
@@ -53,13 +54,13 @@ struct State {
 }
 
 impl Ledger {
-    /// The ledger of a seed that has a story.
-    pub(crate) fn of(seed: u64, clock_margin: Duration, trace: &Trace) -> Option<Ledger> {
+    /// The ledger of a scenario that has a story.
+    pub(crate) fn of(scenario: &Scenario, clock_margin: Duration, trace: &Trace) -> Option<Ledger> {
         let history = Buffer::default();
         let ledger = Ledger {
-            seed,
-            regions: site::regions(seed),
-            story: Rc::new(Story::of(seed)?),
+            seed: scenario.shape.seed,
+            regions: scenario.shape.regions,
+            story: Rc::new(scenario.sync.clone()?),
             clock_margin,
             control: Control::new(Recorder::new(history.clone()), trace.clone()),
             history,

@@ -13,11 +13,11 @@ mod ledger;
 mod operator;
 mod story;
 
-pub(crate) use ledger::Ledger;
 pub use ledger::MARKS;
+pub(crate) use ledger::{Ledger, SEEN_INCOMPLETE, VERIFIED_LIVE};
 pub(crate) use operator::Operator;
 pub use story::NAMES;
-pub(crate) use story::{Step, Story};
+pub(crate) use story::{EXPIRY, LATE_LINK, RELINK, Step, Story};
 
 use crate::control::{Control, Stage};
 use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};

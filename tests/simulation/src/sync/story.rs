@@ -1,7 +1,7 @@
 //! Derives from the seed how the operator links, unlinks and resyncs the table [`super::TABLE`].
 
+use crate::rng;
 use crate::site::Shape;
-use crate::{epilogue, rng, site};
 use rand::Rng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
@@ -9,7 +9,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// The names of the stories. A large batch of seeds must cover each.
-pub const NAMES: [&str; 3] = ["late-link", "relink", "expiry"];
+pub const NAMES: [&str; 3] = [LATE_LINK, RELINK, EXPIRY];
+pub(crate) const LATE_LINK: &str = "late-link";
+pub(crate) const RELINK: &str = "relink";
+pub(crate) const EXPIRY: &str = "expiry";
 
 /// What the operator does. Of two regions, the first receives the command and the second is its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,44 +47,32 @@ pub(crate) struct Story {
 }
 
 impl Story {
-    /// The story of a seed. Three seeds in seven have none.
-    pub(crate) fn of(seed: u64) -> Option<Story> {
-        let rng = &mut rng::stream(seed, "story");
-        let mut regions: Vec<usize> = (0..site::regions(seed)).collect();
+    /// The story of that name, with details from the seed.
+    pub(crate) fn new(name: &'static str, shape: &Shape) -> Story {
+        let rng = &mut rng::stream(shape.seed, "story");
+        let mut regions: Vec<usize> = (0..shape.regions).collect();
         regions.shuffle(rng);
         let mut steps = vec![wait(rng, 800..2_500)];
-        let name = match seed % 7 {
-            1 => {
-                steps.extend(relink(rng, &regions));
-                NAMES[1]
-            }
-            5 => {
-                steps.extend(expiry(rng, &regions));
-                NAMES[2]
-            }
-            _ if epilogue::loses_disks(seed) => {
-                steps.extend(late_link(rng, &regions));
-                NAMES[0]
-            }
-            _ => return None,
-        };
-        let starts_linked = name != NAMES[0];
+        steps.extend(match name {
+            LATE_LINK => late_link(rng, &regions),
+            RELINK => relink(rng, &regions),
+            _ => expiry(rng, &regions),
+        });
+        let starts_linked = name != LATE_LINK;
+        let has_absent = !starts_linked && rng.random_ratio(1, 3);
         let delay = Duration::from_millis(rng.random_range(2_000..7_000));
-        Some(Story {
+        Story {
             name,
             starts_linked,
-            absent: regions
-                .last()
-                .copied()
-                .filter(|_| !starts_linked && rng.random_ratio(1, 3)),
+            absent: has_absent.then(|| regions[shape.regions - 1]),
             steps,
             copy_rate: rng
                 .random_bool(0.5)
-                .then(|| rng.random_range(6..16) * Shape::of(seed).chunk_bytes() as u64),
+                .then(|| rng.random_range(6..16) * shape.chunk_bytes() as u64),
             shared_resync: rng
                 .random_ratio(1, 3)
                 .then_some((delay, Step::Resync(regions[1], regions[0]))),
-        })
+        }
     }
 
     /// A link that the owner has removed alone expires in the other region.
@@ -144,16 +135,4 @@ fn expiry(rng: &mut ChaCha8Rng, regions: &[usize]) -> Vec<Step> {
         wait(rng, 1_000..3_000),
         Step::Resync(a, b),
     ]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn seven_consecutive_seeds_cover_every_story_and_none() {
-        let names: Vec<_> = (100..107).map(|seed| Story::of(seed).map(|story| story.name)).collect();
-        assert!(NAMES.iter().all(|name| names.contains(&Some(name))), "{names:?}");
-        assert_eq!(names.iter().filter(|name| name.is_none()).count(), 3);
-    }
 }

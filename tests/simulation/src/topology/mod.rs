@@ -11,7 +11,7 @@ mod settled;
 mod story;
 
 pub(crate) use settled::{await_healthy, await_settled, newest_view};
-pub(crate) use story::story;
+pub(crate) use story::{DAMAGED_REPLICAS, DEAD_NODE, DECOMMISSION, DISK_LOSS, SCALE_OUT, Split};
 pub use story::{NAMES, Topology};
 
 use crate::audit::{PAUSE, connect_all};
@@ -23,12 +23,11 @@ use operator::Operator;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use story::Split;
 use tidemark_catalog::Origin;
 use tidemark_client::Client;
 
-const FENCED: &str = "removed node fenced";
-const SPLIT_BY_ITSELF: &str = "tablet split automatically";
+pub(crate) const FENCED: &str = "removed node fenced";
+pub(crate) const SPLIT_BY_ITSELF: &str = "tablet split automatically";
 /// The coverage marks that the operator counts.
 pub const MARKS: [&str; 2] = [FENCED, SPLIT_BY_ITSELF];
 
@@ -42,7 +41,7 @@ pub(crate) async fn run(
     control: Control,
     sites: Vec<Arc<Site>>,
 ) -> turmoil::Result {
-    if topology.names.is_empty() {
+    if topology.names.is_empty() && topology.splits.is_empty() {
         return Ok(());
     }
     control.join();

@@ -1,6 +1,5 @@
 //! The state in which a region must end, judged from its nodes' own state instead of what they report.
 
-use super::story::story;
 use crate::audit::PAUSE;
 use crate::control::Control;
 use crate::site::{NODES, REGIONS, Running, STABLE_FOR, Shape, Site};
@@ -113,7 +112,7 @@ impl<'a> Region<'a> {
                 "the catalog lags on {name}"
             );
             let hosted: BTreeSet<TabletId> = view.tablets_on(*node).map(|tablet| tablet.id).collect();
-            let stored = site.storage.engines.tablets();
+            let stored = site.storage.tablets()?;
             ensure!(
                 stored == hosted,
                 "{name} has the files of {stored:?}, and hosts {hosted:?}"
@@ -131,10 +130,10 @@ impl<'a> Region<'a> {
     }
 }
 
-/// Waits until every region is repaired and tidy. If the seed changes nodes, the placement must also stay as it is for
+/// Waits until every region is repaired and tidy. If the run changes nodes, the placement must also stay as it is for
 /// longer than balancing waits, so a planner that oscillates never gets here.
-pub(crate) async fn await_settled(seed: u64, sites: &[Arc<Site>], control: &Control) {
-    let regions = crate::site::regions(seed);
+pub(crate) async fn await_settled(changes_nodes: bool, sites: &[Arc<Site>], control: &Control) {
+    let regions = sites[0].shape.regions;
     let mut targets = vec![Targets::new(); regions];
     let mut unchanged: Option<(Vec<TabletRecord>, _)> = None;
     loop {
@@ -145,7 +144,7 @@ pub(crate) async fn await_settled(seed: u64, sites: &[Arc<Site>], control: &Cont
             Ok(nodes.view.tablets.values().cloned().collect::<Vec<_>>())
         };
         match targets.iter_mut().enumerate().map(check).collect::<Result<Vec<_>>>() {
-            Ok(_) if story(seed).is_none() => return,
+            Ok(_) if !changes_nodes => return,
             Ok(placement) => {
                 let placement = placement.concat();
                 unchanged.take_if(|(before, _)| *before != placement);
@@ -163,8 +162,8 @@ pub(crate) async fn await_settled(seed: u64, sites: &[Arc<Site>], control: &Cont
 
 /// Waits until no region reports an operation, or a problem other than those that a run does leave behind: the constant
 /// skew of its clocks, late writes, and salvaged cells of the one table whose links were broken.
-pub(crate) async fn await_healthy(seed: u64, clients: &[Client], control: &Control) {
-    let is_skewed = !Shape::of(seed).skew.is_zero();
+pub(crate) async fn await_healthy(shape: &Shape, clients: &[Client], control: &Control) {
+    let is_skewed = !shape.skew.is_zero();
     let remains = |problem: &Finding| match problem.kind.as_str() {
         "CLOCK_OFFSET" => is_skewed,
         "LINK_DEGRADED" => ["review export synced --kind salvage", "--kind late"]

@@ -1,13 +1,10 @@
 //! Derives a run's changes of nodes, its damaged replicas and its splits from the seed.
-//!
-//! The story follows from the seed's remainder, so any eleven consecutive seeds cover them all. Independently of it, a
-//! node whose log the fault plan corrupts is wiped and joins again.
 
 use crate::plan::{Failing, Kind, Planned};
-use crate::site::{self, NODES, SPARE, name};
-use crate::sync::{self, Story};
+use crate::scenario::Scenario;
+use crate::site::{self, NODES, REGIONS, SPARE, name};
 use crate::workload::{SHARED, own_table};
-use crate::{dr, failover, rng};
+use crate::{dr, failover, rng, sync};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -16,13 +13,19 @@ use std::time::Duration;
 
 /// The names of the stories. A large batch of seeds must cover each.
 pub const NAMES: [&str; 6] = [
-    "disk-loss",
-    "dead-node",
-    "scale-out",
-    "decommission",
-    "damaged-replicas",
-    "damaged-log",
+    DISK_LOSS,
+    DEAD_NODE,
+    SCALE_OUT,
+    DECOMMISSION,
+    DAMAGED_REPLICAS,
+    DAMAGED_LOG,
 ];
+pub(crate) const DISK_LOSS: &str = "disk-loss";
+pub(crate) const DEAD_NODE: &str = "dead-node";
+pub(crate) const SCALE_OUT: &str = "scale-out";
+pub(crate) const DECOMMISSION: &str = "decommission";
+pub(crate) const DAMAGED_REPLICAS: &str = "damaged-replicas";
+pub(crate) const DAMAGED_LOG: &str = "damaged-log";
 
 /// One step in a region. Nodes are named by their hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,49 +75,60 @@ pub struct Topology {
     /// Faults of the spare host, for which the fault plan has none.
     pub faults: Vec<Planned>,
     /// Each region's steps. They lose one node or replica at a time, so a quorum always survives.
-    pub(crate) steps: Vec<Vec<Step>>,
+    pub(crate) steps: [Vec<Step>; REGIONS.len()],
     pub(crate) splits: Vec<Split>,
 }
 
-/// The index of the seed's story. The modulus is coprime to those of the disasters and the epilogues.
-pub(crate) fn story(seed: u64) -> Option<usize> {
-    let remainder = (seed % 11) as usize;
-    (remainder % 2 == 1).then_some(remainder / 2)
+impl Split {
+    pub(crate) fn new(region: usize, table: &str, at: &'static str, after: Duration) -> Split {
+        Split {
+            region,
+            table: table.to_owned(),
+            at,
+            after,
+            awaits_change: table == sync::TABLE || table == dr::TABLE,
+        }
+    }
 }
 
 impl Topology {
-    /// The changes of a seed with this fault plan.
-    pub fn of(seed: u64, plan: &[Planned]) -> Topology {
-        let (mut rng, regions) = (rng::stream(seed, "topology"), site::regions(seed));
-        let mut topology = Topology {
-            steps: vec![Vec::new(); regions],
-            ..Topology::default()
-        };
+    /// The scenario's changes, and in addition a story in a random region, a few splits and perhaps a damaged replica.
+    pub(crate) fn random(story: &'static str, scenario: &Scenario) -> Topology {
+        let (seed, regions) = (scenario.shape.seed, scenario.shape.regions);
+        let (mut rng, mut topology) = (rng::stream(seed, "topology"), scenario.topology.clone());
         let mut region = rng.random_range(0..regions);
-        if let Some((damaged, host)) = damaged_log(plan) {
-            topology.names.push(NAMES[5]);
-            topology.steps[damaged] = [vec![Step::AwaitDamagedLog(host)], replace_disk(&mut rng, host)].concat();
-            region = if region == damaged {
-                (region + 1) % regions
-            } else {
-                region
-            };
+        if !topology.steps[region].is_empty() {
+            region = (region + 1) % regions;
         }
-        let Some(story) = story(seed) else { return topology };
-        let start = millis(&mut rng, 0..2_500);
-        let steps = steps(&mut rng, story, site::replaced_host(seed));
-        if steps.contains(&Step::Join(SPARE)) {
-            topology.spare = Some(region);
-            topology.faults = spare_faults(&mut rng, region, start);
-        }
-        topology.names.push(NAMES[story]);
-        topology.steps[region] = [vec![Step::Wait(start)], steps].concat();
+        topology.add(story, seed, region);
         if rng.random_bool(0.5) {
             let damage = [Step::Wait(millis(&mut rng, 500..5_000)), Step::Damage(rng.random())];
             topology.steps[(region + 1) % regions].extend(damage);
         }
-        topology.splits = splits(seed, plan);
+        topology.splits = splits(scenario);
         topology
+    }
+
+    /// Adds a story in a region. At most one story of a run may need the spare host.
+    pub(crate) fn add(&mut self, story: &'static str, seed: u64, region: usize) {
+        let mut rng = rng::stream(seed, story);
+        let start = millis(&mut rng, 0..2_500);
+        let steps = steps(&mut rng, story, site::replaced_host(seed));
+        if steps.contains(&Step::Join(SPARE)) {
+            self.spare = Some(region);
+            self.faults = spare_faults(&mut rng, region, start);
+        }
+        self.names.push(story);
+        self.steps[region] = [vec![Step::Wait(start)], steps].concat();
+    }
+
+    /// If the plan corrupts a node's log, that node is wiped and joins again.
+    pub(crate) fn replace_damaged_log(&mut self, seed: u64, plan: &[Planned]) {
+        if let Some((region, host)) = damaged_log(plan) {
+            let steps = replace_disk(&mut rng::stream(seed, DAMAGED_LOG), host);
+            self.names.push(DAMAGED_LOG);
+            self.steps[region] = [vec![Step::AwaitDamagedLog(host)], steps].concat();
+        }
     }
 }
 
@@ -131,24 +145,24 @@ fn damaged_log(plan: &[Planned]) -> Option<(usize, u64)> {
 }
 
 /// Every story leaves the region repaired.
-fn steps(rng: &mut ChaCha8Rng, story: usize, host: u64) -> Vec<Step> {
+fn steps(rng: &mut ChaCha8Rng, story: &str, host: u64) -> Vec<Step> {
     use Step::{AwaitRepair, Damage, Decommission, Drain, Fence, Join, Lose, Undrain, Wait, Wipe};
     let (pause, variant) = (Wait(millis(rng, 0..2_000)), rng.random_range(0..3));
     let leave = vec![Decommission(host), Fence(host), AwaitRepair];
     match (story, variant) {
-        (0, 0) => [host, host % NODES + 1].map(|host| replace_disk(rng, host)).concat(),
-        (0, _) => replace_disk(rng, host),
-        (1, 0) => [vec![Lose(host), pause, Join(SPARE)], leave].concat(),
-        (1, _) => [vec![Join(SPARE), pause, Lose(host), AwaitRepair], leave].concat(),
-        (2, 0) => vec![Join(SPARE), pause, Damage(rng.random())],
-        (2, _) => vec![Join(SPARE), Drain(host), pause, Undrain(host)],
-        (3, 0) => [
+        (DISK_LOSS, 0) => [host, host % NODES + 1].map(|host| replace_disk(rng, host)).concat(),
+        (DISK_LOSS, _) => replace_disk(rng, host),
+        (DEAD_NODE, 0) => [vec![Lose(host), pause, Join(SPARE)], leave].concat(),
+        (DEAD_NODE, _) => [vec![Join(SPARE), pause, Lose(host), AwaitRepair], leave].concat(),
+        (SCALE_OUT, 0) => vec![Join(SPARE), pause, Damage(rng.random())],
+        (SCALE_OUT, _) => vec![Join(SPARE), Drain(host), pause, Undrain(host)],
+        (DECOMMISSION, 0) => [
             vec![Join(SPARE), pause],
             leave,
             vec![Wipe(host), Join(host), AwaitRepair],
         ]
         .concat(),
-        (3, _) => [vec![Join(SPARE), Drain(host), pause], leave].concat(),
+        (DECOMMISSION, _) => [vec![Join(SPARE), Drain(host), pause], leave].concat(),
         _ => vec![Damage(rng.random()), Damage(rng.random())],
     }
 }
@@ -183,11 +197,12 @@ fn spare_faults(rng: &mut ChaCha8Rng, region: usize, start: Duration) -> Vec<Pla
 }
 
 /// A few splits: at random times, on both sides of a fault between regions, and during a sync round or a switchover.
-fn splits(seed: u64, plan: &[Planned]) -> Vec<Split> {
-    let (mut rng, regions) = (rng::stream(seed, "splits"), site::regions(seed));
+fn splits(scenario: &Scenario) -> Vec<Split> {
+    let (seed, plan) = (scenario.shape.seed, &scenario.faults);
+    let (mut rng, regions) = (rng::stream(seed, "splits"), scenario.shape.regions);
     let mut wanted = Vec::new();
     // Each tablet costs simulation time, so there are fewer random splits next to the aimed ones.
-    for _ in 0..if Story::of(seed).is_some() { 1 } else { 2 } {
+    for _ in 0..if scenario.sync.is_some() { 1 } else { 2 } {
         let region = rng.random_range(0..regions);
         let table = match rng.random_range(0..4) {
             0 => own_table(region),
@@ -200,20 +215,17 @@ fn splits(seed: u64, plan: &[Planned]) -> Vec<Split> {
         let mut middle = |region| (region, SHARED.to_owned(), planned.from + millis(&mut rng, 500..1_500));
         wanted.extend([0, regions - 1].map(&mut middle));
     }
-    if Story::of(seed).is_some() {
+    if scenario.sync.is_some() {
         let synced = |region| (region, sync::TABLE.to_owned(), millis(&mut rng, 3_000..8_000));
         wanted.extend((0..2).map(synced));
     }
-    if dr::is_played(seed) {
+    if scenario.dr.is_some() {
         let rng = &mut rng::stream(seed, "owned splits");
         wanted.extend((0..2).map(|region| (region, dr::TABLE.to_owned(), millis(rng, 3_000..8_000))));
     }
-    let split = |(region, table, after): (usize, String, Duration)| Split {
-        region,
-        at: keys(&table).choose(&mut rng).copied().unwrap_or_default(),
-        awaits_change: table == sync::TABLE || table == dr::TABLE,
-        table,
-        after,
+    let split = |(region, table, after): (usize, String, Duration)| {
+        let at = keys(&table).choose(&mut rng).copied().unwrap_or_default();
+        Split::new(region, &table, at, after)
     };
     wanted.into_iter().map(split).collect()
 }
@@ -232,11 +244,10 @@ fn keys(table: &str) -> &'static [&'static str] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::plan;
     use std::collections::BTreeSet;
 
     fn topologies() -> impl Iterator<Item = Topology> {
-        (0..300).map(|seed| Topology::of(seed, &plan(seed, Duration::from_secs(8))))
+        (0..300).map(|seed| Scenario::random(seed, Duration::from_secs(8)).topology)
     }
 
     #[test]
