@@ -10,8 +10,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 
 TARGET="${CARGO_TARGET_DIR:-target}"
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidemark"
-# A one-off build gains nothing from incremental compilation, and one codegen unit takes a third less CPU than sixteen.
-if [[ "${CI:-}" == true ]]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1; fi
+# Property tests draw the same cases in every run. ./x soak draws new ones.
+export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
 # Must be the version that librocksdb-sys bundles, because the bindings are generated from the bundled headers.
 ROCKSDB_VERSION=11.8.1
@@ -28,9 +28,17 @@ BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
 KAFKA_PACKAGES=(libssl-dev zlib1g-dev)
 # For fault injection: network namespaces, partitions and power loss.
 NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
-# One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
+# There are two builds. Each selects the whole workspace and then names its targets, because fewer packages would have
+# other features and compile everything again (ADR 79).
+# This one serves the demo, all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
+# This one serves installations and measurements.
+OPTIMIZED_BUILD=(--locked --workspace --profile release)
+# The test targets of `./x test`: storage, Raft, tablets, the catalog, replication, the Rust client, the simulation.
+ESSENTIAL_TESTS=(conformance groups tablets catalog regions client scenarios)
+# How many commits keep their optimized binaries in the cache.
+BASELINES_MAX=10
 INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase sql upgrade dist)
 # tidemark-sql is a workspace of its own.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
@@ -47,7 +55,7 @@ Examples:
   ./x demo                     see two regions survive the loss of a leader, two zones, a region and its disks
   ./x demo --keep              the same, then leave the regions running and print the URL of their web console
   ./x check engine             format, lint and test one crate
-  ./x test                     run the gate that CI runs
+  ./x test                     run the essential tests; --all runs the whole gate
   ./x interop pipeline         ingest from Kafka, destroy a region, and check the other with Spark and DuckDB
   ./x install --prefix ~/opt   install tidemarkd and tidemark
 
@@ -66,9 +74,13 @@ Use
 Develop
   check [CRATE]
            formatting, repository rules and clippy; with CRATE (such as `tablet`), clippy and tests of that crate
+  check advisories
+           known vulnerabilities of the dependencies; downloads the RustSec database
   check release
            the licences of all dependencies, the workflows and the version numbers
-  test     formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
+  test     storage, consensus, replication, the Rust client, and the loss of a region; needs no root
+  test --all
+           the gate: formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
            slowest tests, and those skipped for lack of root
   fmt      format the code
   docs     regenerate docs/reference from the code, and the Rust client's protobuf code from proto/tidemark
@@ -82,8 +94,8 @@ Test for longer
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
-  simulate [--release] [--seed S] [--seeds N] [--minutes M]
-           deterministic simulation of two or three regions under faults; prints how to replay a failed seed
+  simulate [--release] [--scenario NAME,...] [--seed S] [--seeds N] [--minutes M]
+           deterministic simulation of two or three regions under faults; --help lists the NAMEs
   nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
            inject faults into real servers and check the history; needs root unless --without-root is given
            P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, topology, mix
@@ -95,6 +107,11 @@ Test for longer
            run one decoder, or each in turn, under libFuzzer (default: 60 s); targets: tests/decoders/corpus
 
 Measure
+  bench [NAME] [FILTER]
+           criterion benchmarks of the codecs, the head, the merge and the Raft log
+           NAME: layouts or raft_log; series, throughput and ship_codecs print reports instead
+  baseline COMMIT
+           print the directory with that commit's optimized binaries, for --baseline and --binary; builds them once
   link [--rtt-ms MS] [--jitter-ms MS] [--loss-per-million N] -- COMMAND
            run a tidemark command, such as `bench lag`, against two regions joined by a slow link; needs root
   compare [--shape cpu-only|narrow|wide] [--store NAME,...] [--binary NAME=PATH] [--runs N] [--json FILE]
@@ -216,6 +233,7 @@ select_rocksdb() {
     local config="$CARGO_CONFIG_HEADER
 [env]
 ROCKSDB_LIB_DIR = \"$dir\"
+PROPTEST_RNG_SEED = \"1\"
 
 [build]
 rustdocflags = ['$rpath']
@@ -281,15 +299,56 @@ check_formatting() {
     format --check || die "the code is not formatted; run ./x fmt"
 }
 
-# Builds the binaries of the given crates. A leading --release selects that profile.
-build_crates() {
-    local arguments=(--locked --bins) crate
-    for crate in "$@"; do
-        if [[ $crate == --* ]]; then arguments+=("$crate"); else arguments+=(--package "tidemark-$crate"); fi
-    done
-    say "building $*"
-    cargo build "${arguments[@]}"
+# Builds the named programs into target/release. Those of a clean commit are kept as its baseline.
+build_optimized() {
+    local commit
+    announce release/tidemarkd 20
+    say "building $* with optimizations"
+    commit="$(clean_commit)"
+    cargo build "${OPTIMIZED_BUILD[@]}" "${@/#/--bin=}"
+    if [[ -n $commit && $commit == "$(clean_commit)" && " $* " == *" tidemarkd tidemark "* ]]; then
+        keep_baseline "$commit" "$TARGET/release"
+    fi
 }
+
+# Prints the checked-out commit, unless a file or a compiler setting differs from it.
+clean_commit() {
+    local changes
+    [[ -e .git && -z "${RUSTFLAGS:-}${!CARGO_PROFILE_RELEASE_*}" ]] || return 0
+    if changes="$(git status --porcelain 2>/dev/null)" && [[ -z $changes ]]; then git rev-parse HEAD; fi
+}
+
+# Arguments: a commit, and the directory with its binaries.
+keep_baseline() {
+    local all="$CACHE/baselines" old
+    [[ ! -e $all/$1 ]] || return 0
+    mkdir -p "$all/$1.partial"
+    cp "$2"/{tidemarkd,tidemark} "$all/$1.partial"
+    mv "$all/$1.partial" "$all/$1"
+    for old in $(ls -t "$all" | tail -n "+$((BASELINES_MAX + 1))"); do rm -r "${all:?}/$old"; done
+}
+
+# Prints the directory with the optimized binaries of a commit, and builds them if they were not kept.
+run_baseline() {
+    (($# == 1)) || die "usage: ./x baseline COMMIT"
+    local commit work
+    commit="$(git rev-parse --quiet --verify "$1^{commit}")" || die "'$1' is not a commit; see git log"
+    if [[ ! -e $CACHE/baselines/$commit ]]; then
+        say "no binaries of $1 were kept; building them"
+        rm -rf "$TARGET/baseline/source"
+        mkdir -p "$TARGET/baseline/source"
+        work="$(cd "$TARGET/baseline" && pwd)"
+        # With the current time, or cargo would take the previous baseline's crates for up to date.
+        git archive "$commit" | tar -xmf - -C "$work/source"
+        CARGO_TARGET_DIR="$work" "$work/source/x" install --prefix "$work/installed" >&2
+        keep_baseline "$commit" "$work/release"
+    fi
+    touch "$CACHE/baselines/$commit"
+    echo "$CACHE/baselines/$commit"
+}
+
+# Incremental compilation makes a first test build slower. Set CARGO_INCREMENTAL=1 while you edit.
+select_test_build() { export CARGO_PROFILE_DEV_INCREMENTAL=false; }
 
 # Builds tidemark-sql, and puts it next to the other binaries. Argument: debug or release.
 build_sql() {
@@ -299,6 +358,7 @@ build_sql() {
 }
 
 build_tests() {
+    select_test_build
     say "building all binaries and tests"
     # Tells the test harness that the binaries are current.
     export TIDEMARK_TEST_PREBUILT=1
@@ -311,15 +371,13 @@ announce() {
         say "the first run takes about $2 minutes on two cores, mostly to compile; this machine has $(getconf _NPROCESSORS_ONLN)"
 }
 
-# Builds only the named programs. The packages, and with them the features, are always the same, so that the demo and
-# the tour share their compilation. The first argument is for `announce`.
+# Builds the named programs into target/debug.
 build_programs() {
-    announce debug/tidemarkd "$1"
-    shift
+    announce debug/tidemarkd 8
     setup
+    select_test_build
     say "building $*"
-    # Incremental compilation makes a first build slower.
-    CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" cargo build --locked --package=tidemark-{node,cli,demo} "${@/#/--bin=}"
+    cargo build "${TEST_BUILD[@]}" "${@/#/--bin=}"
 }
 
 run_demo() {
@@ -327,7 +385,7 @@ run_demo() {
     local programs=(tidemarkd tidemark-demo) binaries
     # Only regions that keep running need the CLI.
     [[ " $* " != *" --keep "* ]] || programs+=(tidemark)
-    build_programs 6 "${programs[@]}"
+    build_programs "${programs[@]}"
     binaries="$(cd "$TARGET/debug" && pwd)"
     cd "$CALLER_DIR"
     exec "$binaries/tidemark-demo" "$@"
@@ -345,24 +403,26 @@ copy_libraries() {
 }
 
 run_install() {
-    local prefix="$HOME/.local" binary libraries crates=(node cli) binaries=(tidemarkd tidemark) packages=()
+    local prefix="$HOME/.local" binary libraries binaries=(tidemarkd tidemark) packages=() with_sql=
     while (($#)); do
         case "$1" in
             --prefix=?*) prefix="${1#--prefix=}" ;;
             --prefix) prefix="${2:?--prefix needs a directory}" && shift ;;
-            --kafka) crates+=(kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
-            --hbase) crates+=(hbase) binaries+=(tidemark-hbase) ;;
-            --sql) binaries+=(tidemark-sql) ;;
+            --kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
+            --hbase) binaries+=(tidemark-hbase) ;;
+            --sql) with_sql=1 ;;
             *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase] [--sql]" ;;
         esac
         shift
     done
     prefix="$(absolute "$prefix")"
     mkdir -p "$prefix/bin" && [[ -w "$prefix/bin" ]] || die "cannot write to $prefix/bin; choose another --prefix"
-    announce release/tidemarkd 20
     setup "${packages[@]}"
-    build_crates --release "${crates[@]}"
-    if [[ "${binaries[*]}" == *tidemark-sql* ]]; then build_sql release; fi
+    build_optimized "${binaries[@]}"
+    if [[ -n $with_sql ]]; then
+        build_sql release
+        binaries+=(tidemark-sql)
+    fi
     # Copies RocksDB and its dependencies, so that the installation works without the clone and the download cache.
     if [[ -n "${ROCKSDB_LIB_DIR:-}" && "$ROCKSDB_LIB_DIR" != /usr/lib* ]]; then
         libraries="$(mktemp -d)"
@@ -384,10 +444,10 @@ run_install() {
 run_check() {
     (($# <= 1)) || die "usage: ./x check [CRATE]"
     local package="${1:+tidemark-${1#tidemark-}}"
-    if [[ $package == tidemark-release ]]; then
-        check_release
-        return
-    fi
+    case "${1:-}" in
+        release) check_release; return ;;
+        advisories) check_dependencies advisories; return ;;
+    esac
     setup_with_kafka
     if [[ $package == tidemark-sql ]]; then
         check_formatting
@@ -443,9 +503,28 @@ print_stages() {
     ((status == 0)) || echo "x: FAILED: ${FAILED_STAGES:-$last}" >&2
 }
 
-run_tests() {
+run_essential_tests() {
+    local failed=0 log="$TARGET/essential-tests.log" targets=("${TEST_BUILD[@]}" "${ESSENTIAL_TESTS[@]/#/--test=}")
+    require_linux
+    say "on two cores this takes about 15 minutes the first time, 8 after ./x demo, and 3 once it is compiled"
+    stage "tools"
+    setup
+    select_test_build
+    stage "build"
+    cargo build "${targets[@]}"
+    stage "tests"
+    # More threads than two cores have, because many tests wait for the disk.
+    cargo test "${targets[@]}" --no-fail-fast -- --skip extended:: --test-threads 4 | tee "$log" || failed=1
+    print_stages
+    echo "Left out: lints, unit tests, real server processes, the CLI, the gateways, most simulation scenarios and the"
+    echo "mutants. ./x test --all runs them too."
+    summarize "$failed" "$log"
+}
+
+run_all_tests() {
     local failed=0 logs="$TARGET/nextest/default"
-    announce nextest 35
+    announce nextest 50
+    select_test_build
     stage "tools"
     setup_for_faults
     install_nextest
@@ -649,7 +728,11 @@ run_soak() {
         failed+=(regions)
     say "simulation: $third min and at least 40 seeds, from seed $seed"
     "$TARGET/debug/tidemark-simulate" --seed "$seed" --seeds 40 --minutes "$third" || failed+=(simulation)
-    "$TARGET/debug/tidemark-simulate" --seed $((1000000 + seed % 999000)) --seeds 40 || failed+=(witness-simulation)
+    "$TARGET/debug/tidemark-simulate" --scenario random-witness --seed "$seed" --seeds 40 || failed+=(witness)
+    "$TARGET/debug/tidemark-simulate" --scenario named --seed "$seed" || failed+=(scenarios)
+    say "property tests with PROPTEST_RNG_SEED=$seed"
+    PROPTEST_RNG_SEED="$seed" cargo test "${TEST_BUILD[@]}" --quiet --lib --test={conformance,replay,rules,flight,kafka} ||
+        failed+=(properties)
     local faults=(--profile mix)
     if [[ $EUID -ne 0 ]]; then
         say "SKIPPED: network, disk and clock faults need root; injecting process kills only"
@@ -672,17 +755,29 @@ run_test_binary() {
     exec "$TARGET/debug/tidemark-$1" "${@:2}"
 }
 
-# A seed gives the same run in both profiles; the release build pays off for thousands of seeds.
+# The optimized build pays off for more than a few dozen runs.
 run_simulation() {
-    [[ "${1:-}" == --release ]] || run_test_binary simulate "$@"
+    require_linux
+    if [[ "${1:-}" != --release ]]; then
+        build_programs tidemark-simulate
+        exec "$TARGET/debug/tidemark-simulate" "$@"
+    fi
     setup
-    build_crates --release simulation
+    build_optimized tidemark-simulate
     exec "$TARGET/release/tidemark-simulate" "${@:2}"
+}
+
+run_benchmarks() {
+    local names=(layouts raft_log)
+    if (($#)) && [[ $1 != -* ]]; then names=("$1") && shift; fi
+    setup
+    say "measuring after the build; keep other load off this machine"
+    cargo bench "${OPTIMIZED_BUILD[@]}" "${names[@]/#/--bench=}" -- "$@"
 }
 
 run_link() {
     setup iproute2 iptables util-linux procps
-    build_crates --release node cli nemesis
+    build_optimized tidemarkd tidemark tidemark-link
     exec "$TARGET/release/tidemark-link" "$@"
 }
 
@@ -690,7 +785,7 @@ run_compare() {
     # These stores and their clients come from Maven. Cassandra 5.0 needs Java 11 or 17 and is skipped otherwise.
     if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then install_java; fi
     setup util-linux
-    build_crates --release node cli compare
+    build_optimized tidemarkd tidemark tidemark-compare
     if [[ "$*" == *tidemark-sql* ]]; then build_sql release; fi
     say "comparing; keep other load off this machine"
     exec "$TARGET/release/tidemark-compare" --packages "$TARGET/compare" "$@"
@@ -698,7 +793,7 @@ run_compare() {
 
 run_floors() {
     setup util-linux
-    build_crates --release node cli compare
+    build_optimized tidemarkd tidemark tidemark-floors
     say "measuring; keep other load off this machine"
     exec "$TARGET/release/tidemark-floors" "$@"
 }
@@ -719,10 +814,9 @@ run_kafka_rate() {
 # Runs the module NAME_rate of tests/interop with release binaries.
 measure_gateway() {
     setup_with_kafka
-    # Both commands select the same packages, so that they share their compilation.
-    local build=(--locked --release --features tidemark-interop/interop --package=tidemark-{node,cli,"$1",interop})
-    say "building the release binaries"
-    cargo build "${build[@]}" --bins --test interop
+    local build=("${OPTIMIZED_BUILD[@]}" --features interop)
+    build_optimized tidemarkd tidemark "tidemark-$1"
+    cargo build "${build[@]}" --test interop
     say "measuring; keep other load off this machine"
     TIDEMARK_TEST_PREBUILT=1 cargo test "${build[@]}" --test interop -- "$1_rate::"
 }
@@ -769,21 +863,33 @@ source tests/tools/dist.sh
 
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
-if (($#)) && [[ $command =~ ^(build|test|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
+if (($#)) && [[ $command =~ ^(build|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
-    build) build_programs 6 tidemarkd tidemark ;;
+    build) build_programs tidemarkd tidemark ;;
     install) run_install "$@" ;;
     dist) run_dist "$@" ;;
     check) run_check "$@" ;;
-    test) run_tests ;;
+    test)
+        case "$*" in
+            "") run_essential_tests ;;
+            --all) run_all_tests ;;
+            *) die "usage: ./x test [--all]" ;;
+        esac
+        ;;
     fmt) find_cargo; install_linters; format ;;
-    docs) setup_with_kafka; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests -- reference_page_is_current generated_code ;;
+    docs)
+        setup_with_kafka
+        select_test_build
+        UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests -- reference_page_is_current generated_code
+        ;;
     interop) run_interop "$@" ;;
     soak) run_soak "$@" ;;
     simulate) run_simulation "$@" ;;
     nemesis | mutants) run_test_binary "$command" "$@" ;;
     fuzz) run_fuzz "$@" ;;
+    bench) run_benchmarks "$@" ;;
+    baseline) run_baseline "$@" ;;
     link) run_link "$@" ;;
     compare) run_compare "$@" ;;
     floors) run_floors "$@" ;;

@@ -25,5 +25,5 @@ jobs:
         with:
           path: ~/.cache/tidemark
           key: ${{ hashFiles('Cargo.lock', 'client/gateways/sql/Cargo.lock', 'rust-toolchain.toml', 'x') }}
-      - name: ./x test, and the checks with other programs
+      - name: The gate, and the checks with other programs
         run: .ci/run

@@ -25,6 +25,9 @@ jobs:
           persist-credentials: false
       - name: The tag names the version
         run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: The release notes no longer say "unreleased"
+        run: grep -xF "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
+      - run: ./x check advisories
       - run: ./x interop dist
       - run: ./x dist --sql
       - uses: actions/upload-artifact@v4

@@ -11,16 +11,21 @@ install_checker() {
     command -v "${1%=*}" >/dev/null || conda_install "$1" "$prefix" || die "install ${1%=*}, and run this again"
 }
 
-# Checks the licences, the workflows, and that everything has one version.
-check_release() {
-    local manifest file
+# Runs the given checks of cargo-deny on both workspaces.
+check_dependencies() {
+    local manifest
     find_cargo
     install_checker cargo-deny=0.19.0
-    install_checker actionlint=1.7.12
     for manifest in Cargo.toml "$SQL_MANIFEST"; do
-        cargo deny --locked --workspace --manifest-path "$manifest" \
-            check --config "$PWD/tests/tools/deny.toml" licenses sources
+        cargo deny --locked --workspace --manifest-path "$manifest" check --config "$PWD/tests/tools/deny.toml" "$@"
     done
+}
+
+# Checks the licences, the workflows, and that everything has one version.
+check_release() {
+    local file
+    check_dependencies licenses sources
+    install_checker actionlint=1.7.12
     actionlint .github/workflows/*.yml
     for file in "$SQL_MANIFEST" client/python/pyproject.toml server/deploy/helm/tidemark/Chart.yaml; do
         if grep -E '^(version|appVersion)( =|:) ' "$file" | grep -vE " \"?$RELEASE\"?$"; then
@@ -56,7 +61,8 @@ add_shared_files() {
     # They keep their paths, which the guides name.
     cp -r --parents LICENSE ./*.md docs server/deploy proto/tidemark/v1 client/{rust,python}/README.md "$doc"
     {
-        python3 tests/tools/licenses.py "$doc/licenses/crates" Cargo.toml tidemark-{node,cli,kafka,hbase}
+        # The oracle enables features of regex-automata for the whole workspace, and they need another crate.
+        python3 tests/tools/licenses.py "$doc/licenses/crates" Cargo.toml tidemark-{node,cli,kafka,hbase,oracle}
         [[ ! -e $1/bin/tidemark-sql ]] ||
             python3 tests/tools/licenses.py "$doc/licenses/crates" "$SQL_MANIFEST" tidemark-sql
     } | sort -u >"$doc/licenses/crates.tsv"

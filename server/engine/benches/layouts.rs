@@ -1,6 +1,6 @@
-//! Criterion benchmarks of the cell and series layouts: codecs, merging, applying and reading.
+//! Criterion benchmarks of the cell and series layouts: codecs, applying, the head, the merge and reading.
 //!
-//! Run `cargo bench -p tidemark-engine --bench layouts` on an idle machine. `--bench series` measures encoded sizes,
+//! Run `./x bench layouts` on an idle machine. `./x bench series` measures encoded sizes,
 //! and `./x compare` whole servers.
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
@@ -175,12 +175,67 @@ fn count(engine: &RocksEngine, spec: &ReadSpec) -> u64 {
     cells
 }
 
+/// The points of a device that reports once a minute, for an hour.
+const MINUTES: i64 = 60;
+const HOUR_CELLS: u64 = (DEVICES * METRICS) as u64 * MINUTES as u64;
+
+fn put_minutes(engine: &RocksEngine, minutes: impl Iterator<Item = i64>) {
+    minutes.for_each(|minute| put(engine, 0..DEVICES, minute * 60_000_000 / PERIOD_MICROS));
+}
+
+fn with_full_head() -> Opened {
+    let opened = open(LAYOUTS[1].1);
+    put_minutes(&opened.engine, 0..MINUTES);
+    opened
+}
+
+fn head(c: &mut Criterion) {
+    let mut group = c.benchmark_group("head, an hour of 200 devices");
+    group.throughput(Throughput::Elements(HOUR_CELLS));
+    group.sample_size(10);
+    group.bench_function("spill", |b| {
+        let spill = |opened: &mut Opened| opened.engine.spill_all().expect("free disk space");
+        b.iter_batched_ref(with_full_head, spill, BatchSize::PerIteration);
+    });
+    group.bench_function("seal", |b| {
+        let seal = |opened: &mut Opened| opened.engine.seal_all().expect("free disk space");
+        b.iter_batched_ref(with_full_head, seal, BatchSize::PerIteration);
+    });
+    let opened = with_full_head();
+    let scan = || assert_eq!(count(&opened.engine, &ReadSpec::default()), HOUR_CELLS);
+    group.bench_function("scan in memory", |b| b.iter(scan));
+    opened.engine.spill_all().expect("free disk space");
+    opened.engine.flush().expect("free disk space");
+    group.bench_function("scan after a spill", |b| b.iter(scan));
+    group.finish();
+}
+
+/// Every time block has interleaved points in a sealed block, in the spilled head and in memory.
+fn merging(c: &mut Criterion) {
+    let opened = open(LAYOUTS[1].1);
+    let engine = &opened.engine;
+    put_minutes(engine, (0..MINUTES).step_by(3));
+    engine.seal_all().expect("free disk space");
+    put_minutes(engine, (1..MINUTES).step_by(3));
+    engine.spill_all().expect("free disk space");
+    engine.flush().expect("free disk space");
+    put_minutes(engine, (2..MINUTES).step_by(3));
+    let mut group = c.benchmark_group("merge, an hour of 200 devices");
+    group.throughput(Throughput::Elements(HOUR_CELLS));
+    group.sample_size(10);
+    group.bench_function("scan of three parts", |b| {
+        b.iter(|| assert_eq!(count(engine, &ReadSpec::default()), HOUR_CELLS));
+    });
+    group.finish();
+}
+
 fn reading(c: &mut Criterion) {
     for (name, layout) in LAYOUTS {
         let opened = open(layout);
         for point in 0..POINTS {
             put(&opened.engine, 0..DEVICES, point);
         }
+        opened.engine.seal_all().expect("free disk space");
         opened.engine.flush().expect("free disk space");
         opened.engine.compact();
         let engine = &opened.engine;
@@ -251,5 +306,5 @@ fn reading(c: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, codecs, applying, reading);
+criterion_group!(benches, codecs, applying, head, merging, reading);
 criterion_main!(benches);

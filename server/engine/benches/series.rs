@@ -1,6 +1,6 @@
 //! Measures series blocks: bytes and CPU nanoseconds per sample. Run it on an idle machine.
 //!
-//! `cargo bench -p tidemark-engine --bench series -- [DIR]` also packs the `time,value` CSV files in DIR.
+//! `./x bench series [DIR]` also packs the `time,value` CSV files in DIR.
 
 use std::path::Path;
 use tidemark_base::{CommitTs, Hlc, RegionId};

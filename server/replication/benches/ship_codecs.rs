@@ -1,6 +1,6 @@
 //! Compares LZ4 and zstd on ship batches: compressed size and thread CPU time (ADR 18). Linux only.
 //!
-//! Run with `cargo bench -p tidemark-replication --bench ship_codecs`.
+//! Run with `./x bench ship_codecs`.
 #![allow(clippy::unwrap_used)] // Test code.
 
 use std::hint::black_box;

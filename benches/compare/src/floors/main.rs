@@ -34,7 +34,7 @@ Examples:
   ./x floors tablets history
   ./x floors --devices 200000 --scale 0.5
   ./x floors backup verify maintenance
-  ./x floors ingest single-rows device-month --baseline ~/old-release/bin")]
+  ./x floors ingest single-rows device-month --baseline $(./x baseline HEAD~1)")]
 struct Options {
     /// The floors to measure; by default all except `regions`
     #[arg(value_enum)]
