@@ -12,7 +12,7 @@
 //! while a tablet is down or visible only through a lagging replica, which may still hold purged entries.
 
 use super::{Invariant, Replica};
-use crate::{retention, sync};
+use crate::{retention, series, sync};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -182,7 +182,7 @@ fn may_be_purged<'a>(row_entry: &RowEntry, mut all: impl Iterator<Item = &'a Row
         return true;
     };
     let is_named = |name: &str| FamilyId::derive(name, 0) == *family;
-    if [retention::VERSIONS, retention::EXPIRING].into_iter().any(is_named) {
+    if [retention::VERSIONS, retention::EXPIRING].into_iter().any(is_named) || row == series::LATE_DEVICE {
         return true;
     }
     all.any(|other| match other {

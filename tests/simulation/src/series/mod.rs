@@ -41,8 +41,8 @@ const ENDED: &str = "series story ended";
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const MINUTE_MICROS: i64 = 60_000_000;
-/// A device that is silent for most of the run.
-const LATE_DEVICE: &str = "late";
+/// A device that is silent for most of the run. Only its readings expire.
+pub(crate) const LATE_DEVICE: &str = "late";
 /// How often each moment of a crash must have occurred.
 const CRASHES_MIN: u64 = 2;
 /// Time between two checks of the replicas.
