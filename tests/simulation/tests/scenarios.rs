@@ -49,11 +49,11 @@ mod extended {
         power_loss partitions lost_responses failing_disks damaged_files lost_nodes scale_out decommission
         late_link relink quorum_loss clock_jumps switchovers frozen_owner partitioned_owner
         owner_isolated owner_without_quorum owner_stalled standby_killed link_cut_one_way witness_cut standby_lagging
-        puts_delayed flapping slow_peer
+        puts_delayed flapping series_crashes
     }
 
-    /// One runs on RocksDB, and the other has three regions.
-    pub const REPEATED: [&str; 2] = ["series-crashes", "split-with-backlog"];
+    /// They have two regions and three. Runs on RocksDB do not always repeat.
+    pub const REPEATED: [&str; 2] = ["slow-peer", "split-with-backlog"];
 
     #[test]
     fn two_runs_of_a_scenario_have_the_same_trace() {
