@@ -96,7 +96,7 @@ async fn a_stopped_replica_rejects_messages_itself() {
 
 /// INV-04. An entry whose sync failed is still readable in memory. A restarted replica would find it, write nothing,
 /// and acknowledge it to the leader.
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_group_starts_on_a_poisoned_log() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultyDisk::new();
