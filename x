@@ -302,7 +302,7 @@ check_formatting() {
 # Builds the named programs into target/release. Those of a clean commit are kept as its baseline.
 build_optimized() {
     local commit
-    announce release/tidemarkd 20
+    announce release/tidemarkd 30
     say "building $* with optimizations"
     commit="$(clean_commit)"
     cargo build "${OPTIMIZED_BUILD[@]}" "${@/#/--bin=}"
@@ -506,7 +506,7 @@ print_stages() {
 run_essential_tests() {
     local failed=0 log="$TARGET/essential-tests.log" targets=("${TEST_BUILD[@]}" "${ESSENTIAL_TESTS[@]/#/--test=}")
     require_linux
-    say "on two cores this takes about 15 minutes the first time, 8 after ./x demo, and 3 once it is compiled"
+    say "on two cores expect 15 to 20 minutes the first time, less after ./x demo, and 3 to 5 once it is compiled"
     stage "tools"
     setup
     select_test_build

@@ -2,6 +2,7 @@
 //!
 //! The real node, client and replication code runs on simulated time, randomness, network and disks. A scenario and a
 //! seed determine the workload, the faults and every delay, so a failing run can be replayed with one command.
+//! Only runs on RocksDB can differ between replays.
 //!
 //! ```text
 //! scenario    what a run does: named ones force rare events, random ones follow from the seed
