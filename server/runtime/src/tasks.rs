@@ -9,6 +9,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,6 +18,8 @@ use tokio::task::AbortHandle;
 
 /// Called with a task's name and the panic's message, on the thread that ran the task. Must not block.
 pub type FatalHook = Arc<dyn Fn(&str, &str) + Send + Sync>;
+
+type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A set of named tasks. Clones share the set.
 #[derive(Clone)]
@@ -67,7 +70,11 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let name = name.into();
+        self.spawn_boxed(name.into(), Box::pin(future));
+    }
+
+    /// Not generic, so that tokio's task code is compiled once instead of for every caller.
+    fn spawn_boxed(&self, name: String, future: BoxedTask) {
         let id = self.register(&name);
         // Removes the task from the set however it ends: completion, panic, abort or runtime shutdown.
         let guard = TaskGuard {
@@ -169,8 +176,7 @@ impl Drop for TaskGuard {
 
 /// Runs a future and converts a panic into its message. The future is dropped afterwards, so its half-updated state
 /// cannot be observed.
-async fn catch_panic<F: Future<Output = ()>>(future: F) -> Result<(), String> {
-    let mut future = Box::pin(future);
+async fn catch_panic(mut future: BoxedTask) -> Result<(), String> {
     std::future::poll_fn(
         move |cx| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))) {
             Ok(Poll::Pending) => Poll::Pending,

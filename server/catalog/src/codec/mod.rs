@@ -286,10 +286,13 @@ fn from_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
 }
 
 fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
-    let (mut parser, mut unknown) = (serde_json::Deserializer::from_slice(bytes), None);
-    let value = serde_ignored::deserialize(&mut parser, |path| {
+    let mut parser = serde_json::Deserializer::from_slice(bytes);
+    let mut unknown = None;
+    // A trait object, so that the decoder of a record is compiled once instead of for every `T` that contains it.
+    let on_unknown: &mut dyn FnMut(serde_ignored::Path<'_>) = &mut |path| {
         unknown.get_or_insert_with(|| path.to_string());
-    });
+    };
+    let value = serde_ignored::deserialize(&mut parser, on_unknown);
     let value = value
         .and_then(|value| parser.end().map(|()| value))
         .map_err(Malformed::new)?;
