@@ -516,8 +516,8 @@ run_essential_tests() {
     # More threads than two cores have, because many tests wait for the disk.
     cargo test "${targets[@]}" --no-fail-fast -- --skip extended:: --test-threads 4 | tee "$log" || failed=1
     print_stages
-    echo "Left out: lints, unit tests, real server processes, the CLI, the gateways, most simulation scenarios and the"
-    echo "mutants. ./x test --all runs them too."
+    echo "Left out: lints, unit tests, real server processes, the CLI, the gateways, the slowest property tests, most"
+    echo "simulation scenarios and the mutants. ./x test --all runs them too."
     summarize "$failed" "$log"
 }
 

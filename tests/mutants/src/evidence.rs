@@ -338,7 +338,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
 
 /// Mutants in conflict resolution, visibility and GC.
 fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
-    const NEUTRAL: &str = "neutral::schedules_are_neutral_in_memory";
+    const NEUTRAL: &str = "neutral::extended::schedules_are_neutral_in_memory";
     const SHOWN: &[&str] = &["Test failed: assertion failed: `(left == right)`"];
     match mutant {
         Mutant::TieByArrival => vec![

@@ -410,22 +410,27 @@ fn any_list(length: usize) -> impl Strategy<Value = Vec<Operation>> {
     proptest::collection::vec(one, length / 2..length)
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
+/// Too slow for `./x test` without `--all`.
+mod extended {
+    use super::*;
 
-    /// O2, O15, INV-10 in memory.
-    #[test]
-    fn options_do_not_change_results_in_memory(list in any_list(40)) {
-        assert_same_results(&list, MEMORY)?;
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
+
+        /// O2, O15, INV-10 in memory.
+        #[test]
+        fn options_do_not_change_results_in_memory(list in any_list(40)) {
+            assert_same_results(&list, MEMORY)?;
+        }
     }
-}
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 4, failure_persistence: None, ..ProptestConfig::default() })]
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 4, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// O2, O15, INV-10 on disk.
-    #[test]
-    fn options_do_not_change_results_on_disk(list in any_list(40)) {
-        assert_same_results(&list, ROCKS)?;
+        /// O2, O15, INV-10 on disk.
+        #[test]
+        fn options_do_not_change_results_on_disk(list in any_list(40)) {
+            assert_same_results(&list, ROCKS)?;
+        }
     }
 }

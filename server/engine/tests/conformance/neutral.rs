@@ -253,17 +253,6 @@ fn check_copy_is_equivalent(engine: &dyn Engine, schema: &TableSchema) -> Result
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 3_000, failure_persistence: None, ..ProptestConfig::default() })]
-
-    #[test]
-    fn schedules_are_neutral_in_memory(steps in any_steps(40)) {
-        let mut run = Run::new(World::memory());
-        run.run(&steps)?;
-        check_copy_is_equivalent(run.world.engine(), &run.schema)?;
-    }
-}
-
-proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
@@ -302,6 +291,22 @@ proptest! {
             let mut stored = world.engine().entries().unwrap();
             stored.sort();
             prop_assert_eq!(stored, oracle.row_entries());
+        }
+    }
+}
+
+/// Too slow for `./x test` without `--all`.
+mod extended {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 3_000, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn schedules_are_neutral_in_memory(steps in any_steps(40)) {
+            let mut run = Run::new(World::memory());
+            run.run(&steps)?;
+            check_copy_is_equivalent(run.world.engine(), &run.schema)?;
         }
     }
 }

@@ -209,89 +209,6 @@ fn any_aggregate() -> impl Strategy<Value = AggregateSpec> {
     })
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
-
-    /// Covers both the cell-by-cell path and the columnar fast path.
-    #[test]
-    fn aggregates_match_the_cells_of_a_read(
-        entries in proptest::collection::vec(any_entry(), 0..120),
-        cells_only in any::<bool>(),
-        as_of in proptest::option::weighted(0.2, 0u64..40),
-        flushed in any::<prop::sample::Index>(),
-        specs in proptest::collection::vec((any_spec(), any_aggregate(), any::<bool>()), 1..40),
-        limits in (proptest::option::weighted(0.2, world::any_limit(0..1)), proptest::option::of(1i64..6)),
-    ) {
-        let mut schema = world::schema();
-        schema.families[0].ttl_micros = limits.1;
-        let included = |entry: &&RowEntry| !cells_only || matches!(entry, RowEntry::Cell { .. });
-        let entries: Vec<RowEntry> = entries.iter().filter(included).map(with_numbers).chain(limits.0).collect();
-        let mut oracle = Oracle::new();
-        entries.iter().for_each(|entry| oracle.add(entry.clone()));
-        for mut world in World::all() {
-            world.set_schema(schema.clone());
-            let (before, after) = entries.split_at(flushed.index(entries.len() + 1));
-            write_engine(world.engine(), before).unwrap();
-            world.engine().flush().unwrap();
-            world.compact();
-            write_engine(world.engine(), after).unwrap();
-            for (spec, aggregate, plain) in &specs {
-                let mut spec = spec.clone();
-                if *plain {
-                    // Restrict the filter to what the fast path supports.
-                    spec.rows_limit = None;
-                    spec.filter = ReadFilter {
-                        families: spec.filter.families,
-                        qualifier: spec.filter.qualifier,
-                        timestamps: spec.filter.timestamps,
-                        value: spec.filter.value,
-                        ..ReadFilter::default()
-                    };
-                }
-                spec.filter.as_of = as_of.map(|n| commit_ts(n).hlc);
-                let new = |window: &Window| Aggregates::new(aggregate.clone(), &schema, window.clone());
-                let (mut expected, mut window) = (new(&Window::default()), Window::default());
-                let cells = oracle.read(&spec, &schema, NOW);
-                for cell in &cells {
-                    expected.add(&cell.row, cell.family, &cell.qualifier, cell.timestamp, &cell.value);
-                }
-                let mut counter = Counter::default();
-                world.engine().aggregate(&spec, NOW, &mut counter, &|| true).unwrap();
-                let rows = cells.chunk_by(|a, b| a.row == b.row).count();
-                prop_assert_eq!((counter.rows, counter.cells), (rows as u64, cells.len() as u64), "{:?}", spec);
-                let mut counter = Counter::default();
-                match world.engine().aggregate_in_memory(&spec, NOW, &mut counter) {
-                    Err(EngineError::NotInMemory(_)) => {}
-                    done => prop_assert_eq!(done.ok().map(|()| counter.cells), Some(cells.len() as u64)),
-                }
-                // Room for about six groups, so that most results take several passes. Those need ascending rows.
-                let budget = if spec.reverse { usize::MAX } else { 2_400 };
-                let mut found = Vec::new();
-                loop {
-                    let mut pass = new(&window).with_budget(budget);
-                    world.engine().aggregate(&spec, NOW, &mut pass, &|| true).unwrap();
-                    let pass = pass.finish();
-                    found.extend(pass.groups);
-                    let Some(end) = pass.end else { break };
-                    window.start = end;
-                }
-                let expected = expected.finish().groups;
-                prop_assert_eq!(found.len(), expected.len(), "{:?} of {:?}", aggregate, spec);
-                for (mut found, expected) in found.into_iter().zip(expected) {
-                    // The order of addition can change the last bit of a float sum.
-                    let sums = [found.1.sum, expected.1.sum].map(|sum| sum.as_ref().map(Sum::value));
-                    if let [Some(Number::Float(a)), Some(Number::Float(b))] = sums
-                        && (a == b || (a - b).abs() <= b.abs() * 1e-15)
-                    {
-                        found.1.sum = expected.1.sum;
-                    }
-                    prop_assert_eq!(found, expected, "{:?} of {:?}", aggregate, spec);
-                }
-            }
-        }
-    }
-}
-
 /// O15: a number with surrounding whitespace is numeric both in an unpacked point and in a block.
 #[test]
 fn numbers_as_text_are_the_same_before_and_after_a_flush() {
@@ -522,5 +439,93 @@ fn narrow_reads_do_not_visit_everything() {
             ..ReadFilter::default()
         };
         assert!(visited(early, 200) < everything / 4);
+    }
+}
+
+/// Too slow for `./x test` without `--all`.
+mod extended {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
+
+        /// Covers both the cell-by-cell path and the columnar fast path.
+        #[test]
+        fn aggregates_match_the_cells_of_a_read(
+            entries in proptest::collection::vec(any_entry(), 0..120),
+            cells_only in any::<bool>(),
+            as_of in proptest::option::weighted(0.2, 0u64..40),
+            flushed in any::<prop::sample::Index>(),
+            specs in proptest::collection::vec((any_spec(), any_aggregate(), any::<bool>()), 1..40),
+            limits in (proptest::option::weighted(0.2, world::any_limit(0..1)), proptest::option::of(1i64..6)),
+        ) {
+            let mut schema = world::schema();
+            schema.families[0].ttl_micros = limits.1;
+            let included = |entry: &&RowEntry| !cells_only || matches!(entry, RowEntry::Cell { .. });
+            let entries: Vec<RowEntry> = entries.iter().filter(included).map(with_numbers).chain(limits.0).collect();
+            let mut oracle = Oracle::new();
+            entries.iter().for_each(|entry| oracle.add(entry.clone()));
+            for mut world in World::all() {
+                world.set_schema(schema.clone());
+                let (before, after) = entries.split_at(flushed.index(entries.len() + 1));
+                write_engine(world.engine(), before).unwrap();
+                world.engine().flush().unwrap();
+                world.compact();
+                write_engine(world.engine(), after).unwrap();
+                for (spec, aggregate, plain) in &specs {
+                    let mut spec = spec.clone();
+                    if *plain {
+                        // Restrict the filter to what the fast path supports.
+                        spec.rows_limit = None;
+                        spec.filter = ReadFilter {
+                            families: spec.filter.families,
+                            qualifier: spec.filter.qualifier,
+                            timestamps: spec.filter.timestamps,
+                            value: spec.filter.value,
+                            ..ReadFilter::default()
+                        };
+                    }
+                    spec.filter.as_of = as_of.map(|n| commit_ts(n).hlc);
+                    let new = |window: &Window| Aggregates::new(aggregate.clone(), &schema, window.clone());
+                    let (mut expected, mut window) = (new(&Window::default()), Window::default());
+                    let cells = oracle.read(&spec, &schema, NOW);
+                    for cell in &cells {
+                        expected.add(&cell.row, cell.family, &cell.qualifier, cell.timestamp, &cell.value);
+                    }
+                    let mut counter = Counter::default();
+                    world.engine().aggregate(&spec, NOW, &mut counter, &|| true).unwrap();
+                    let rows = cells.chunk_by(|a, b| a.row == b.row).count();
+                    prop_assert_eq!((counter.rows, counter.cells), (rows as u64, cells.len() as u64), "{:?}", spec);
+                    let mut counter = Counter::default();
+                    match world.engine().aggregate_in_memory(&spec, NOW, &mut counter) {
+                        Err(EngineError::NotInMemory(_)) => {}
+                        done => prop_assert_eq!(done.ok().map(|()| counter.cells), Some(cells.len() as u64)),
+                    }
+                    // Room for about six groups, so that most results take several passes. Those need ascending rows.
+                    let budget = if spec.reverse { usize::MAX } else { 2_400 };
+                    let mut found = Vec::new();
+                    loop {
+                        let mut pass = new(&window).with_budget(budget);
+                        world.engine().aggregate(&spec, NOW, &mut pass, &|| true).unwrap();
+                        let pass = pass.finish();
+                        found.extend(pass.groups);
+                        let Some(end) = pass.end else { break };
+                        window.start = end;
+                    }
+                    let expected = expected.finish().groups;
+                    prop_assert_eq!(found.len(), expected.len(), "{:?} of {:?}", aggregate, spec);
+                    for (mut found, expected) in found.into_iter().zip(expected) {
+                        // The order of addition can change the last bit of a float sum.
+                        let sums = [found.1.sum, expected.1.sum].map(|sum| sum.as_ref().map(Sum::value));
+                        if let [Some(Number::Float(a)), Some(Number::Float(b))] = sums
+                            && (a == b || (a - b).abs() <= b.abs() * 1e-15)
+                        {
+                            found.1.sum = expected.1.sum;
+                        }
+                        prop_assert_eq!(found, expected, "{:?} of {:?}", aggregate, spec);
+                    }
+                }
+            }
+        }
     }
 }
