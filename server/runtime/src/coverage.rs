@@ -19,6 +19,9 @@ pub enum CoverageMark {
     /// A remote row mutation was quarantined.
     #[strum(serialize = "quarantine used")]
     QuarantineUsed,
+    /// A conditional write was retried after it had been applied, and got its first response.
+    #[strum(serialize = "response repeated")]
+    ResponseRepeated,
     /// A former leader rejected a request that only a leader may serve.
     #[strum(serialize = "stale leader rejected")]
     StaleLeaderRejected,

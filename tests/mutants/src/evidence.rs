@@ -262,6 +262,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                     "log corrupt",
                     "the Raft log of this node is gone",
                     "committed on a quorum",
+                    "applied <= committed",
                     "O6",
                 ],
             ),

@@ -34,7 +34,7 @@ use tidemark_base::codec::put_slice;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
 use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, TableSchema};
 use tidemark_engine::{CancelCheck, Engine, EngineError};
-use tidemark_runtime::mutant;
+use tidemark_runtime::{CoverageMark, mark, mutant};
 
 /// How long one attempt may read. The tablet's other writes wait meanwhile.
 pub(crate) const READ_TIME_MAX: Duration = Duration::from_secs(2);
@@ -178,7 +178,10 @@ impl<'a> Round<'a> {
         }
         let request = attempt.request_hash();
         match mutant!(IncrementTwice => Ok(None), else self.stored_response(&attempt.request_id_params.request_id)) {
-            Ok(Some(stored)) if stored.request == request => return Decision::Known(response::body(&stored.response)),
+            Ok(Some(stored)) if stored.request == request => {
+                mark(CoverageMark::ResponseRepeated);
+                return Decision::Known(response::body(&stored.response));
+            }
             Ok(Some(_)) => return Decision::Known(Err(request_id_reused())),
             Ok(None) => {}
             Err(error) => return Decision::Known(Err(error)),

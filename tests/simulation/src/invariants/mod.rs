@@ -25,6 +25,7 @@ use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::CatalogView;
 use tidemark_consensus::{AppliedState, LogPosition, LogStore};
+use tidemark_runtime::{CoverageMark, coverage};
 use tidemark_tablet::{GroupStatus, Tablet};
 
 /// A group of a region.
@@ -121,6 +122,8 @@ pub struct Invariants {
     /// Each region's newest catalog so far.
     newest: BTreeMap<usize, Arc<CatalogView>>,
     counts: BTreeMap<String, u64>,
+    /// How many rows had been quarantined at the previous check.
+    quarantined: u64,
 }
 
 impl Invariants {
@@ -154,12 +157,17 @@ impl Invariants {
             ],
             newest: BTreeMap::new(),
             counts: BTreeMap::new(),
+            quarantined: 0,
         }
     }
 
     /// Runs the n-th check.
     pub fn check(&mut self, n: u64) -> Result<()> {
-        self.check_due(|every| n.is_multiple_of(every))
+        // A row may leave the quarantine before the costly invariants are due.
+        let quarantined = coverage::count(CoverageMark::QuarantineUsed);
+        let is_urgent = quarantined > self.quarantined;
+        self.quarantined = quarantined;
+        self.check_due(|every| is_urgent || n.is_multiple_of(every))
     }
 
     /// Runs every invariant a final time. An invariant that compared nothing before this point fails the run: the
@@ -277,6 +285,7 @@ mod tests {
             all: vec![Box::new(invariant)],
             newest: BTreeMap::new(),
             counts: BTreeMap::new(),
+            quarantined: 0,
         };
         invariants.check(1)?;
         invariants.final_check()

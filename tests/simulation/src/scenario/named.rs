@@ -101,7 +101,9 @@ fn lost_responses(mut scenario: Scenario) -> Scenario {
     for node in ["e1", "e2", "e3", "w1", "w2", "w3"] {
         scenario = scenario.fault(1_000..1_700, Kind::LostResponses(node.into()));
     }
-    scenario.then(epilogue::CLONE)
+    scenario
+        .until([CoverageMark::ResponseRepeated.name()])
+        .then(epilogue::CLONE)
 }
 
 fn failing_disks(mut scenario: Scenario) -> Scenario {
