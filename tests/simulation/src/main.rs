@@ -20,6 +20,8 @@ use tracing_subscriber::{EnvFilter, Layer, fmt};
 
 /// A batch of at least this many random runs must hit every coverage mark and every kind of fault.
 const ALL_FROM_SEEDS: u64 = 40;
+/// Such a batch can miss a rare event by chance. It then continues, up to this many seeds.
+const COVERAGE_SEEDS_MAX: u64 = 200;
 
 /// Stands for all named scenarios.
 const NAMED: &str = "named";
@@ -186,7 +188,22 @@ impl Runner {
         );
         let (scenario, nth_seed) = (&self.args.scenario[(run % count) as usize], run / count);
         let is_in_time = self.began.elapsed().as_secs() / 60 < self.args.minutes.unwrap_or(0);
-        (nth_seed < self.args.seeds || is_in_time).then(|| (scenario.as_str(), self.args.seed.wrapping_add(nth_seed)))
+        let is_needed = (ALL_FROM_SEEDS..COVERAGE_SEEDS_MAX).contains(&nth_seed) && self.lacks_coverage();
+        let seed = self.args.seed.wrapping_add(nth_seed);
+        (nth_seed < self.args.seeds || is_in_time || is_needed).then_some((scenario.as_str(), seed))
+    }
+
+    /// Whether a large batch has yet to reach a kind of fault or a mark.
+    fn lacks_coverage(&self) -> bool {
+        let totals = self.totals.lock().expect("no thread panics while holding the lock");
+        let (kinds, marks) = self.to_cover();
+        let lacks = |names: &[&str], counts: &BTreeMap<String, u64>| {
+            names
+                .iter()
+                .any(|name| counts.get(*name).is_none_or(|count| *count == 0))
+        };
+        let is_large = self.args.seeds.max(totals.seeds) >= ALL_FROM_SEEDS;
+        is_large && !self.args.calm && (lacks(&kinds, &totals.kinds) || lacks(&marks, &totals.marks))
     }
 
     fn one(&self, scenario: &str, seed: u64) {
