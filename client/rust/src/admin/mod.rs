@@ -399,6 +399,16 @@ impl Admin {
             timeout: self.shared.options.request_timeout * 2 + longer,
             deadline: self.shared.deadline() + longer,
         };
+        self.execute_call(call, request, rpc).await
+    }
+
+    async fn execute_call<R, T, F, Fut>(&self, call: Call<'_>, request: R, rpc: F) -> Result<T>
+    where
+        R: Clone + Sync,
+        T: Send,
+        F: Fn(Target, R) -> Fut + Sync,
+        Fut: Future<Output = std::result::Result<T, Failure>> + Send,
+    {
         let response = self.shared.call(call, |target| rpc(target, request.clone())).await;
         response.map_err(|error| {
             if error.reason() == Reason::UnknownOutcome {

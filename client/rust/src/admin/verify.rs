@@ -2,6 +2,7 @@
 
 use super::Admin;
 use crate::error::Result;
+use crate::rpc::call::Call;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
 use tidemark_base::RowRange;
@@ -78,7 +79,16 @@ impl Admin {
             Some(_) => Idempotency::Idempotent,
             None => Idempotency::ReadOnly,
         };
-        let response = self.execute(idempotency, request, verify).await?;
+        let call = Call {
+            table: None,
+            row: None,
+            idempotency,
+            region: self.region,
+            // A busy server takes longer for a page than for other requests, and a retry would begin it again.
+            timeout: self.shared.options.retry.deadline,
+            deadline: self.shared.deadline(),
+        };
+        let response = self.execute_call(call, request, verify).await?;
         Ok(VerifyPage {
             differences: response.differences,
             totals: response.totals.unwrap_or_default(),
