@@ -95,7 +95,7 @@ Test for longer
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
   simulate [--release] [--scenario NAME,...] [--seed S] [--seeds N] [--minutes M]
-           deterministic simulation of two or three regions under faults; --help lists the NAMEs
+           seeded simulation of two or three regions under faults; --help lists the NAMEs
   nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
            inject faults into real servers and check the history; needs root unless --without-root is given
            P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, topology, mix
@@ -111,7 +111,7 @@ Measure
            criterion benchmarks of the codecs, the head, the merge and the Raft log
            NAME: layouts or raft_log; series, throughput and ship_codecs print reports instead
   baseline COMMIT
-           print the directory with that commit's optimized binaries, for --baseline and --binary; builds them once
+           print the directory with that commit's optimized binaries, as --baseline takes it; builds them once
   link [--rtt-ms MS] [--jitter-ms MS] [--loss-per-million N] -- COMMAND
            run a tidemark command, such as `bench lag`, against two regions joined by a slow link; needs root
   compare [--shape cpu-only|narrow|wide] [--store NAME,...] [--binary NAME=PATH] [--runs N] [--json FILE]
@@ -373,7 +373,7 @@ announce() {
 
 # Builds the named programs into target/debug.
 build_programs() {
-    announce debug/tidemarkd 8
+    announce debug/tidemarkd "8 to 20"
     setup
     select_test_build
     say "building $*"
@@ -506,7 +506,7 @@ print_stages() {
 run_essential_tests() {
     local failed=0 log="$TARGET/essential-tests.log" targets=("${TEST_BUILD[@]}" "${ESSENTIAL_TESTS[@]/#/--test=}")
     require_linux
-    say "on two cores expect 15 to 20 minutes the first time, less after ./x demo, and 3 to 5 once it is compiled"
+    say "on two slow cores expect about 22 minutes the first time, 6 after ./x demo, and 4 once it is compiled"
     stage "tools"
     setup
     select_test_build
@@ -758,18 +758,21 @@ run_test_binary() {
 # The optimized build pays off for more than a few dozen runs.
 run_simulation() {
     require_linux
-    if [[ "${1:-}" != --release ]]; then
+    local argument others=()
+    for argument; do [[ $argument == --release ]] || others+=("$argument"); done
+    if ((${#others[@]} == $#)); then
         build_programs tidemark-simulate
         exec "$TARGET/debug/tidemark-simulate" "$@"
     fi
     setup
     build_optimized tidemark-simulate
-    exec "$TARGET/release/tidemark-simulate" "${@:2}"
+    exec "$TARGET/release/tidemark-simulate" "${others[@]}"
 }
 
 run_benchmarks() {
     local names=(layouts raft_log)
-    if (($#)) && [[ $1 != -* ]]; then names=("$1") && shift; fi
+    case "${1:-}" in layouts | raft_log | series | throughput | ship_codecs) names=("$1") && shift ;; esac
+    announce release/tidemarkd 30
     setup
     say "measuring after the build; keep other load off this machine"
     cargo bench "${OPTIMIZED_BUILD[@]}" "${names[@]/#/--bench=}" -- "$@"
@@ -863,6 +866,8 @@ source tests/tools/dist.sh
 
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
+# The other commands pass --help to their program.
+if [[ " $* " =~ \ (--help|-h)\  && ! $command =~ ^(demo|simulate|nemesis|mutants|link|compare|floors)$ ]]; then command=help; fi
 if (($#)) && [[ $command =~ ^(build|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
