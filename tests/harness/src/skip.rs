@@ -5,7 +5,7 @@ use std::io::Write;
 
 /// Prints `SKIPPED: <what>`, where `what` names the test and the reason. The test then returns without running.
 ///
-/// Call it once per skipped test: `./x test` counts these lines, in the file that `SKIPPED_TESTS_FILE` names.
+/// Call it once per skipped test: `./x test --all` counts these lines, in the file that `SKIPPED_TESTS_FILE` names.
 ///
 /// # Errors
 ///

@@ -39,7 +39,7 @@ impl Table {
         (caught, mutants.len() - caught)
     }
 
-    /// The summary line, in the format that `./x test` adds up.
+    /// The summary line, in the format that `./x test --all` adds up.
     pub fn last_line(&self) -> String {
         let (caught, missed) = self.counts();
         format!("{caught} passed, {missed} failed")
