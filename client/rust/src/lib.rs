@@ -143,6 +143,7 @@ pub use table::mutate_rows::RowResults;
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
+pub use table::tracker::{Replicated, WriteTracker};
 pub use table::undo::{Undo, UndoPage};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
 pub use tidemark_base::schema::{CopyState, CopyUse, Precision, ReplicationMode};

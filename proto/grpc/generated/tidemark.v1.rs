@@ -3227,6 +3227,51 @@ pub struct WaitForPeerRequest {
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
 }
+/// A tracker covers all writes that the region has acknowledged for the table since the tracker began. It ends when the
+/// node that is asked has restarted since its last use. A bookmark covers a tracker's writes up to one moment, and
+/// outlasts restarts. Both are opaque, and fail with ORIGIN_ROLLED_BACK if the region may have lost a write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrackWritesRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// See WaitForPeerRequest.timeout_ms.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+    /// Absent = begin a tracker.
+    #[prost(oneof = "track_writes_request::Action", tags = "2, 3, 4")]
+    pub action: ::core::option::Option<track_writes_request::Action>,
+}
+/// Nested message and enum types in `TrackWritesRequest`.
+pub mod track_writes_request {
+    /// Absent = begin a tracker.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Waits until the peers have the writes of this tracker.
+        #[prost(string, tag = "2")]
+        ConfirmTracker(::prost::alloc::string::String),
+        /// Makes a bookmark of this tracker. That changes the catalog, so leave seconds between two calls.
+        #[prost(string, tag = "3")]
+        SaveTracker(::prost::alloc::string::String),
+        /// Waits until the peers have the writes of this bookmark.
+        #[prost(string, tag = "4")]
+        ConfirmBookmark(::prost::alloc::string::String),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrackWritesResponse {
+    /// For the next request. Empty for `confirm_bookmark`.
+    #[prost(string, tag = "1")]
+    pub tracker: ::prost::alloc::string::String,
+    /// Only for `save_tracker`.
+    #[prost(string, tag = "2")]
+    pub bookmark: ::prost::alloc::string::String,
+    /// Every peer has the writes.
+    #[prost(bool, tag = "3")]
+    pub confirmed: bool,
+    /// Why a wait has ended without that.
+    #[prost(string, tag = "4")]
+    pub cause: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RowFailure {
     /// The row's zero-based position in the request.
@@ -4064,6 +4109,31 @@ pub mod data_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.Data", "WaitForPeer"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// For consumers of a queue: tells whether this region and its peers have all writes to a table up to some moment.
+        pub async fn track_writes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TrackWritesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrackWritesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Data/TrackWrites",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Data", "TrackWrites"));
             self.inner.unary(req, path, codec).await
         }
         /// Computes statistics on the servers, grouped by time bucket, column and optionally row, and streams any number of

@@ -246,6 +246,14 @@ pub enum Command {
         /// Its new name.
         name: String,
     },
+    /// Adds a bookmark to a table's [`crate::Timeline`].
+    SaveBookmark {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// Identifies the issuing process, and differs at every start.
+        process: u64,
+    },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
     /// Follows a change of a peer's nodes. No effect if the peer's record is no longer `old`.
@@ -375,6 +383,7 @@ impl Command {
             Command::DropTable { .. } => "drop_table",
             Command::AddColumns { .. } => "add_columns",
             Command::RenameTable { .. } => "rename_table",
+            Command::SaveBookmark { .. } => "save_bookmark",
             Command::PutPeer(_) => "put_peer",
             Command::UpdatePeerAddresses { .. } => "update_peer_addresses",
             Command::ConfirmMove => "confirm_move",

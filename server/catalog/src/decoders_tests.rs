@@ -118,7 +118,7 @@ fn the_state_and_its_file() {
     let families = state.view.tables.values().map(crate::TableFamilies::of).next().unwrap();
     corpus::holds(&[
         ("catalog-command", "default-family", families.encode().to_vec()),
-        ("catalog-state", "default-family", Stored::encode(&applied, &state)),
-        ("catalog-file", "default-family", file),
+        ("catalog-state", "timeline", Stored::encode(&applied, &state)),
+        ("catalog-file", "timeline", file),
     ]);
 }

@@ -17,6 +17,7 @@
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the settings of families, and the merge of two regions' families |
 //! | `copy` | what this region's copy of a table lacks, and its state |
+//! | `timeline` | whether that copy still has the writes of an earlier moment |
 //! | `ownership`, `failback` | the region that owns a table, its epochs, and what a failover has left to undo |
 //! | `protection` | the witness and the terms of automatic failover |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
@@ -59,6 +60,7 @@ mod state;
 mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod timeline;
 mod topology;
 mod version_gate;
 mod view;
@@ -83,6 +85,7 @@ pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use store::check_format;
+pub use timeline::Timeline;
 pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};
 pub use version_gate::VersionGate;
 pub use view::CatalogView;

@@ -157,6 +157,7 @@ fn command() -> impl Strategy<Value = Command> {
         3 => alter,
         1 => merge,
         1 => table().prop_map(|name| Command::DropTable { name }),
+        1 => (1u64..4, 0u64..3).prop_map(|(id, process)| Command::SaveBookmark { table: tidemark_base::TableId(id), process }),
         1 => (1u64..6, "[ab]").prop_map(|(id, zone)| register(id, &zone)),
         2 => (peer(), 1u16..4).prop_map(|(name, region)| Command::PutPeer(PeerRecord {
             name,

@@ -11,6 +11,7 @@ use crate::protection::Protection;
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use crate::serde_adapter::is_default;
+use crate::timeline::Timeline;
 use crate::topology::{NodeLiveness, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -291,6 +292,9 @@ pub struct TableRecord {
     /// rollback or a successor. If there was one, they rest on old values (INV-99).
     #[serde(default, skip_serializing_if = "is_default")]
     pub unchecked_writes: bool,
+    /// Since when this copy has lost no write.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub timeline: Timeline,
     /// The latest sync round; `None` if the table was never linked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncRecord>,

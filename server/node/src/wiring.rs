@@ -49,7 +49,7 @@ pub(crate) fn spawn_tasks(
         admission: Arc::new(Admission::new(admission_limits(settings), status.clone())),
         read_index_waiters: ReadIndexWaiters::default(),
         inline_reads: InlineReads::default(),
-        adding_columns: Arc::default(),
+        changing_catalog: Arc::default(),
         activity: Arc::default(),
         calls: CallMetrics::new(&shared.metrics),
         identity: layers.identity.clone(),

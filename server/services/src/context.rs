@@ -66,8 +66,8 @@ pub struct ServiceContext {
     pub read_index_waiters: ReadIndexWaiters,
     /// Whether small reads have recently been served from memory.
     pub inline_reads: InlineReads,
-    /// Held while a write adds columns to the catalog.
-    pub adding_columns: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a writer changes the catalog, with new columns or a bookmark.
+    pub changing_catalog: Arc<tokio::sync::Mutex<()>>,
     /// The recent writes and rejections of each table.
     pub activity: Arc<crate::data::activity::Activity>,
     /// Request metrics.

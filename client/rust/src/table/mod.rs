@@ -16,6 +16,7 @@ mod query;
 mod recovery;
 pub(crate) mod scan;
 pub(crate) mod scan_stream;
+pub(crate) mod tracker;
 pub(crate) mod undo;
 
 use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknown};

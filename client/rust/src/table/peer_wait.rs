@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// The longest wait.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The longest wait that a server grants per request.
-const REQUEST_WAIT_MAX: Duration = Duration::from_secs(20);
+pub(super) const REQUEST_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How much longer than its wait a request may take.
 const REQUEST_MARGIN: Duration = Duration::from_secs(1);
 /// Pause between two requests of one wait.

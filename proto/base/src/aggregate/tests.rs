@@ -83,7 +83,7 @@ fn booleans_count_as_numbers_and_strings_do_not() {
 }
 
 #[test]
-fn adding_columns_equals_adding_cells() {
+fn changing_catalog_equals_adding_cells() {
     let timestamps: Vec<i64> = (-7..130).collect();
     let float = |n: &i64| {
         if n % 5 == 0 && *n < 30 {

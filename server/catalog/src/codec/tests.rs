@@ -137,6 +137,13 @@ fn golden_of_tables() -> Vec<(Command, &'static str)> {
 fn golden_of_peers() -> Vec<(Command, &'static str)> {
     vec![
         (
+            Command::SaveBookmark {
+                table: TableId(3),
+                process: 7,
+            },
+            r#"{"save_bookmark":{"table":3,"process":7}}"#,
+        ),
+        (
             Command::PutPeer(PeerRecord {
                 name: "west".into(),
                 region: RegionId(2),

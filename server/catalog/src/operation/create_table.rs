@@ -53,6 +53,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         history: request.history.clone(),
         renamed: false,
         unchecked_writes: false,
+        timeline: Default::default(),
         revision: 1,
         families: families.live,
         next_generations: families.next_generations,

@@ -132,6 +132,7 @@ impl CatalogState {
             Command::RenameTable { table, name } => {
                 rename_table::apply(self, *table, name, self.next_history(envelope.request))
             }
+            Command::SaveBookmark { table, process } => Ok(super::save_bookmark::apply(self, *table, *process)),
             Command::PutPeer(record) => put_peer::apply(self, record),
             Command::UpdatePeerAddresses { old, addresses } => put_peer::update_addresses(self, old, addresses),
             Command::ConfirmMove => Ok(relocate::confirm(self)),

@@ -19,6 +19,7 @@ pub(crate) mod register_node;
 pub(crate) mod relocate;
 pub(crate) mod remove_peer;
 mod rename_table;
+mod save_bookmark;
 pub(crate) mod set_link;
 pub(crate) mod sync_round;
 mod version;

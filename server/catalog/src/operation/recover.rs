@@ -67,6 +67,7 @@ fn continue_on(view: &mut CatalogView, id: TabletId, node: NodeId) {
 
 /// INV-61: the links are blocked before the tablet runs again. A peer could not detect every loss by itself.
 fn mark_rolled_back(table: &mut TableRecord) {
+    table.timeline.end();
     for (peer, link) in &mut table.links {
         // If the peer was rolled back too, each region lacks data of the other.
         link.rolled_back.get_or_insert(RolledBack::Here);

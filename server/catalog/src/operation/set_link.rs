@@ -39,6 +39,7 @@ pub(crate) fn apply(
                 link.rolled_back = Some(side);
                 if side == RolledBack::Here {
                     record.raise_gap(peer, Gap::RolledBack);
+                    record.timeline.end();
                 }
                 true
             }

@@ -66,6 +66,11 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     adopt_history(table, here, join)?;
     record_gaps(table, here, join.plan);
     adopt_ownership(table, join.plan)?;
+    // INV-123: the round may set rows of this copy aside, in case another region has deleted them.
+    let prevails = join.plan.resync && SyncRecord::coordinator_of(join.round) == here.region;
+    if !prevails {
+        table.timeline.end();
+    }
     begin(table, here, join);
     let output = CommandOutput::Table(table.id);
     *state = next;

@@ -19,6 +19,7 @@ pub mod scan_message;
 mod scan_position;
 mod scan_sink;
 pub mod single_row;
+mod track_writes;
 pub mod write;
 pub mod write_order;
 pub mod write_stream;
@@ -103,6 +104,12 @@ crate::service!(
             let (metadata, message) = authorize(request).await?;
             let work = |call| async move { peer_wait::wait_for_peer(&self.context, &call, message).await };
             handle(&self.context, "Data.WaitForPeer", &metadata, DATA_TIMEOUT, work).await
+        }
+
+        async fn track_writes(&self, request: Request<v1::TrackWritesRequest>) -> RpcResult<v1::TrackWritesResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { track_writes::track_writes(&self.context, &call, message).await };
+            handle(&self.context, "Data.TrackWrites", &metadata, DATA_TIMEOUT, work).await
         }
 
         async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {

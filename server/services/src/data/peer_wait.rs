@@ -13,7 +13,7 @@ use tidemark_proto::v1;
 use tidemark_replication::{PeerPending, Receipt};
 
 /// A wait ends this long before the call's deadline, so that the client gets the write's result instead of a timeout.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
+pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 
 /// A write's request to wait for the peers.
 pub struct PeerWait {

@@ -47,6 +47,11 @@ impl Generations {
         }
     }
 
+    /// Identifies this process among all that have run on the node.
+    pub fn process(&self) -> u64 {
+        self.state.lock().own.process
+    }
+
     /// This node's number, and what it has seen.
     pub fn current(&self) -> (u64, BTreeMap<NodeId, Generation>) {
         let state = self.state.lock();

@@ -486,6 +486,13 @@ impl v1::data_server::Data for Node {
         Err(Status::unimplemented("the fake has no peers"))
     }
 
+    async fn track_writes(
+        &self,
+        _: Request<v1::TrackWritesRequest>,
+    ) -> Result<Response<v1::TrackWritesResponse>, Status> {
+        Err(Status::unimplemented("the fake has no peers"))
+    }
+
     type WriteStreamStream = futures::stream::BoxStream<'static, Result<v1::WriteStreamResponse, Status>>;
 
     async fn write_stream(

@@ -180,3 +180,39 @@ fn a_renamed_copy_stands_alone_and_keeps_its_history_only_if_it_was_whole() {
         assert_eq!(aside.history == "h", keeps_history);
     }
 }
+
+/// INV-123
+#[test]
+fn a_bookmark_ends_with_every_command_that_can_lose_a_write() {
+    let number = fixture_in(Complete).west().link;
+    let rolled_back = |side| link(LinkChange::MarkRolledBack { link: number, side });
+    let round = |coordinator: u64, resync| {
+        let plan = RoundPlan {
+            resync,
+            ..with_west(MemberRole::Joining)
+        };
+        join("t", 1 << 16 | coordinator, plan)
+    };
+    let recovery = crate::Recovery {
+        lost: Default::default(),
+        catalog: true,
+        tablets: Vec::new(),
+    };
+    for (command, is_kept) in [
+        (link(LinkChange::Expire { link: number }), true),
+        (link(LinkChange::Abandon), true),
+        (rolled_back(RolledBack::Peer), true),
+        (round(1, true), true),
+        (round(1, false), false),
+        (round(2, true), false),
+        (rolled_back(RolledBack::Here), false),
+        (Command::Recover(recovery), false),
+    ] {
+        let mut fixture = fixture_in(Complete);
+        let table = fixture.state.view.table("t").unwrap().id;
+        fixture.run(Command::SaveBookmark { table, process: 7 }).unwrap();
+        fixture.run(command.clone()).unwrap();
+        let bookmark = fixture.state.view.tables[&table].timeline.last_bookmark(7);
+        assert_eq!(bookmark.is_some(), is_kept, "{command:?}");
+    }
+}

@@ -49,7 +49,7 @@ const PEERS: &[Role] = &[GrantedPeer, OtherTablePeer, Impostor];
 const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     (
         "Data",
-        "Write WriteStream WaitForPeer",
+        "Write WriteStream WaitForPeer TrackWrites",
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),

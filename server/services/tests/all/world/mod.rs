@@ -247,7 +247,7 @@ impl Node {
             admission: Arc::new(Admission::new(limits(), info.clone())),
             read_index_waiters: ReadIndexWaiters::default(),
             inline_reads: InlineReads::default(),
-            adding_columns: Arc::default(),
+            changing_catalog: Arc::default(),
             activity: Arc::default(),
             calls: CallMetrics::new(&metrics),
             identity,
