@@ -596,16 +596,25 @@ install_java() {
     command -v mvn >/dev/null || install_packages maven
 }
 
-# Downloads the jars of tests/interop/pom.xml. The copy of that file is written last and marks a complete download.
 install_kafka_broker() {
-    local dir="$CACHE/kafka" pom=tests/interop/pom.xml
+    export TIDEMARK_TEST_KAFKA="$CACHE/kafka"
+    install_jars tests/interop/pom.xml "$TIDEMARK_TEST_KAFKA"
+}
+
+install_mirror_maker() {
+    export TIDEMARK_TEST_MIRROR_MAKER="$CACHE/mirror-maker"
+    install_jars tests/interop/mirror-maker.xml "$TIDEMARK_TEST_MIRROR_MAKER"
+}
+
+# Downloads the jars of a POM into a directory. The copy of the POM is written last and marks a complete download.
+install_jars() {
+    local pom="$1" dir="$2"
     install_java
-    export TIDEMARK_TEST_KAFKA="$dir"
     if cmp -s "$pom" "$dir/pom.xml"; then return; fi
-    say "downloading the Kafka broker with Maven into $dir"
+    say "downloading the jars of $pom with Maven into $dir"
     rm -rf "$dir"
     mvn --batch-mode --quiet --file "$pom" dependency:copy-dependencies -DincludeScope=runtime \
-        -DoutputDirectory="$dir" >&2 || die "Maven could not download the Kafka broker"
+        -DoutputDirectory="$dir" >&2 || die "Maven could not download the jars of $pom"
     cp "$pom" "$dir/pom.xml"
 }
 
@@ -670,7 +679,7 @@ run_interop() {
             s3) install_seaweedfs ;;
             python) needs_python=1 ;;
             spark) needs_python=1 && install_java ;;
-            kafka) install_kafka_broker ;;
+            kafka) install_kafka_broker && install_mirror_maker ;;
             pipeline) needs_python=1 && install_kafka_broker ;;
             hbase) prepare_hbase ;;
             sql) needs_python=1 && packages+=(postgresql-client) && install_jdbc_driver ;;

@@ -666,3 +666,60 @@ tests:
       - eval_time: 140m
         expr: count by (task) (ALERTS{alertname="TidemarkJobMissing",alertstate="firing"})
         exp_samples: [{labels: '{task="backup"}', value: 1}, {labels: '{task="verify"}', value: 1}]
+
+  - name: TidemarkKafkaIngestStopped
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_kafka_stopped_seconds{job="bad"}', values: '0x20 60+60x30'}
+      - {series: 'tidemark_kafka_stopped_seconds{job="good"}', values: '1x50'}
+    promql_expr_test:
+      - {eval_time: 22m, expr: 'ALERTS{alertname="TidemarkKafkaIngestStopped",alertstate="firing"}'}
+      - eval_time: 24m
+        expr: count by (job) (ALERTS{alertname="TidemarkKafkaIngestStopped",alertstate="firing"})
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: TidemarkKafkaIngestMissing
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_kafka_partitions{job="bad"}', values: '4x20 stale'}
+      - {series: 'tidemark_kafka_partitions{job="good"}', values: '4x50'}
+    promql_expr_test:
+      - {eval_time: 22m, expr: 'ALERTS{alertname="TidemarkKafkaIngestMissing",alertstate="firing"}'}
+      - eval_time: 25m
+        expr: count by (job) (ALERTS{alertname="TidemarkKafkaIngestMissing",alertstate="firing"})
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: TidemarkKafkaIngestBehind
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_kafka_lag_messages{job="bad"}', values: '0x20 50000x30'}
+      - {series: 'tidemark_kafka_lag_messages{job="good"}', values: '20000x50'}
+      - {series: 'tidemark_kafka_messages_total{job="bad"}', values: '0+6000x50'}
+      - {series: 'tidemark_kafka_messages_total{job="good"}', values: '0+6000x50'}
+    promql_expr_test:
+      - {eval_time: 29m, expr: 'ALERTS{alertname="TidemarkKafkaIngestBehind",alertstate="firing"}'}
+      - eval_time: 33m
+        expr: count by (job) (ALERTS{alertname="TidemarkKafkaIngestBehind",alertstate="firing"})
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: TidemarkKafkaCommitsStalled
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_kafka_stalled_seconds{job="bad"}', values: '0+60x50'}
+      - {series: 'tidemark_kafka_stalled_seconds{job="good"}', values: '1x50'}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkKafkaCommitsStalled",alertstate="firing"}'}
+      - eval_time: 17m
+        expr: count by (job) (ALERTS{alertname="TidemarkKafkaCommitsStalled",alertstate="firing"})
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: TidemarkKafkaOffsetDiscarded
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_kafka_offset_resets_total{job="bad"}', values: '_x20 2x30'}
+      - {series: 'tidemark_kafka_offset_resets_total{job="good"}', values: '0x50'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkKafkaOffsetDiscarded",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (job) (ALERTS{alertname="TidemarkKafkaOffsetDiscarded",alertstate="firing"})
+        exp_samples: [{labels: '{job="bad"}', value: 1}]

@@ -480,3 +480,46 @@ groups:
         annotations:
           summary: "No scheduled {{ $labels.task }} reports to Prometheus."
           runbook_url: docs/operations/backup.md#a-job-is-overdue-or-missing
+
+  - name: tidemark-kafka
+    rules:
+      - alert: TidemarkKafkaIngestStopped
+        expr: tidemark_kafka_stopped_seconds > 120
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has stored nothing from a partition for two minutes."
+          runbook_url: docs/guides/kafka.md#ingest-has-stopped
+
+      - alert: TidemarkKafkaIngestMissing
+        expr: |
+          group by (cluster, job) (present_over_time(tidemark_kafka_partitions[6h]))
+          unless on (cluster, job) tidemark_kafka_partitions
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No process of the job {{ $labels.job }} reports any more."
+          runbook_url: docs/guides/kafka.md#ingest-has-stopped
+
+      - alert: TidemarkKafkaIngestBehind
+        expr: tidemark_kafka_lag_messages > 300 * rate(tidemark_kafka_messages_total[5m]) + 1000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} needs more than five minutes to read its backlog."
+          runbook_url: docs/guides/kafka.md#ingest-has-stopped
+
+      - alert: TidemarkKafkaCommitsStalled
+        expr: tidemark_kafka_stalled_seconds > 900
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has committed no offset for 15 minutes."
+          runbook_url: docs/guides/kafka.md#regions
+
+      - alert: TidemarkKafkaOffsetDiscarded
+        expr: |
+          increase(tidemark_kafka_offset_resets_total[30m]) > 0
+          or (tidemark_kafka_offset_resets_total > 0 unless tidemark_kafka_offset_resets_total offset 30m)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has discarded an offset; its log says why."
+          runbook_url: docs/guides/kafka.md#discarded-offsets

@@ -17,6 +17,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("snapshot::decode_begin", "called by the registered snapshot decoders"),
     ("snapshot::decode_chunk", "called by the registered snapshot decoders"),
     ("Manifest::decode", "has its own property test with arbitrary bytes"),
+    ("mirror::parse", "has its own property test with damaged checkpoints"),
     ("Segment::parse", "called by `for_each_segment` in tests/decoders"),
     (
         "batch::decompress_lz4",

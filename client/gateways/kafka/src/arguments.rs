@@ -3,6 +3,7 @@
 use crate::decoder::SchemaOptions;
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Parser, ValueEnum};
+use jiff::Timestamp;
 use std::path::PathBuf;
 use tidemark_client::{ClientOptions, RegionEndpoints, TlsFiles};
 use tidemark_mapping::MessageFormat;
@@ -55,6 +56,12 @@ pub struct Arguments {
     /// When to commit a message's offset
     #[arg(long, value_enum, default_value = "peer")]
     pub(crate) commit: Commit,
+    /// Skip to the first message with this Kafka timestamp, such as 2026-03-01T12:00:00Z or 2026-03-01 (in UTC)
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    pub(crate) since: Option<Timestamp>,
+    /// Exit once the messages before this Kafka timestamp are written and committed
+    #[arg(long, value_name = "TIME", value_parser = past_time, conflicts_with = "dry_run")]
+    pub(crate) until: Option<Timestamp>,
     /// File with a librdkafka property (KEY=VALUE) on each line, for example for TLS and SASL
     #[arg(long, value_name = "FILE")]
     pub(crate) kafka_config: Option<PathBuf>,
@@ -174,6 +181,16 @@ impl Connection {
         };
         Ok(options.build()?)
     }
+}
+
+/// Takes no duration such as `1h`, with which every restart would skip other messages.
+fn past_time(text: &str) -> Result<Timestamp, &'static str> {
+    let time = text.parse().or_else(|_| format!("{text}T00:00:00Z").parse());
+    let time = time.map_err(|_| "give a date, or a time with its zone, such as 2026-03-01T12:00:00Z")?;
+    if !(Timestamp::UNIX_EPOCH..=Timestamp::now()).contains(&time) {
+        return Err("give a time between 1970 and now");
+    }
+    Ok(time)
 }
 
 /// librdkafka would take a pattern too, which could match the dead-letter topic.

@@ -1,10 +1,9 @@
 //! Consecutive messages that are mapped, written and accounted for together.
 
-use crate::dead_letters::DeadLetters;
 use crate::destination::moved_to;
 use crate::failure::{Failure, is_bad_reading};
-use crate::metrics::Metrics;
 use crate::reader::MessageReader;
+use crate::run::Run;
 use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
 use std::collections::BTreeMap;
@@ -18,13 +17,6 @@ const FULL_BYTES: usize = 256 << 10;
 const OVERHEAD_BYTES: usize = 160;
 /// The longest cause of a dead letter, in characters.
 const CAUSE_CHARS_MAX: usize = 1_000;
-
-/// What the chunks of a run share.
-pub(crate) struct Outputs {
-    pub(crate) region: String,
-    pub(crate) dead_letters: Option<DeadLetters>,
-    pub(crate) metrics: Arc<Metrics>,
-}
 
 /// Where a row comes from.
 struct Source {
@@ -144,11 +136,11 @@ pub(crate) struct QueuedChunk {
 
 impl QueuedChunk {
     /// Succeeds once each reading is durable in the run's region, or its message is in the dead-letter topic (INV-85).
-    pub(crate) async fn complete(mut self, outputs: Arc<Outputs>) -> Result<(), Failure> {
+    pub(crate) async fn complete(mut self, run: Arc<Run>) -> Result<(), Failure> {
         let mut cells = 0;
         for (source, ticket) in self.tickets {
             match ticket.await {
-                Ok(written) if written.region == outputs.region => cells += source.cells as u64,
+                Ok(written) if written.region == run.destination.region => cells += source.cells as u64,
                 Ok(written) => return Err(moved_to(&written.region)),
                 Err(error) if is_bad_reading(error.reason()) => {
                     let cause = format!("{}: {}", error.reason(), error.message());
@@ -157,7 +149,7 @@ impl QueuedChunk {
                 Err(error) => return Err(error.into()),
             }
         }
-        outputs.metrics.cells.inc_by(cells);
+        run.metrics.cells.inc_by(cells);
         let mut letters = Vec::new();
         for (at, Rejection { line, cause, count }) in self.rejections.0 {
             let cause = match count {
@@ -166,7 +158,7 @@ impl QueuedChunk {
             };
             letters.push((&self.messages[at], cause));
         }
-        match (&outputs.dead_letters, letters.first()) {
+        match (&run.dead_letters, letters.first()) {
             (_, None) => Ok(()),
             (Some(dead_letters), Some(_)) => dead_letters.send(&letters).await,
             (None, Some((message, cause))) => Err(Failure::Fatal(format!(

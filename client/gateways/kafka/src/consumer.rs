@@ -2,14 +2,15 @@
 
 use crate::client_log::Log;
 use crate::failure::{Failure, Positions, is_corrupt};
-use crate::metrics::Metrics;
-use crate::pipeline::Pipeline;
-use crate::topics::{self, REQUEST_TIMEOUT, TopicIds};
+use crate::offsets::start;
+use crate::pipeline::{Pipeline, Watermarks};
+use crate::run::Run;
+use crate::topics;
 use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
-use rdkafka::{ClientConfig, ClientContext, Offset, Statistics, TopicPartitionList};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::{ClientContext, Offset, Statistics, TopicPartitionList};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,35 +19,33 @@ const TICK: Duration = Duration::from_millis(25);
 /// The most connection errors that are logged before the subscription.
 const EARLY_ERRORS_MAX: usize = 100;
 
-/// Reads the topics until `outcome` returns something or the pipeline fails, and leaves the group. The partitions
+/// Reads the topics until `outcome` returns something or the pipeline ends, and leaves the group. The partitions
 /// that are at a `corrupt` batch are paused.
 pub(crate) fn consume(
-    config: &ClientConfig,
-    (topics, corrupt): (&[String], Positions),
+    run: &Arc<Run>,
+    corrupt: Positions,
     pipeline: Pipeline,
-    topic_ids: Arc<TopicIds>,
-    metrics: Arc<Metrics>,
     outcome: impl FnMut() -> Option<Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let debug = config.get("debug");
+    let debug = run.config.get("debug");
     let member = Member {
         state: Mutex::new(State::Running(Box::new(pipeline))),
-        topic_ids,
+        run: run.clone(),
         corrupt,
         starts: Mutex::default(),
-        metrics,
         is_verbose: debug.is_some(),
     };
     // The topic IDs are in this log.
     let debug = debug.map_or("metadata".to_owned(), |debug| format!("{debug},metadata"));
-    let consumer: BaseConsumer<Member> = config
+    let consumer: BaseConsumer<Member> = run
+        .config
         .clone()
         .set("debug", debug)
         .set_log_level(RDKafkaLogLevel::Debug)
         .create_with_context(member)
         .map_err(|error| Failure::Setup(format!("cannot create the Kafka consumer: {error}")))?;
     let member = consumer.context();
-    let result = poll(&consumer, topics, outcome);
+    let result = poll(&consumer, &run.arguments.topics, outcome);
     member.end(result.err());
     let state = std::mem::replace(&mut *member.state.lock(), State::Ended(None));
     match state {
@@ -69,6 +68,7 @@ fn poll(
         .take(EARLY_ERRORS_MAX)
         .for_each(drop);
     checked?;
+    member.run.topic_ids.observe_cluster(consumer.client());
     if member.has_ended() {
         return Ok(());
     }
@@ -91,12 +91,17 @@ fn poll(
             continue;
         }
         if let Some(outcome) = outcome() {
-            outcome?;
-            member.with_pipeline(|pipeline| pipeline.drain(consumer));
-            return Ok(());
+            if matches!(outcome, Ok(()) | Err(Failure::FamiliesChanged)) {
+                member.with_pipeline(|pipeline| pipeline.drain(consumer));
+            }
+            return outcome;
         }
         member.with_pipeline(|pipeline| pipeline.advance(consumer));
         if member.has_ended() {
+            return Ok(());
+        }
+        if matches!(&*member.state.lock(), State::Running(pipeline) if pipeline.is_finished()) {
+            tracing::info!("the partitions of this process have reached --until");
             return Ok(());
         }
         tick_at = Instant::now() + TICK;
@@ -142,11 +147,10 @@ enum State {
 struct Member {
     /// Only the polling thread takes the lock, and never holds it during a poll.
     state: Mutex<State>,
-    topic_ids: Arc<TopicIds>,
+    run: Arc<Run>,
     corrupt: Positions,
     /// Where each assigned partition has started.
     starts: Mutex<Positions>,
-    metrics: Arc<Metrics>,
     /// Whether the user has asked for librdkafka's debug log.
     is_verbose: bool,
 }
@@ -157,17 +161,18 @@ impl Member {
     }
 
     /// Sets the offsets of an assignment that is about to take effect. librdkafka would accept those of another topic.
-    fn set_starts(&self, consumer: &BaseConsumer<Member>, partitions: &TopicPartitionList) -> KafkaResult<()> {
-        let committed = consumer.committed_offsets(partitions.clone(), REQUEST_TIMEOUT)?;
-        for mut partition in partitions.elements() {
-            let found = committed.find_partition(partition.topic(), partition.partition());
-            let found = found.ok_or(KafkaError::OffsetFetch(RDKafkaErrorCode::UnknownPartition))?;
-            found.error()?;
-            let start = self.topic_ids.start(found.topic(), found.offset(), found.metadata());
-            self.starts
-                .lock()
-                .insert((found.topic().to_owned(), found.partition()), start);
-            partition.set_offset(start)?;
+    fn set_starts(
+        &self,
+        consumer: &BaseConsumer<Member>,
+        partitions: &TopicPartitionList,
+        pipeline: &mut Pipeline,
+    ) -> Result<(), Failure> {
+        for (partition, start) in start::find(&self.run, consumer, partitions)? {
+            if let Some(mut assigned) = partitions.find_partition(&partition.0, partition.1) {
+                assigned.set_offset(start.offset()).map_err(start::unreadable)?;
+            }
+            pipeline.assign(&partition, &start);
+            self.starts.lock().insert(partition, start.offset());
         }
         Ok(())
     }
@@ -198,10 +203,7 @@ impl ConsumerContext for Member {
         match rebalance {
             Rebalance::Assign(partitions) if partitions.count() > 0 => {
                 tracing::info!("assigned: {}", names(partitions));
-                if let Err(error) = self.set_starts(consumer, partitions) {
-                    let cause = format!("cannot read the group's offsets: {error}; check this client's permissions");
-                    self.end(Some(Failure::Transient(cause)));
-                }
+                self.with_pipeline(|pipeline| self.set_starts(consumer, partitions, pipeline));
             }
             Rebalance::Revoke(partitions) if partitions.count() > 0 => self.with_pipeline(|pipeline| {
                 tracing::info!("revoked: {}", names(partitions));
@@ -218,6 +220,12 @@ impl ConsumerContext for Member {
         let (Rebalance::Assign(assigned), mut paused) = (rebalance, TopicPartitionList::new()) else {
             return;
         };
+        // `--until` may have paused one of them in an earlier assignment.
+        if self.run.arguments.until.is_some()
+            && let Err(error) = consumer.resume(assigned)
+        {
+            self.end(Some(Failure::Transient(error.to_string())));
+        }
         for ((topic, partition), start) in assigned.to_topic_map() {
             // An operator may have moved the offset past the batch.
             let corrupt = self.corrupt.get(&(topic.clone(), partition));
@@ -248,16 +256,16 @@ impl ClientContext for Member {
             if self.has_ended() {
                 return;
             }
-            self.metrics.offset_resets.inc();
+            self.run.metrics.offset_resets.inc();
             tracing::error!(
                 "Kafka no longer has the next message of a partition, so readings may be lost; continuing with its \
                  oldest message. Check the topic's retention: {text}"
             );
-        } else if let Some(topic) = self.topic_ids.observe(text) {
-            self.metrics.offset_resets.inc();
+        } else if let Some(topic) = self.run.topic_ids.observe(text) {
+            self.run.metrics.offset_resets.inc();
             tracing::error!(
-                "the topic {topic} has been deleted and created again; continuing with its oldest message. Readings \
-                 that were still unread in the deleted topic are lost"
+                "the topic {topic} has been deleted and created again, or replaced by a mirror. Unread readings that \
+                 only the old topic had are lost"
             );
             self.end(Some(Failure::Changed(format!("the topic {topic} has been replaced"))));
         } else if self.is_verbose || level as i32 <= RDKafkaLogLevel::Warning as i32 {
@@ -270,32 +278,45 @@ impl ClientContext for Member {
     }
 
     fn stats(&self, statistics: Statistics) {
-        let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
-        let (mut assigned, mut lag, mut is_known) = (0, 0, true);
-        for partition in partitions.filter(|it| !matches!(it.fetch_state.as_str(), "none" | "stopping" | "stopped")) {
-            let position = match partition.app_offset {
-                ..0 => partition.next_offset,
-                read => read,
-            };
-            let end = match partition.ls_offset {
-                ..0 => partition.hi_offset,
-                stable => stable,
-            };
-            assigned += 1;
-            match position.min(end) {
-                ..0 => is_known = false,
-                position => lag += end - position,
+        let mut watermarks = Watermarks::new();
+        let mut assigned = 0;
+        let mut lag = 0;
+        for (name, topic) in &statistics.topics {
+            let partitions = topic.partitions.values();
+            for partition in partitions.filter(|it| !matches!(it.fetch_state.as_str(), "none" | "stopping" | "stopped"))
+            {
+                assigned += 1;
+                let position = match partition.app_offset {
+                    ..0 => partition.next_offset,
+                    read => read,
+                };
+                // Not the last stable offset, which hides the messages that wait behind an open transaction.
+                let end = partition.hi_offset;
+                if position < 0 || end < 0 {
+                    continue;
+                }
+                lag += (end - position).max(0);
+                // The end of a partition is only as current as the last response of its leader.
+                let mut brokers = statistics.brokers.values();
+                if brokers.any(|broker| broker.nodeid == partition.broker && broker.state == "UP") {
+                    watermarks.insert((name.clone(), partition.partition), partition.lo_offset..end);
+                }
             }
-            // The end of a partition is only as current as the last response of its leader.
-            let mut brokers = statistics.brokers.values();
-            is_known &= brokers.any(|broker| broker.nodeid == partition.broker && broker.state == "UP");
         }
-        self.metrics.partitions.set(assigned);
-        self.metrics.lag.set(lag);
-        let group = statistics.cgrp.as_ref();
-        let is_member = group.is_some_and(|group| group.state == "up" && group.join_state == "steady");
-        if is_member && is_known && lag == 0 && self.metrics.uncommitted.get() == 0 {
-            self.metrics.record_progress();
+        let metrics = &self.run.metrics;
+        metrics.partitions.set(assigned as i64);
+        metrics.lag.set(lag);
+        if !statistics
+            .cgrp
+            .is_some_and(|group| group.state == "up" && group.join_state == "steady")
+        {
+            return;
+        }
+        if watermarks.len() == assigned && lag == 0 && metrics.uncommitted.get() == 0 {
+            metrics.record_progress();
+        }
+        if let State::Running(pipeline) = &mut *self.state.lock() {
+            pipeline.observe(&watermarks);
         }
     }
 }

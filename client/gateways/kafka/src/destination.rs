@@ -18,11 +18,12 @@ pub(crate) type Families = Vec<(String, ColumnTypes)>;
 pub(crate) struct Destination {
     pub(crate) region: String,
     pub(crate) families: Families,
-    /// Whether the table has a link, live or not.
-    pub(crate) has_peers: bool,
+    /// The regions with which the table has a link, live or not.
+    pub(crate) peers: Vec<String>,
+    /// Identifies the table in all its regions.
+    pub(crate) history: String,
     table_id: u64,
     epoch: Option<u32>,
-    revision: u64,
 }
 
 impl Destination {
@@ -43,23 +44,16 @@ impl Destination {
 
     /// Resolves when the run must end, even if it is idle: its last writes may have been lost with their region.
     ///
-    /// A link that becomes live changes the revision, so `any_revision` is for a run without one. The types of
-    /// columns may change within a run, and are sent to `families`.
-    pub(crate) async fn change(
-        self,
-        client: Client,
-        table: Table,
-        any_revision: bool,
-        families: watch::Sender<Families>,
-    ) -> Failure {
+    /// The types of columns may change within a run, and are sent to `families`.
+    pub(crate) async fn change(self, client: Client, table: Table, families: watch::Sender<Families>) -> Failure {
         let table_change = async {
             loop {
                 tokio::time::sleep(TABLE_INTERVAL).await;
                 // A region that stays unreachable may come back rebuilt, so an error ends the run too.
                 match describe(&client, table.name(), &self.region).await {
                     Ok(now) => {
-                        if let Some(change) = self.difference(&now, any_revision) {
-                            return Failure::Changed(change.to_owned());
+                        if let Some(change) = self.difference(&now) {
+                            return change;
                         }
                         families.send_if_modified(|known| std::mem::replace(known, now.families) != *known);
                     }
@@ -73,24 +67,18 @@ impl Destination {
         }
     }
 
-    fn difference(&self, now: &Destination, any_revision: bool) -> Option<&'static str> {
+    fn difference(&self, now: &Destination) -> Option<Failure> {
         let fixed =
             |(name, types): &(String, ColumnTypes)| (name.clone(), types.at_creation(), types.is_default_family);
-        let changes = [
-            (now.table_id != self.table_id, "the table has been replaced"),
-            (now.epoch != self.epoch, "the table's owner or mode has changed"),
-            (
-                !now.families.iter().map(fixed).eq(self.families.iter().map(fixed)),
-                "the table's families have changed",
-            ),
-            (
-                any_revision && now.revision != self.revision,
-                "the table may have a live link again",
-            ),
-        ];
-        changes
-            .into_iter()
-            .find_map(|(differs, change)| differs.then_some(change))
+        if now.table_id != self.table_id || now.history != self.history {
+            Some(Failure::Changed("the table has been replaced".to_owned()))
+        } else if now.epoch != self.epoch {
+            Some(Failure::Changed("the table's owner or mode has changed".to_owned()))
+        } else if !now.families.iter().map(fixed).eq(self.families.iter().map(fixed)) {
+            Some(Failure::FamiliesChanged)
+        } else {
+            None
+        }
     }
 }
 
@@ -130,9 +118,9 @@ async fn describe(client: &Client, table: &str, region: &str) -> Result<Destinat
     Ok(Destination {
         region: region.to_owned(),
         families: families_of(info.families),
-        has_peers: !info.peers.is_empty(),
+        peers: info.peers,
+        history: info.history,
         table_id: info.id,
         epoch: info.ownership.map(|ownership| ownership.epoch),
-        revision: info.revision,
     })
 }

@@ -4,6 +4,7 @@ use rdkafka::Offset;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use std::collections::BTreeMap;
 use tidemark_client::{ClientError, ErrorKind, Reason};
+use tokio::task::JoinError;
 
 /// Offsets by topic and partition.
 pub(crate) type Positions = BTreeMap<(String, i32), Offset>;
@@ -13,8 +14,8 @@ pub(crate) type Positions = BTreeMap<(String, i32), Offset>;
 pub(crate) enum Failure {
     /// The region or table that takes the writes may lack the uncommitted ones, or a topic has been replaced.
     Changed(String),
-    /// The table has no live link, so writes that ask for a receipt are rejected.
-    NotReplicated,
+    /// The messages need another mapping. Those that have been read can still be written and committed.
+    FamiliesChanged,
     /// A batch of one of these partitions is corrupt. They are at these offsets.
     Corrupt(Positions),
     /// It may end by itself.
@@ -32,7 +33,7 @@ impl Failure {
             Failure::Changed(cause) | Failure::Transient(cause) | Failure::Setup(cause) | Failure::Fatal(cause) => {
                 cause
             }
-            Failure::NotReplicated => "the table has no live link".to_owned(),
+            Failure::FamiliesChanged => "the table's families have changed".to_owned(),
             Failure::Corrupt(_) => "a batch is corrupt or has an unknown format".to_owned(),
         })
     }
@@ -41,7 +42,6 @@ impl Failure {
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         match error.kind() {
-            _ if error.reason() == Reason::NotReplicated => Failure::NotReplicated,
             ErrorKind::InvalidArgument
             | ErrorKind::NotFound
             | ErrorKind::FailedPrecondition
@@ -50,6 +50,10 @@ impl From<ClientError> for Failure {
             _ => Failure::Transient(error.to_string()),
         }
     }
+}
+
+pub(crate) fn panicked(error: JoinError) -> Failure {
+    Failure::Fatal(format!("{error}; this is a bug, please report it"))
 }
 
 /// Whether a write failed because of the reading itself. Reasons are listed rather than kinds, so that an error of the

@@ -4,12 +4,12 @@
 //! poll ─▶ map ─▶ chunk ─▶ Writer ─▶ dead letters ─▶ wait for the peers ─▶ commit
 //! ```
 //! One thread polls, maps and commits, and tasks wait for the results. A *run* is one membership in the consumer group
-//! with one destination. Any failure ends it, and the next run starts at the committed offsets.
+//! with one destination. Any failure ends it, and the next run starts at the last commit.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | `arguments`, `properties` | The command line, and the settings of librdkafka |
-//! | `service` | Starts runs until the process is stopped |
+//! | `service`, `run` | Starts runs until the process is stopped |
 //! | `destination` | The region and table that take the writes, and changes to them |
 //! | `topics` | Checks that topics exist, and notices when one is replaced |
 //! | `consumer` | The poll loop and the callbacks of librdkafka |
@@ -17,7 +17,7 @@
 //! | `reader`, `decoder` | The cells of a message, which may be Avro or Protobuf |
 //! | `peek` | Reads outside the group: `--dry-run`, and the search for a corrupt batch |
 //! | `chunk`, `dead_letters` | Maps and writes messages, and sets aside those that cannot be stored |
-//! | `ledger` | Decides which offsets may be committed |
+//! | `offsets` | Where partitions start and end, and what may be committed |
 //! | `failure`, `metrics`, `client_log` | Why a run ends, and what is exported and logged |
 
 mod arguments;
@@ -28,12 +28,13 @@ mod dead_letters;
 mod decoder;
 mod destination;
 mod failure;
-mod ledger;
 mod metrics;
+mod offsets;
 mod peek;
 mod pipeline;
 mod properties;
 mod reader;
+mod run;
 mod service;
 mod topics;
 

@@ -1,9 +1,11 @@
 //! The metrics, and the listener that serves them. docs/guides/kafka.md lists them.
 
+use crate::offsets::Partition;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,6 +34,10 @@ pub(crate) struct Metrics {
     pub(crate) corrupt_partitions: Gauge,
     pub(crate) unmatched_columns: Gauge,
     progress_at: Mutex<Option<Instant>>,
+    /// When the process last knew its partitions.
+    assigned_at: Mutex<Option<Instant>>,
+    /// When each of them last had a message written, or had none left. Runs that keep failing do not reset it.
+    flowed_at: Mutex<BTreeMap<Partition, Instant>>,
 }
 
 impl Metrics {
@@ -43,10 +49,27 @@ impl Metrics {
         }
     }
 
+    /// Records the partitions that this process has now.
+    pub(crate) fn record_assignment<'a>(&self, partitions: impl Iterator<Item = &'a Partition>) {
+        let now = Instant::now();
+        *self.assigned_at.lock() = Some(now);
+        let mut flowed_at = self.flowed_at.lock();
+        let earlier = std::mem::take(&mut *flowed_at);
+        flowed_at.extend(partitions.map(|it| (it.clone(), earlier.get(it).copied().unwrap_or(now))));
+    }
+
+    /// Records that a message of the partition has been written, or that none is left.
+    pub(crate) fn record_flow(&self, partition: &Partition) {
+        if let Some(at) = self.flowed_at.lock().get_mut(partition) {
+            *at = Instant::now();
+        }
+    }
+
     fn encode(&self) -> Result<String, std::fmt::Error> {
-        // Computed here, so that it grows while the polling thread is blocked.
-        let stalled: Gauge = Gauge::default();
-        stalled.set(self.progress_at.lock().map_or(0, |at| at.elapsed().as_secs() as i64));
+        // Computed here, so that they grow while the polling thread is blocked.
+        let stalled = seconds_since(*self.progress_at.lock());
+        let assigned_at = *self.assigned_at.lock();
+        let stopped = seconds_since(self.flowed_at.lock().values().copied().chain(assigned_at).min());
         let mut registry = Registry::with_prefix("tidemark_kafka");
         for (name, help, counter) in [
             ("messages", "Messages read, including replays", &self.messages),
@@ -56,8 +79,8 @@ impl Metrics {
                 "Messages sent to the dead-letter topic",
                 &self.dead_letters,
             ),
-            ("rewinds", "Returns to the committed offsets", &self.rewinds),
-            ("offset_resets", "Offsets that Kafka no longer had", &self.offset_resets),
+            ("rewinds", "Returns to the last commit", &self.rewinds),
+            ("offset_resets", "Offsets that were discarded", &self.offset_resets),
         ] {
             registry.register(name, help, counter.clone());
         }
@@ -84,6 +107,11 @@ impl Metrics {
                 "Time since the last commit, or since nothing was left to do",
                 &stalled,
             ),
+            (
+                "stopped_seconds",
+                "Longest time without a write, of the partitions that may have messages",
+                &stopped,
+            ),
         ] {
             registry.register(name, help, gauge.clone());
         }
@@ -91,6 +119,12 @@ impl Metrics {
         prometheus_client::encoding::text::encode(&mut text, &registry)?;
         Ok(text)
     }
+}
+
+fn seconds_since(moment: Option<Instant>) -> Gauge {
+    let gauge = Gauge::default();
+    gauge.set(moment.map_or(0, |at| at.elapsed().as_secs() as i64));
+    gauge
 }
 
 /// Serves `GET /metrics`, one request per connection.
@@ -128,6 +162,18 @@ async fn respond(mut stream: TcpStream, metrics: Arc<Metrics>) -> io::Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_alerts_use_only_metrics_that_exist() {
+        let alerts = include_str!("../../../../server/deploy/monitoring/alerts.yml");
+        let text = Metrics::default().encode().unwrap();
+        let words = alerts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let names: Vec<&str> = words.filter(|word| word.starts_with("tidemark_kafka_")).collect();
+        assert!(!names.is_empty());
+        for name in names {
+            assert!(text.contains(&format!("\n{name} ")), "{name}");
+        }
+    }
 
     #[test]
     fn every_metric_is_documented() {

@@ -3,6 +3,7 @@
 use crate::arguments::Arguments;
 use crate::client_log::Log;
 use crate::failure::{Failure, Positions, is_corrupt};
+use crate::offsets::start::offsets_at;
 use crate::reader::MessageReader;
 use crate::topics::{self, REQUEST_TIMEOUT};
 use anyhow::{Result, anyhow, ensure};
@@ -20,7 +21,7 @@ use tidemark_mapping::Point;
 const WAIT: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(25);
 
-fn connect(config: &ClientConfig) -> KafkaResult<BaseConsumer<Log>> {
+pub(crate) fn connect(config: &ClientConfig) -> KafkaResult<BaseConsumer<Log>> {
     let mut config = config.clone();
     config.set("enable.partition.eof", "true").create_with_context(Log)
 }
@@ -78,6 +79,11 @@ pub(crate) fn dry_run(
                 Offset::Stored
             };
             list.add_partition_offset(topic, partition.id(), start)?;
+        }
+    }
+    if let Some(since) = arguments.since {
+        for ((topic, partition), offset) in offsets_at(&consumer, &list, since)? {
+            list.set_partition_offset(&topic, partition, Offset::Offset(offset))?;
         }
     }
     consumer.assign(&list)?;

@@ -1,117 +1,97 @@
 //! The messages of one run, from the poll to the commit. All methods are called on the polling thread, and may block.
 
-use crate::chunk::{Chunk, Outputs};
+use crate::chunk::Chunk;
 use crate::destination::Families;
-use crate::failure::Failure;
-use crate::ledger::{Ledger, Offsets};
+use crate::failure::{Failure, panicked};
+use crate::offsets::Partition;
+use crate::offsets::committer::{COMMIT_INTERVAL, Committer, WARN_INTERVAL};
+use crate::offsets::ledger::Offsets;
+use crate::offsets::metadata::Position;
+use crate::offsets::start::Start;
+use crate::offsets::until::Until;
 use crate::reader::MessageReader;
-use crate::topics::TopicIds;
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
-use rdkafka::error::KafkaResult;
-use rdkafka::message::{BorrowedMessage, Headers};
+use crate::run::Run;
+use jiff::Timestamp;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::message::{BorrowedMessage, Headers, OwnedMessage};
 use rdkafka::{Message, Offset, TopicPartitionList};
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tidemark_client::{ErrorKind, Receipts, Table, Writer, WriterOptions};
-use tokio::runtime::Handle;
+use std::time::Instant;
+use tidemark_client::{Writer, WriterOptions};
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinHandle;
 
 /// The memory of incomplete chunks at which polling stops.
 const WRITING_BYTES_MAX: usize = 128 << 20;
 /// The memory that is counted for a header. Reading its size would panic on a name that is not UTF-8.
 const HEADER_BYTES: usize = 256;
-/// The time between two commits, and between two waits for the peers.
-const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The duration of one wait for the peers.
-const PEER_WAIT: Duration = Duration::from_secs(20);
-/// How long a rebalance or a shutdown waits for the peers. What they lack by then is read again.
-const LAST_PEER_WAIT: Duration = Duration::from_secs(3);
-/// The minimum time between two warnings of one kind.
-const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a run waits for before it commits an offset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Confirmation {
-    /// Nothing but the write.
-    Local,
-    /// The peers.
-    Peer,
-    /// It commits nothing, because the peers cannot confirm without a live link.
-    Impossible,
-}
+/// The offsets from the oldest message to the high watermark, of the partitions whose leaders respond.
+pub(crate) type Watermarks = HashMap<Partition, Range<i64>>;
 
 /// The state of a run.
 pub(crate) struct Pipeline {
-    runtime: Handle,
-    table: Table,
+    run: Arc<Run>,
     writer: Writer,
     reader: MessageReader,
     /// The families with their current types.
     families: watch::Receiver<Families>,
-    outputs: Arc<Outputs>,
-    confirmation: Confirmation,
-    topic_ids: Arc<TopicIds>,
+    until: Option<Until>,
+    /// Every assigned partition has been read up to `--until`.
+    has_read_all: bool,
     /// The consumer's positions when they were last recorded.
-    positions: HashMap<(String, i32), Offset>,
+    positions: HashMap<Partition, Offset>,
     open: (Chunk, Offsets),
-    /// The size and the task of each incomplete chunk, in the order of the ledger.
+    /// The size and the task of each incomplete chunk, oldest first.
     writing: VecDeque<(usize, JoinHandle<Result<(), Failure>>)>,
     writing_bytes: usize,
-    ledger: Ledger,
-    /// Of all writes that the peers have not confirmed, apart from those that the table handle still holds.
-    receipts: Receipts,
-    wait: Option<JoinHandle<tidemark_client::Result<()>>>,
-    wait_at: Instant,
-    commit_at: Instant,
-    warn_at: Instant,
+    committer: Committer,
+    positions_at: Instant,
     warn_columns_at: Instant,
 }
 
 impl Pipeline {
-    pub(crate) fn new(
-        runtime: Handle,
-        table: &Table,
-        (reader, families): (MessageReader, watch::Receiver<Families>),
-        outputs: Outputs,
-        confirmation: Confirmation,
-        topic_ids: Arc<TopicIds>,
-    ) -> Pipeline {
-        let table = match confirmation {
-            Confirmation::Peer => table.collecting_receipts(),
-            Confirmation::Local | Confirmation::Impossible => table.clone(),
-        };
+    pub(crate) fn new(run: Arc<Run>, reader: MessageReader, families: watch::Receiver<Families>) -> Pipeline {
         let now = Instant::now();
+        let since_ms = run.arguments.since.map_or(0, Timestamp::as_millisecond);
         Pipeline {
-            writer: runtime.block_on(async { table.writer(WriterOptions::default()) }),
-            runtime,
-            table,
+            writer: run
+                .runtime
+                .block_on(async { run.table.writer(WriterOptions::default()) }),
             reader,
             families,
-            outputs: Arc::new(outputs),
-            confirmation,
-            topic_ids,
+            until: run
+                .arguments
+                .until
+                .map(|until| Until::new(since_ms, until.as_millisecond())),
+            has_read_all: false,
             positions: HashMap::new(),
             open: Default::default(),
             writing: VecDeque::new(),
             writing_bytes: 0,
-            ledger: Ledger::default(),
-            receipts: Receipts::default(),
-            wait: None,
-            wait_at: now,
-            commit_at: now,
-            warn_at: now,
+            committer: Committer::new(run.clone()),
+            positions_at: now,
             warn_columns_at: now,
+            run,
         }
     }
 
     /// Takes the next message. Blocks while too many are incomplete, for as long as a write or a dead letter may take.
     pub(crate) fn push(&mut self, message: &BorrowedMessage<'_>) -> Result<(), Failure> {
+        let Some(until) = &mut self.until else {
+            return self.add(message.detach());
+        };
+        let passed = until.pass(message.detach(), Timestamp::now().as_millisecond());
+        passed.into_iter().try_for_each(|message| self.add(message))
+    }
+
+    fn add(&mut self, message: OwnedMessage) -> Result<(), Failure> {
         let (chunk, offsets) = &mut self.open;
-        offsets.add(message.topic(), message.partition(), message.offset());
+        offsets.add(message.topic(), message.partition(), Position::after(&message));
         let headers = message.headers().map_or(0, Headers::count);
-        chunk.push(&mut self.reader, message.detach(), headers * HEADER_BYTES)?;
+        chunk.push(&mut self.reader, message, headers * HEADER_BYTES)?;
         if chunk.is_full() {
             self.write_open()?;
         }
@@ -128,27 +108,48 @@ impl Pipeline {
                 .mapper
                 .set_families(self.families.borrow_and_update().clone());
         }
-        let now = Instant::now();
-        let is_wait_due = self.wait.is_none() && now >= self.wait_at;
-        if is_wait_due {
+        if Instant::now() >= self.positions_at {
+            self.positions_at = Instant::now() + COMMIT_INTERVAL;
             self.record_positions(consumer);
+            self.pause_ended(consumer);
         }
         self.write_open()?;
         while self.writing.front().is_some_and(|(_, task)| task.is_finished()) {
             self.end_oldest()?;
         }
-        if self.wait.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.end_wait()?;
+        self.committer.advance(consumer)
+    }
+
+    /// Notes which partitions have nothing left to write. Call it only while the assignment is stable.
+    pub(crate) fn observe(&mut self, watermarks: &Watermarks) {
+        let metrics = &self.run.metrics;
+        metrics.record_assignment(self.committer.written().map(|(partition, _)| partition));
+        self.has_read_all = self.committer.written().next().is_some();
+        for (partition, written) in self.committer.written() {
+            let is_end = |offset: i64| {
+                watermarks
+                    .get(partition)
+                    .is_some_and(|all| offset.max(all.start) >= all.end)
+            };
+            let read = self
+                .positions
+                .get(partition)
+                .and_then(|read| read.to_raw())
+                .unwrap_or(0);
+            let is_read = self
+                .until
+                .as_ref()
+                .is_some_and(|until| until.has_ended(partition) || is_end(read.max(written)));
+            if is_read || is_end(written) {
+                metrics.record_flow(partition);
+            }
+            self.has_read_all &= is_read;
         }
-        if is_wait_due {
-            self.wait_at = now + COMMIT_INTERVAL;
-            self.begin_wait(PEER_WAIT);
-        }
-        if now >= self.commit_at {
-            self.commit(consumer);
-        }
-        self.outputs.metrics.uncommitted.set(self.ledger.uncommitted() as i64);
-        Ok(())
+    }
+
+    /// Whether all messages before `--until` have been written and committed.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.has_read_all && self.open.1.is_empty() && self.committer.is_idle()
     }
 
     /// Completes the writes of all messages that have been read.
@@ -165,41 +166,42 @@ impl Pipeline {
     pub(crate) fn drain<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) -> Result<(), Failure> {
         self.record_positions(consumer);
         self.flush()?;
-        if let Some(wait) = self.wait.take() {
-            wait.abort();
-        }
-        self.begin_wait(LAST_PEER_WAIT);
-        self.end_wait()?;
-        if !consumer.assignment_lost() {
-            self.commit(consumer);
-        }
-        Ok(())
+        self.committer.drain(consumer)
+    }
+
+    pub(crate) fn assign(&mut self, partition: &Partition, start: &Start) {
+        self.has_read_all = false;
+        self.committer.assign(partition, start);
     }
 
     pub(crate) fn revoke(&mut self, partitions: &TopicPartitionList) {
-        for partition in partitions.elements() {
-            self.ledger.revoke(partition.topic(), partition.partition());
-            self.positions
-                .remove(&(partition.topic().to_owned(), partition.partition()));
+        self.has_read_all = false;
+        for partition in partitions.to_topic_map().keys() {
+            self.committer.revoke(partition);
+            self.positions.remove(partition);
+            if let Some(until) = &mut self.until {
+                until.revoke(partition);
+            }
         }
     }
 
     /// Ends the tasks, and waits until no write is in flight that could overwrite a later one of the next run.
-    pub(crate) fn close(self) {
+    pub(crate) fn close(mut self) {
         self.writing.iter().for_each(|(_, task)| task.abort());
-        self.wait.iter().for_each(JoinHandle::abort);
+        self.committer.abort();
         // The offsets of failed writes have not been committed.
-        let _ = self.runtime.block_on(self.writer.close());
+        let _ = self.run.runtime.block_on(self.writer.close());
     }
 
     /// Transaction markers and aborted messages are never delivered, but the position passes them. It only moves within
-    /// a poll, so every message before it is in this chunk or an earlier one (INV-85).
+    /// a poll, so every message before it is in this chunk or an earlier one, or is held back (INV-85).
     fn record_positions<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) {
         let Ok(positions) = consumer.position() else { return };
         let positions = positions.to_topic_map();
         for (key, position) in &positions {
             if let Offset::Offset(next) = *position
                 && self.positions.get(key) != Some(position)
+                && !self.until.as_ref().is_some_and(|until| until.holds_back(key))
             {
                 self.open.1.skip_to(&key.0, key.1, next);
             }
@@ -207,17 +209,27 @@ impl Pipeline {
         self.positions = positions;
     }
 
+    fn pause_ended<C: ConsumerContext>(&self, consumer: &BaseConsumer<C>) {
+        let Some(until) = &self.until else { return };
+        let mut ended = TopicPartitionList::new();
+        for (topic, number) in self.positions.keys().filter(|partition| until.has_ended(partition)) {
+            ended.add_partition(topic, *number);
+        }
+        // Without the pause, their messages are only fetched in vain.
+        let _ = consumer.pause(&ended);
+    }
+
     fn write_open(&mut self) -> Result<(), Failure> {
         if !self.open.1.is_empty() {
             let (chunk, offsets) = std::mem::take(&mut self.open);
             let bytes = chunk.bytes();
-            self.outputs.metrics.messages.inc_by(offsets.messages());
+            self.run.metrics.messages.inc_by(offsets.messages());
             if offsets.messages() > 0 {
                 self.report_unmatched_columns();
             }
-            let queued = self.runtime.block_on(chunk.write(&self.writer))?;
-            self.ledger.begin(offsets);
-            let task = self.runtime.spawn(queued.complete(self.outputs.clone()));
+            let queued = self.run.runtime.block_on(chunk.write(&self.writer))?;
+            self.committer.begin_chunk(offsets);
+            let task = self.run.runtime.spawn(queued.complete(self.run.clone()));
             self.writing.push_back((bytes, task));
             self.writing_bytes += bytes;
         }
@@ -235,99 +247,16 @@ impl Pipeline {
                 names.join(", ")
             );
         }
-        self.outputs.metrics.unmatched_columns.set(names.len() as i64);
+        self.run.metrics.unmatched_columns.set(names.len() as i64);
     }
 
     /// Waits for the oldest chunk. After an error, only `close` may be called (INV-85).
     fn end_oldest(&mut self) -> Result<(), Failure> {
         if let Some((bytes, task)) = self.writing.pop_front() {
             self.writing_bytes -= bytes;
-            self.runtime.block_on(task).map_err(panicked)??;
-            self.ledger.end_oldest();
+            self.run.runtime.block_on(task).map_err(panicked)??;
+            self.committer.end_chunk();
         }
         Ok(())
     }
-
-    fn begin_wait(&mut self, timeout: Duration) {
-        if !self.ledger.begin_wait() {
-            return;
-        }
-        match self.confirmation {
-            Confirmation::Local => self.ledger.end_wait(true),
-            Confirmation::Peer => {
-                // INV-85: the handle has a write's receipt before the write completes, so these cover the ledger's.
-                self.receipts.merge(self.table.take_receipts());
-                let (table, receipts) = (self.table.clone(), self.receipts.clone());
-                let wait = async move { table.confirm(receipts, timeout).await };
-                self.wait = Some(self.runtime.spawn(wait));
-            }
-            Confirmation::Impossible => {
-                self.ledger.end_wait(false);
-                self.warn(&format!(
-                    "the table has no live link; see `tidemark replication status {}`, or use --commit local",
-                    self.table.name()
-                ));
-            }
-        }
-    }
-
-    fn end_wait(&mut self) -> Result<(), Failure> {
-        if let Some(wait) = self.wait.take() {
-            let result = self.runtime.block_on(wait).map_err(panicked)?;
-            self.ledger.end_wait(result.is_ok());
-            match result {
-                Ok(()) => self.receipts = Receipts::default(),
-                Err(error) if error.kind() == ErrorKind::UnknownOutcome => {
-                    return Err(Failure::Changed(error.message().to_owned()));
-                }
-                Err(error) => self.warn(&format!(
-                    "{}; see: tidemark replication status {}",
-                    error.message(),
-                    self.table.name()
-                )),
-            }
-        }
-        Ok(())
-    }
-
-    /// A commit that fails, as it may during a rebalance, is repeated by the next one.
-    fn commit<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) {
-        if self.ledger.confirmed().is_empty() {
-            return;
-        }
-        let list = self.confirmed_offsets();
-        match list.and_then(|list| consumer.commit(&list, CommitMode::Sync)) {
-            Ok(()) => {
-                self.ledger.committed();
-                self.outputs.metrics.record_progress();
-            }
-            Err(error) => self.warn(&error.to_string()),
-        }
-        self.commit_at = Instant::now() + COMMIT_INTERVAL;
-    }
-
-    /// A new ID ends the run, so these are the IDs of the topics that were read.
-    fn confirmed_offsets(&self) -> KafkaResult<TopicPartitionList> {
-        let mut list = TopicPartitionList::new();
-        for (topic, partition, next) in self.ledger.confirmed().iter() {
-            let mut element = list.add_partition(topic, partition);
-            element.set_offset(Offset::Offset(next))?;
-            if let Some(label) = self.topic_ids.label(topic) {
-                element.set_metadata(label);
-            }
-        }
-        Ok(list)
-    }
-
-    fn warn(&mut self, cause: &str) {
-        if Instant::now() >= self.warn_at {
-            self.warn_at = Instant::now() + WARN_INTERVAL;
-            let messages = self.ledger.uncommitted();
-            tracing::warn!("the offsets of {messages} messages are not committed yet: {cause}");
-        }
-    }
-}
-
-pub(crate) fn panicked(error: JoinError) -> Failure {
-    Failure::Fatal(format!("{error}; this is a bug, please report it"))
 }

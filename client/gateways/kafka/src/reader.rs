@@ -11,7 +11,7 @@ use tidemark_mapping::{Envelope, Mapper, Point, Rejected};
 use tokio::runtime::Handle;
 
 /// A record's timestamp below this, the end of 1970, is from a clock that was not set.
-const TIMESTAMP_MS_MIN: i64 = 365 * 86_400_000;
+pub(crate) const TIMESTAMP_MS_MIN: i64 = 365 * 86_400_000;
 
 /// Decodes and maps records.
 pub(crate) struct MessageReader {

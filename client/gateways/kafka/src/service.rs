@@ -1,14 +1,14 @@
 //! Starts one run after another until the process is stopped.
 
 use crate::arguments::{Arguments, Commit};
-use crate::chunk::Outputs;
 use crate::dead_letters::DeadLetters;
 use crate::destination::{Destination, Families, families_of};
-use crate::failure::{Failure, Positions};
+use crate::failure::{Failure, Positions, panicked};
 use crate::metrics::{self, Metrics};
 use crate::peek;
-use crate::pipeline::{Confirmation, Pipeline, panicked};
+use crate::pipeline::Pipeline;
 use crate::reader::MessageReader;
+use crate::run::Run;
 use crate::topics::TopicIds;
 use crate::{consumer, properties};
 use anyhow::{Context, Result, bail, ensure};
@@ -30,7 +30,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// How often a corrupt batch is read again, since its broker may have been repaired.
 const CORRUPT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Ingests until SIGTERM or SIGINT. Blocks, and must not be called within a Tokio runtime.
+/// Ingests until SIGTERM, SIGINT or `--until`. Blocks, and must not be called within a Tokio runtime.
 ///
 /// # Errors
 ///
@@ -38,6 +38,9 @@ const CORRUPT_INTERVAL: Duration = Duration::from_secs(30);
 /// dead-letter topic. Everything else is logged and retried.
 pub fn serve(mut arguments: Arguments) -> Result<()> {
     arguments.load_mapping()?;
+    if let Some((since, until)) = arguments.since.zip(arguments.until) {
+        ensure!(since < until, "--since must be before --until");
+    }
     let dead_letter_topic = arguments.dead_letter_topic.as_ref();
     ensure!(
         dead_letter_topic.is_none_or(|topic| !arguments.topics.contains(topic)),
@@ -52,6 +55,7 @@ pub fn serve(mut arguments: Arguments) -> Result<()> {
     }
     let metrics = Arc::new(Metrics::default());
     metrics.record_progress();
+    metrics.record_assignment(std::iter::empty());
     if let Some(address) = &arguments.metrics_listen {
         let listener = runtime.block_on(TcpListener::bind(address.as_str()));
         let listener = listener.with_context(|| format!("cannot listen on {address}; change --metrics-listen"))?;
@@ -61,17 +65,22 @@ pub fn serve(mut arguments: Arguments) -> Result<()> {
     let mut service = Service {
         stop: stop_on_signal(runtime.handle())?,
         runtime: runtime.handle().clone(),
-        arguments,
+        arguments: Arc::new(arguments),
         options,
         config,
         metrics,
         topic_ids: Arc::default(),
         client: None,
         has_started: false,
-        without_link: None,
         corrupt: Positions::new(),
     };
-    service.repeat()
+    service.repeat()?;
+    let is_cut_short = service.arguments.until.is_some() && *service.stop.borrow();
+    ensure!(
+        !is_cut_short,
+        "stopped before --until; run the same command again to continue"
+    );
+    Ok(())
 }
 
 /// The table's families. Without a table, those that the mapping names, with automatic types.
@@ -140,7 +149,7 @@ fn stop_on_signal(runtime: &Handle) -> Result<watch::Receiver<bool>> {
 
 struct Service {
     runtime: Handle,
-    arguments: Arguments,
+    arguments: Arc<Arguments>,
     options: ClientOptions,
     config: ClientConfig,
     metrics: Arc<Metrics>,
@@ -151,8 +160,6 @@ struct Service {
     client: Option<Client>,
     /// Whether a run has passed its checks.
     has_started: bool,
-    /// The destination that last rejected a write for lack of a live link.
-    without_link: Option<Destination>,
     /// The partitions that are paused, with the offsets of their corrupt batches.
     corrupt: Positions,
 }
@@ -164,7 +171,8 @@ impl Service {
             let started = Instant::now();
             let Err(failure) = self.run() else { return Ok(()) };
             let has_paused_more = self.update_corrupt(&failure);
-            if started.elapsed() >= STABLE_AFTER || matches!(failure, Failure::Changed(_)) || has_paused_more {
+            let is_change = matches!(failure, Failure::Changed(_) | Failure::FamiliesChanged);
+            if started.elapsed() >= STABLE_AFTER || is_change || has_paused_more {
                 backoff = BACKOFF;
             }
             let cause = match failure {
@@ -172,7 +180,7 @@ impl Service {
                 Failure::Setup(cause) if !self.has_started => bail!(cause),
                 other => other.into_error(),
             };
-            tracing::warn!("starting again from the committed offsets in {backoff:?}: {cause}");
+            tracing::warn!("starting again from the last commit in {backoff:?}: {cause}");
             if self
                 .unless_stopped(async move { tokio::time::sleep(backoff).await })
                 .is_none()
@@ -220,27 +228,30 @@ impl Service {
         let Some(destination) = self.unless_stopped(Destination::find(&client, &table)).transpose()? else {
             return Ok(());
         };
-        let confirmation = self.confirmation(&destination)?;
+        self.check_peers(&destination)?;
         let reader = MessageReader::new(&self.arguments, destination.families.clone(), &self.runtime)?;
-        let (families, current_families) = watch::channel(destination.families.clone());
-        let connect = |topic: &str| DeadLetters::connect(&self.config, topic, self.metrics.clone());
-        let outputs = Outputs {
-            region: destination.region.clone(),
-            dead_letters: self.arguments.dead_letter_topic.as_deref().map(connect).transpose()?,
-            metrics: self.metrics.clone(),
+        let Some(tracker) = self
+            .unless_stopped(table.track_writes(&destination.region))
+            .transpose()?
+        else {
+            return Ok(());
         };
+        let connect = |topic: &str| DeadLetters::connect(&self.config, topic, self.metrics.clone());
+        let run = Arc::new(Run {
+            arguments: self.arguments.clone(),
+            config: self.config.clone(),
+            runtime: self.runtime.clone(),
+            table: table.clone(),
+            destination: destination.clone(),
+            tracker,
+            dead_letters: self.arguments.dead_letter_topic.as_deref().map(connect).transpose()?,
+            topic_ids: self.topic_ids.clone(),
+            metrics: self.metrics.clone(),
+        });
         tracing::info!("writing to table {} in region {}", table.name(), destination.region);
-        let (ids, metrics) = (self.topic_ids.clone(), self.metrics.clone());
-        let pipeline = Pipeline::new(
-            self.runtime.clone(),
-            &table,
-            (reader, current_families),
-            outputs,
-            confirmation,
-            ids.clone(),
-        );
-        let any_revision = confirmation == Confirmation::Impossible;
-        let changed = destination.clone().change(client, table, any_revision, families);
+        let (families, current_families) = watch::channel(destination.families.clone());
+        let pipeline = Pipeline::new(run.clone(), reader, current_families);
+        let changed = destination.change(client, table, families);
         let (has_corrupt, repaired) = (
             !self.corrupt.is_empty(),
             repaired(self.config.clone(), self.corrupt.clone()),
@@ -260,8 +271,7 @@ impl Service {
                 (*self.stop.borrow()).then_some(Ok(()))
             }
         };
-        let topics = (&self.arguments.topics[..], self.corrupt.clone());
-        let result = consumer::consume(&self.config, topics, pipeline, ids, metrics, outcome);
+        let result = consumer::consume(&run, self.corrupt.clone(), pipeline, outcome);
         change.abort();
         self.metrics.partitions.set(0);
         // A first write that is denied is still a mistake of the setup.
@@ -270,22 +280,17 @@ impl Service {
         if result.is_err() {
             self.metrics.rewinds.inc();
         }
-        if matches!(result, Err(Failure::NotReplicated)) {
-            self.without_link = Some(destination);
-        }
         result
     }
 
-    fn confirmation(&self, destination: &Destination) -> Result<Confirmation, Failure> {
-        match self.arguments.commit {
-            Commit::Local => Ok(Confirmation::Local),
-            Commit::Peer if !destination.has_peers && !self.has_started => Err(Failure::Setup(format!(
+    fn check_peers(&self, destination: &Destination) -> Result<(), Failure> {
+        if self.arguments.commit == Commit::Peer && destination.peers.is_empty() && !self.has_started {
+            return Err(Failure::Setup(format!(
                 "table {0} has no peer region, so no offset would be committed; use --commit local, or run: \
                  tidemark replication enable {0} --peer REGION",
                 self.arguments.table
-            ))),
-            Commit::Peer if self.without_link.as_ref() == Some(destination) => Ok(Confirmation::Impossible),
-            Commit::Peer => Ok(Confirmation::Peer),
+            )));
         }
+        Ok(())
     }
 }

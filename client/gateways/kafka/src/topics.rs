@@ -4,10 +4,11 @@
 //! tells the two apart, so every commit carries that ID in its metadata.
 
 use crate::failure::Failure;
+use crate::offsets::metadata::TopicIdentity;
 use parking_lot::Mutex;
+use rdkafka::ClientContext;
 use rdkafka::client::Client;
 use rdkafka::error::RDKafkaErrorCode;
-use rdkafka::{ClientContext, Offset};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -15,8 +16,6 @@ use std::time::Duration;
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a broker without topic IDs reports.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
-/// Precedes the ID in the metadata of a commit.
-const LABEL: &str = "tidemark.topic-id=";
 
 /// Checks that a topic exists and is visible to the client. `flag` is the one that names it. Blocks.
 pub(crate) fn check<C: ClientContext>(client: &Client<C>, flag: &str, topic: &str) -> Result<(), Failure> {
@@ -39,9 +38,12 @@ pub(crate) fn check<C: ClientContext>(client: &Client<C>, flag: &str, topic: &st
     }
 }
 
-/// The last known ID of each topic.
+/// The last known ID of each topic, and of their cluster.
 #[derive(Default)]
-pub(crate) struct TopicIds(Mutex<BTreeMap<String, String>>);
+pub(crate) struct TopicIds {
+    cluster: Mutex<Option<String>>,
+    topics: Mutex<BTreeMap<String, String>>,
+}
 
 impl TopicIds {
     /// Takes a line of librdkafka's `metadata` log, because the `rdkafka` crate has no call that returns an ID. The
@@ -49,21 +51,20 @@ impl TopicIds {
     pub(crate) fn observe<'a>(&self, line: &'a str) -> Option<&'a str> {
         let (topic, ids) = line.split_once("Topic ")?.1.split_once(" changed id from ")?;
         let (_, id) = ids.split_once(" to ").filter(|(_, id)| *id != NO_ID)?;
-        let earlier = self.0.lock().insert(topic.to_owned(), id.to_owned())?;
+        let earlier = self.topics.lock().insert(topic.to_owned(), id.to_owned())?;
         (earlier != id).then_some(topic)
     }
 
-    /// The metadata for a commit, or `None` if the broker has no topic IDs.
-    pub(crate) fn label(&self, topic: &str) -> Option<String> {
-        self.0.lock().get(topic).map(|id| format!("{LABEL}{id}"))
+    /// Call it once the client has had a response.
+    pub(crate) fn observe_cluster<C: ClientContext>(&self, client: &Client<C>) {
+        *self.cluster.lock() = client.fetch_cluster_id(REQUEST_TIMEOUT);
     }
 
-    /// Where to read, given a committed offset and its metadata. An offset that an operator has set has no label.
-    pub(crate) fn start(&self, topic: &str, committed: Offset, metadata: &str) -> Offset {
-        let is_foreign = metadata.starts_with(LABEL) && self.label(topic).is_some_and(|label| label != metadata);
-        match committed {
-            Offset::Offset(_) if !is_foreign => committed,
-            _ => Offset::Beginning,
+    pub(crate) fn identity(&self, topic: &str) -> TopicIdentity {
+        TopicIdentity {
+            cluster: self.cluster.lock().clone(),
+            name: topic.to_owned(),
+            id: self.topics.lock().get(topic).cloned(),
         }
     }
 }
@@ -84,19 +85,5 @@ mod tests {
         }
         assert_eq!(ids.observe("[thrd:main]: Topic a with 1 partitions"), None);
         assert_eq!(ids.observe(&line("a", "three")), Some("a"));
-    }
-
-    /// INV-85
-    #[test]
-    fn an_offset_of_an_earlier_topic_is_not_used() {
-        let (ids, ten) = (TopicIds::default(), Offset::Offset(10));
-        ids.observe(&line("a", "one"));
-        let label = ids.label("a").unwrap();
-        assert_eq!(ids.start("a", ten, &label), ten);
-        ids.observe(&line("a", "two"));
-        assert_eq!(ids.start("a", ten, &label), Offset::Beginning);
-        assert_eq!(ids.start("a", ten, ""), ten);
-        assert_eq!(ids.start("a", Offset::Invalid, ""), Offset::Beginning);
-        assert_eq!(ids.start("without-id", ten, &label), ten);
     }
 }

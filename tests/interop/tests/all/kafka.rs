@@ -2,6 +2,7 @@
 
 pub mod broker;
 pub mod ingester;
+mod positions;
 
 use anyhow::{Context, Result, ensure};
 use broker::{Broker, PASSWORD, Record, USER};

@@ -99,7 +99,9 @@ impl Pipeline {
             "offsets that west lacks were committed: {after:?}, before {committed:?}"
         );
         let ingester = self.start_ingester()?;
-        ingester.wait_metric("cells_total", stage.valid).await?;
+        ingester
+            .wait_metric("uncommitted_messages", stage.records.len())
+            .await?;
         Ok(ingester)
     }
 

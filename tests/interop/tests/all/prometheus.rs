@@ -274,7 +274,7 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
     let rules = fs::read_to_string(monitoring("alerts.yml"))?;
     for selector in selectors(&rules)
         .into_iter()
-        .filter(|name| !name.starts_with("tidemark_job_"))
+        .filter(|name| !name.starts_with("tidemark_job_") && !name.starts_with("tidemark_kafka_"))
     {
         prometheus
             .wait_for_series(&format!("count_over_time({selector}[1h])"))

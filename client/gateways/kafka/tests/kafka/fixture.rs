@@ -85,6 +85,22 @@ impl Broker {
         .await
     }
 
+    /// Waits until the local positions in the group's metadata have this sum.
+    pub async fn wait_saved(&self, sum: i64) -> Result<()> {
+        wait_for("the local positions", TIMEOUT, || async {
+            let mut partitions = TopicPartitionList::new();
+            partitions.add_partition_range(TOPIC, 0, PARTITIONS - 1);
+            let mut saved = 0;
+            for commit in self.observer.committed_offsets(partitions, TIMEOUT)?.elements() {
+                let metadata: serde_json::Value = serde_json::from_str(commit.metadata())?;
+                saved += metadata["local"]["position"]["next"].as_i64().unwrap_or(0);
+            }
+            ensure!(saved == sum, "{saved} messages are saved, not {sum}");
+            Ok(Some(()))
+        })
+        .await
+    }
+
     pub fn commit(&self, partition: i32, offset: i64) -> Result<()> {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(TOPIC, partition, Offset::Offset(offset))?;

@@ -4,7 +4,8 @@ use crate::fixture::{Broker, Ingest, TABLE, TIMEOUT, connect, create_table, rows
 use anyhow::{Result, ensure};
 use tidemark_client::{Client, FailoverOptions, LinkOptions, Peer, ReplicationMode};
 use tidemark_harness::ready::wait_for;
-use tidemark_harness::{World, WorldOptions};
+use tidemark_harness::world::binary;
+use tidemark_harness::{RegionHandle, World, WorldOptions};
 
 async fn replicated(mode: ReplicationMode) -> Result<(World, Client, Client)> {
     let world = World::start(WorldOptions::two(1)).await?;
@@ -17,6 +18,21 @@ async fn replicated(mode: ReplicationMode) -> Result<(World, Client, Client)> {
     let options = LinkOptions::default().mode(mode);
     east.admin().enable_replication_with(TABLE, "west", options).await?;
     Ok((world, east, west))
+}
+
+/// Repeats a command of `tidemark` until it succeeds.
+async fn run(region: &RegionHandle, line: &str) -> Result<()> {
+    wait_for(line, TIMEOUT, || async {
+        let mut command = tokio::process::Command::new(binary("tidemark")?);
+        command
+            .env_clear()
+            .kill_on_drop(true)
+            .args(["--address", &region.addresses().join(",")]);
+        let output = command.args(line.split(' ')).output().await?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(Some(()))
+    })
+    .await
 }
 
 /// INV-85
@@ -38,7 +54,7 @@ async fn a_lost_primary_loses_no_reading() -> Result<()> {
 
     // No message follows the failover, so only the rewind can bring the readings to west.
     let ingest = Ingest::start(&broker, &world.regions, &[])?;
-    ingest.wait_metric("cells_total", |cells| cells >= 10).await?;
+    ingest.wait_metric("uncommitted_messages", |count| count == 10).await?;
     world.regions[0].kill_all()?;
     world.regions[1].start_all()?;
     let options = FailoverOptions::default().force(true);
@@ -101,4 +117,71 @@ async fn offsets_are_committed_again_once_the_link_is_back() -> Result<()> {
     broker.wait_committed(20).await?;
     ensure!(rows(&west, "").await?.len() == 20);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_survivor_replays_nothing_from_the_loss_of_its_peer_to_the_failback() -> Result<()> {
+    let (mut world, east, west) = replicated(ReplicationMode::ActivePassive).await?;
+    let broker = Broker::start()?;
+    world.regions[1].kill_all()?;
+    world.regions[1].nodes[0].wipe()?;
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    broker.send_readings(0..10).await?;
+    wait_devices(&east, 10).await?;
+    ingest.stop().await?;
+    // Any replay would bring these rows back.
+    run(&world.regions[0], "delete telemetry --prefix device-00 --yes").await?;
+
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    broker.send_readings(10..20).await?;
+    broker.wait_saved(20).await?;
+    run(&world.regions[0], "table alter telemetry --add-family more:type=string").await?;
+    ingest.wait_metric("rewinds_total", |count| count > 0).await?;
+    drop(ingest);
+    world.regions[0].kill_all()?;
+    world.regions[0].start_all()?;
+
+    let ingest = Ingest::start(&broker, &world.regions, &["--family", "m"])?;
+    broker.send_readings(20..30).await?;
+    broker.wait_saved(30).await?;
+    ingest.stop().await?;
+    ensure!(broker.committed()? == 0 && rows(&east, "").await?.len() == 20);
+
+    drop(west);
+    world.regions[1].start_all()?;
+    let addresses = world.regions[0].addresses().join(",");
+    run(&world.regions[1], &format!("peer add east --addresses {addresses}")).await?;
+    run(&world.regions[0], "replication resync telemetry --peer west --yes").await?;
+    run(&world.regions[0], "dr switchover telemetry --to west --yes").await?;
+    let ingest = Ingest::start(&broker, &world.regions, &["--family", "m"])?;
+    broker.wait_committed(30).await?;
+    ensure!(rows(&connect(&world.regions[1]).await?, "").await?.len() == 20);
+    ingest.stop().await
+}
+
+/// INV-123
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_that_starts_from_old_disks_gets_its_readings_again() -> Result<()> {
+    let (mut world, east, _) = replicated(ReplicationMode::ActivePassive).await?;
+    let broker = Broker::start()?;
+    world.regions[1].kill_all()?;
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    broker.send_readings(0..10).await?;
+    broker.wait_saved(10).await?;
+    // The copy has a bookmark of the same server process.
+    let copy = world.root().join("copy");
+    let node = &mut world.regions[0].nodes[0];
+    node.freeze()?;
+    node.back_up_to(&copy)?;
+    node.thaw()?;
+    broker.send_readings(10..20).await?;
+    broker.wait_saved(20).await?;
+
+    node.kill()?;
+    node.restore_from(&copy)?;
+    node.start()?;
+    wait_devices(&east, 20).await?;
+    ingest.wait_metric("offset_resets_total", |count| count >= 2).await?;
+    ensure!(ingest.log().contains("discarding offset 10 of readings/0"));
+    ingest.stop().await
 }

@@ -25,8 +25,9 @@ pub const USER: &str = "ingest";
 /// That user's password.
 pub const PASSWORD: &str = "correct-horse";
 
-/// Any 16 bytes in Base64.
-const CLUSTER_ID: &str = "dGlkZW1hcmstaW50ZXJvcA";
+/// The variables that name the directories with the jars.
+const BROKER_JARS: &str = "TIDEMARK_TEST_KAFKA";
+const MIRROR_MAKER_JARS: &str = "TIDEMARK_TEST_MIRROR_MAKER";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Messages in flight, fewer than librdkafka's queue holds.
 const PRODUCE_WINDOW: usize = 20_000;
@@ -66,13 +67,15 @@ impl Broker {
         fs::write(dir.path().join("server.properties"), settings)?;
         issue_certificate(dir.path(), net.ip(1))?;
 
-        let mut format = java(dir.path(), "kafka.tools.StorageTool")?;
+        // Any 16 bytes in Base64 that no other broker has.
+        let cluster_id = format!("{:A<22}", net.ip(1).replace('.', "x"));
+        let mut format = java(dir.path(), BROKER_JARS, "kafka.tools.StorageTool")?;
         format.args([
             "format",
             "--config",
             "server.properties",
             "--cluster-id",
-            CLUSTER_ID,
+            &cluster_id,
             "--add-scram",
         ]);
         format.arg(format!("SCRAM-SHA-512=[name={USER},password={PASSWORD}]"));
@@ -85,7 +88,7 @@ impl Broker {
         );
 
         let log = dir.path().join("log");
-        let mut server = java(dir.path(), "kafka.Kafka")?;
+        let mut server = java(dir.path(), BROKER_JARS, "kafka.Kafka")?;
         server
             .arg("server.properties")
             .stdout(Stdio::null())
@@ -104,6 +107,27 @@ impl Broker {
             .await
             .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
         Ok(broker)
+    }
+
+    /// Starts MirrorMaker 2, which copies each topic of `source` to `east.NAME` here until the result is dropped. Its
+    /// settings are the defaults, apart from single replicas and shorter intervals.
+    pub fn mirror(&self, source: &Broker) -> Result<Child> {
+        let settings = include_str!("mirror.properties").replace("{east}", &source.address());
+        fs::write(
+            self.dir.path().join("mirror.properties"),
+            settings.replace("{west}", &self.address()),
+        )?;
+        let mut mirror = java(
+            self.dir.path(),
+            MIRROR_MAKER_JARS,
+            "org.apache.kafka.connect.mirror.MirrorMaker",
+        )?;
+        mirror
+            .args(["mirror.properties", "--clusters", "west"])
+            .stdout(Stdio::null());
+        Ok(mirror
+            .stderr(File::create(self.dir.path().join("mirror.log"))?)
+            .spawn()?)
     }
 
     /// The listener without TLS or authentication.
@@ -259,7 +283,7 @@ impl Broker {
 /// A topic that exists.
 pub struct Topic {
     pub name: String,
-    partitions: i32,
+    pub partitions: i32,
 }
 
 impl Topic {
@@ -316,8 +340,8 @@ fn issue_certificate(dir: &Path, ip: String) -> Result<()> {
     Ok(fs::write(dir.join("broker.pem"), keystore.concat())?)
 }
 
-fn java(dir: &Path, class: &str) -> Result<Command> {
-    let jars = std::env::var_os("TIDEMARK_TEST_KAFKA").context("TIDEMARK_TEST_KAFKA is not set; use ./x interop")?;
+fn java(dir: &Path, variable: &str, class: &str) -> Result<Command> {
+    let jars = std::env::var_os(variable).with_context(|| format!("{variable} is not set; use ./x interop"))?;
     let mut command = Command::new("java");
     // The broker lives for a minute, which does not repay the optimizing compiler.
     command.args(["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);

@@ -75,8 +75,6 @@ impl Reading {
 pub struct Stage {
     /// In each partition, the first is a valid reading.
     pub records: Vec<Record>,
-    /// The number of `records` that are valid.
-    pub valid: usize,
     /// The values of the other `records`.
     pub malformed: Vec<Vec<u8>>,
     /// The number of cells in the table after this stage and the earlier ones.
@@ -114,7 +112,6 @@ pub fn stages<const N: usize>(dir: &Path, ends: [usize; N]) -> Result<[Stage; N]
                 stage.records.push(record);
             }
         }
-        stage.valid = stage.records.len() - stage.malformed.len();
         (stage.cells, start) = (cells.len() as u64, end);
         stage
     }))

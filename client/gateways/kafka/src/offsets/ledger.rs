@@ -8,13 +8,13 @@
 //! Only `writing` has an entry per chunk. The other stages have one per partition, so an outage of the peer takes no
 //! memory.
 
+use super::metadata::Position;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Consecutive messages of one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Span {
-    /// The offset after the last message.
-    next: i64,
+    end: Position,
     /// Offsets have gaps, so they do not give this number.
     messages: u64,
 }
@@ -25,23 +25,23 @@ pub(crate) struct Offsets(BTreeMap<String, BTreeMap<i32, Span>>);
 
 impl Offsets {
     /// Adds the next message of a partition.
-    pub(crate) fn add(&mut self, topic: &str, partition: i32, offset: i64) {
-        let (next, messages) = (offset + 1, 1);
-        self.extend(topic, partition, Span { next, messages });
+    pub(crate) fn add(&mut self, topic: &str, partition: i32, end: Position) {
+        self.extend(topic, partition, Span { end, messages: 1 });
     }
 
     /// Moves a partition on to `next`, past offsets that have no message.
     pub(crate) fn skip_to(&mut self, topic: &str, partition: i32, next: i64) {
-        self.extend(topic, partition, Span { next, messages: 0 });
+        let end = Position::at(next);
+        self.extend(topic, partition, Span { end, messages: 0 });
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.spans().next().is_none()
     }
 
-    /// The topics and partitions, each with the offset to commit.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, i32, i64)> {
-        self.spans().map(|(topic, at, span)| (topic, at, span.next))
+    /// The topics and partitions, each with the position after its messages.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, i32, Position)> {
+        self.spans().map(|(topic, at, span)| (topic, at, span.end))
     }
 
     pub(crate) fn messages(&self) -> u64 {
@@ -59,8 +59,7 @@ impl Offsets {
             None => self.0.entry(topic.to_owned()).or_default(),
         };
         let span = spans.entry(partition).or_default();
-        // Not the maximum: offsets go back when a partition is reset.
-        span.next = later.next;
+        span.end.advance(later.end);
         span.messages += later.messages;
     }
 
@@ -89,11 +88,16 @@ impl Ledger {
         self.writing.push_back(chunk);
     }
 
-    /// Records that the oldest chunk has been written and its dead letters have been delivered.
-    pub(crate) fn end_oldest(&mut self) {
-        if let Some(chunk) = self.writing.pop_front() {
-            self.durable.append(&chunk);
-        }
+    /// Records that the oldest chunk has been written and its dead letters have been delivered. Returns it.
+    pub(crate) fn end_oldest(&mut self) -> Offsets {
+        let chunk = self.writing.pop_front().unwrap_or_default();
+        self.durable.append(&chunk);
+        chunk
+    }
+
+    /// Takes over the messages of a newly assigned partition that an earlier run has made durable.
+    pub(crate) fn resume(&mut self, topic: &str, partition: i32, end: Position, messages: u64) {
+        self.durable.extend(topic, partition, Span { end, messages });
     }
 
     /// Begins a wait for the peers, which replaces any earlier one. Returns whether there is anything to wait for.
@@ -197,7 +201,7 @@ mod tests {
                 Step::Read(partitions) => {
                     let mut chunk = Offsets::default();
                     for at in partitions {
-                        chunk.add("t", at as i32, self.partitions[at].len() as i64);
+                        chunk.add("t", at as i32, Position::at(self.partitions[at].len() as i64 + 1));
                         self.partitions[at].push(State::InChunk(self.chunks_read));
                     }
                     self.ledger.begin(chunk);
@@ -222,7 +226,7 @@ mod tests {
                 }
                 Step::Commit => {
                     for (_, at, offset) in self.ledger.confirmed().iter() {
-                        self.committed[at as usize] = offset as usize;
+                        self.committed[at as usize] = offset.next as usize;
                     }
                     self.ledger.committed();
                     let in_peer = |states: &Vec<State>| states.iter().take_while(|it| **it == State::InPeer).count();
@@ -255,7 +259,7 @@ mod tests {
     #[test]
     fn skipped_offsets_wait_for_the_messages_before_them() {
         let (mut ledger, mut message, mut marker) = (Ledger::default(), Offsets::default(), Offsets::default());
-        message.add("t", 0, 0);
+        message.add("t", 0, Position::at(1));
         marker.skip_to("t", 0, 4);
         ledger.begin(message);
         ledger.begin(marker);
@@ -264,7 +268,10 @@ mod tests {
             ledger.end_oldest();
             assert!(ledger.begin_wait() && ledger.confirmed().is_empty());
             ledger.end_wait(true);
-            assert_eq!(ledger.confirmed().iter().collect::<Vec<_>>(), [("t", 0, next)]);
+            assert_eq!(
+                ledger.confirmed().iter().collect::<Vec<_>>(),
+                [("t", 0, Position::at(next))]
+            );
             ledger.committed();
         }
     }
@@ -273,8 +280,11 @@ mod tests {
     fn topics_are_separate_and_offsets_may_start_again() {
         let mut offsets = Offsets::default();
         for (topic, offset) in [("a", 900), ("b", 7), ("a", 0)] {
-            offsets.add(topic, 0, offset);
+            offsets.add(topic, 0, Position::at(offset + 1));
         }
-        assert_eq!(offsets.iter().collect::<Vec<_>>(), [("a", 0, 1), ("b", 0, 8)]);
+        assert_eq!(
+            offsets.iter().collect::<Vec<_>>(),
+            [("a", 0, Position::at(1)), ("b", 0, Position::at(8))]
+        );
     }
 }

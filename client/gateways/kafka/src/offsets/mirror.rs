@@ -1,0 +1,134 @@
+//! What a mirror knows about the offsets of its source. Every call blocks.
+
+use super::Partition;
+use super::metadata::{Metadata, Position};
+use super::start::Commits;
+use crate::peek;
+use crate::topics::REQUEST_TIMEOUT;
+use bytes::Buf;
+use rdkafka::consumer::Consumer;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
+use std::time::{Duration, Instant};
+
+/// MirrorMaker 2 names its topics of checkpoints after the source cluster and this.
+const CHECKPOINTS_SUFFIX: &str = ".checkpoints.internal";
+/// How long to read checkpoints. An older one is safe, and only repeats more messages.
+const CHECKPOINTS_TIME_MAX: Duration = Duration::from_secs(60);
+const TIMED_OUT: KafkaError = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
+
+/// The group's translated offsets. By default MirrorMaker writes them to a topic (KIP-382), and does not commit them.
+pub(super) fn checkpoints(config: &ClientConfig, group: &str) -> KafkaResult<Commits> {
+    let consumer = peek::connect(config)?;
+    let mut list = TopicPartitionList::new();
+    for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
+        if topic.name().ends_with(CHECKPOINTS_SUFFIX) {
+            list.add_partition_offset(topic.name(), 0, Offset::Beginning)?;
+        }
+    }
+    consumer.assign(&list)?;
+    let mut commits = Commits::new();
+    let mut unfinished = list.count();
+    let deadline = Instant::now() + CHECKPOINTS_TIME_MAX;
+    while unfinished > 0 && Instant::now() < deadline {
+        match consumer.poll(REQUEST_TIMEOUT).ok_or(TIMED_OUT)? {
+            Ok(message) => {
+                let parts = message.key().zip(message.payload());
+                if let Some((partition, offset, metadata)) = parts.and_then(|(key, value)| parse(group, key, value)) {
+                    commits.insert(partition, (offset, Some(metadata)));
+                }
+            }
+            Err(KafkaError::PartitionEOF(_)) => unfinished -= 1,
+            Err(KafkaError::MessageConsumption(RDKafkaErrorCode::TopicAuthorizationFailed)) => {
+                tracing::warn!("this client may not read MirrorMaker's topics *{CHECKPOINTS_SUFFIX}");
+                unfinished -= 1;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(commits)
+}
+
+/// Decodes a checkpoint of one of our commits in `group`. Numbers are big-endian, and a text has a 16-bit length.
+///
+/// ```text
+/// key   := group | topic | partition i32
+/// value := version i16 (0) | offset in the source i64 | offset here i64 | metadata
+/// ```
+fn parse(group: &str, mut key: &[u8], mut value: &[u8]) -> Option<(Partition, i64, Metadata)> {
+    if text(&mut key)? != group || value.try_get_i16().ok()? != 0 {
+        return None;
+    }
+    let partition = (text(&mut key)?.to_owned(), key.try_get_i32().ok()?);
+    value.try_get_i64().ok()?;
+    let offset = value.try_get_i64().ok().filter(|offset| *offset >= 0)?;
+    Some((partition, offset, Metadata::parse(text(&mut value)?)?))
+}
+
+fn text<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
+    let length = usize::from(bytes.try_get_u16().ok()?);
+    std::str::from_utf8(bytes.split_off(..length)?).ok()
+}
+
+/// Whether the partition has the last message before `position`, at the same offset as the topic that was read.
+pub(super) fn has_message(config: &ClientConfig, partition: &Partition, position: Position) -> KafkaResult<bool> {
+    let Some((offset, _)) = position.last else {
+        return Ok(position.next == 0);
+    };
+    let consumer = peek::connect(
+        config
+            .clone()
+            .set("queued.min.messages", "1")
+            .set("fetch.wait.max.ms", "10"),
+    )?;
+    let mut list = TopicPartitionList::new();
+    list.add_partition_offset(&partition.0, partition.1, Offset::Offset(offset))?;
+    consumer.assign(&list)?;
+    match consumer.poll(REQUEST_TIMEOUT).ok_or(TIMED_OUT)? {
+        Ok(message) => Ok(Position::after(&message).last == position.last),
+        Err(KafkaError::PartitionEOF(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+
+    const KEY: &[u8] = b"\0\x01g\0\x07east.in\0\0\0\x03";
+    const METADATA: &[u8] = br#"{"topic":{"name":"in"},"table":"t","committed":{"next":90}}"#;
+
+    fn value() -> Vec<u8> {
+        let length = (METADATA.len() as u16).to_be_bytes();
+        [
+            &[0, 0][..],
+            &90i64.to_be_bytes(),
+            &40i64.to_be_bytes(),
+            &length,
+            METADATA,
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn a_checkpoint_gives_its_own_group_the_translated_offset() {
+        let (partition, offset, _) = parse("g", KEY, &value()).unwrap();
+        assert_eq!((partition, offset), (("east.in".to_owned(), 3), 40));
+        assert_eq!(parse("other", KEY, &value()), None);
+    }
+
+    proptest! {
+        #[test]
+        fn a_damaged_checkpoint_causes_no_panic(at: Index, byte: u8) {
+            let mut value = value();
+            prop_assert_eq!(parse("g", KEY, &value[..at.index(value.len())]), None);
+            let mut key = KEY.to_vec();
+            *at.get_mut(&mut key) = byte;
+            parse("g", &key, &value);
+            *at.get_mut(&mut value) = byte;
+            parse("g", KEY, &value);
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Finds where newly assigned partitions start. Every call blocks.
+//!
+//! ```text
+//! the group's offset, else MirrorMaker's checkpoint, else the oldest message
+//!   ─▶ the local position, if its bookmark holds
+//!   ─▶ --since, if that is later
+//! ```
+
+use super::metadata::{LocalPosition, Metadata, Origin, Position};
+use super::{Partition, mirror};
+use crate::failure::Failure;
+use crate::run::Run;
+use crate::topics::REQUEST_TIMEOUT;
+use futures::future::join_all;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::{Offset, TopicPartitionList};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tidemark_client::{Reason, Replicated};
+
+/// How long the region of an earlier run has to confirm its bookmark. It may be the one that was lost.
+const OTHER_REGION_WAIT: Duration = Duration::from_secs(3);
+/// How long the run's own region waits for its peers.
+const OWN_REGION_WAIT: Duration = Duration::from_millis(500);
+/// Follows the cause when a partition starts from the beginning.
+const FROM_OLDEST: &str = "starting at --since, or without it at the oldest message";
+
+/// Where a partition starts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Start {
+    /// Every region has the messages before it. Offset 0 stands for the oldest message.
+    pub(crate) confirmed: Position,
+    pub(crate) local: Option<LocalPosition>,
+    /// The group's commit says something else.
+    pub(crate) needs_commit: bool,
+    /// It comes from the group, so a message that retention has removed since is a loss to report.
+    is_exact: bool,
+}
+
+impl Start {
+    fn moved_to(confirmed: Position) -> Start {
+        Start {
+            confirmed,
+            local: None,
+            needs_commit: true,
+            is_exact: true,
+        }
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        self.local.as_ref().map_or(self.confirmed, |local| local.position)
+    }
+
+    pub(crate) fn offset(&self) -> Offset {
+        if self.is_exact {
+            Offset::Offset(self.position().next)
+        } else {
+            Offset::Beginning
+        }
+    }
+}
+
+pub(crate) type Starts = BTreeMap<Partition, Start>;
+/// Offsets with their metadata.
+pub(super) type Commits = BTreeMap<Partition, (i64, Option<Metadata>)>;
+
+pub(crate) fn find<C: ConsumerContext>(
+    run: &Run,
+    consumer: &BaseConsumer<C>,
+    partitions: &TopicPartitionList,
+) -> Result<Starts, Failure> {
+    let mut starts = from_commits(run, consumer, partitions).map_err(unreadable)?;
+    run.runtime.block_on(check_bookmarks(run, &mut starts))?;
+    if let Some(since) = run.arguments.since {
+        let offsets = offsets_at(consumer, partitions, since).map_err(unreadable)?;
+        for (partition, offset) in offsets {
+            if let Some(start) = starts.get_mut(&partition) {
+                apply_since(run, &partition, start, offset);
+            }
+        }
+    }
+    Ok(starts)
+}
+
+pub(crate) fn unreadable(error: KafkaError) -> Failure {
+    Failure::Transient(format!(
+        "cannot read the group's offsets: {error}; check this client's permissions"
+    ))
+}
+
+fn from_commits<C: ConsumerContext>(
+    run: &Run,
+    consumer: &BaseConsumer<C>,
+    partitions: &TopicPartitionList,
+) -> KafkaResult<Starts> {
+    let mut commits = Commits::new();
+    let mut starts = Starts::new();
+    for found in consumer
+        .committed_offsets(partitions.clone(), REQUEST_TIMEOUT)?
+        .elements()
+    {
+        found.error()?;
+        let partition = (found.topic().to_owned(), found.partition());
+        if let Offset::Offset(offset) = found.offset() {
+            commits.insert(partition.clone(), (offset, Metadata::parse(found.metadata())));
+        }
+        starts.insert(partition, Start::default());
+    }
+    if commits.len() < starts.len() {
+        for (partition, checkpoint) in mirror::checkpoints(&run.config, &run.arguments.group)? {
+            commits.entry(partition).or_insert(checkpoint);
+        }
+    }
+    for (partition, start) in &mut starts {
+        match commits.remove(partition) {
+            Some((offset, Some(metadata))) => *start = from_metadata(run, partition, offset, metadata)?,
+            Some((offset, None)) => *start = Start::moved_to(Position::at(offset)),
+            None => tracing::info!(
+                "the group has no offset for {}/{}; {FROM_OLDEST}",
+                partition.0,
+                partition.1
+            ),
+        }
+    }
+    Ok(starts)
+}
+
+fn from_metadata(run: &Run, partition: &Partition, offset: i64, metadata: Metadata) -> KafkaResult<Start> {
+    let (topic, number) = partition;
+    let origin = metadata.origin(offset, &run.topic_ids.identity(topic), &run.destination.history);
+    let source = &metadata.topic.name;
+    let cause = match origin {
+        Origin::Own => {
+            return Ok(Start {
+                confirmed: metadata.committed,
+                local: metadata.local,
+                needs_commit: false,
+                is_exact: true,
+            });
+        }
+        Origin::DeletedTopic => "it belongs to a deleted topic of the same name".to_owned(),
+        Origin::OtherTable => format!("the group that read {source} up to there has filled another table"),
+        Origin::Copied if !mirror::has_message(&run.config, partition, metadata.committed)? => {
+            format!("it was copied from {source}, which has other messages at these offsets")
+        }
+        Origin::Moved | Origin::Copied | Origin::Translated => {
+            let mut position = Position::at(offset);
+            if let (Origin::Copied, Some((last, _))) = (origin, metadata.committed.last) {
+                // The source may have had transaction markers after that message, where the mirror has readings.
+                position = Position {
+                    next: last + 1,
+                    ..metadata.committed
+                };
+            }
+            let offset = position.next;
+            if origin != Origin::Moved {
+                tracing::info!("{topic}/{number} mirrors {source}; continuing at offset {offset}");
+            }
+            if let Some(local) = metadata.local {
+                let cause = format!("it belongs to another commit, of {source}; reading again from offset {offset}");
+                report_discarded(run, partition, local.position.next, &cause);
+            }
+            return Ok(Start::moved_to(position));
+        }
+    };
+    report_discarded(run, partition, offset, &format!("{cause}; {FROM_OLDEST}"));
+    Ok(Start::default())
+}
+
+/// What the run's region has of a bookmark's writes.
+enum Verdict {
+    Everywhere,
+    Here,
+    Unproven(String),
+}
+
+/// INV-123: the run's tracker has begun before this, so it notices any later loss.
+async fn check_bookmarks(run: &Run, starts: &mut Starts) -> Result<(), Failure> {
+    let key = |local: &LocalPosition| (local.region.clone(), local.bookmark.clone());
+    let bookmarks: BTreeSet<_> = starts
+        .values()
+        .filter_map(|start| start.local.as_ref())
+        .map(key)
+        .collect();
+    let verdicts = join_all(bookmarks.iter().map(|(region, bookmark)| judge(run, region, bookmark))).await;
+    let verdicts = verdicts.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let verdicts: BTreeMap<_, _> = bookmarks.into_iter().zip(verdicts).collect();
+    for (partition, start) in starts {
+        let Some(local) = start.local.take() else { continue };
+        match &verdicts[&key(&local)] {
+            Verdict::Everywhere => *start = Start::moved_to(local.position),
+            Verdict::Here => start.local = Some(local),
+            Verdict::Unproven(cause) => {
+                let cause = format!("{cause}; reading again from offset {}", start.confirmed.next);
+                report_discarded(run, partition, local.position.next, &cause);
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn judge(run: &Run, region: &str, bookmark: &str) -> Result<Verdict, Failure> {
+    if region != run.destination.region {
+        let answer = run.table.confirm_bookmark(region, bookmark, OTHER_REGION_WAIT);
+        let answer = tokio::time::timeout(OTHER_REGION_WAIT, answer).await;
+        // That region's peers must include this one.
+        let is_peer = run.destination.peers.iter().any(|peer| peer == region);
+        return Ok(match answer {
+            Ok(Ok(Replicated::Confirmed)) if is_peer => Verdict::Everywhere,
+            _ => Verdict::Unproven(format!("only region {region} is known to have come that far")),
+        });
+    }
+    match run.table.confirm_bookmark(region, bookmark, OWN_REGION_WAIT).await {
+        Ok(Replicated::Confirmed) => Ok(Verdict::Everywhere),
+        Ok(Replicated::Pending(_)) => Ok(Verdict::Here),
+        Err(error) if matches!(error.reason(), Reason::OriginRolledBack | Reason::RequestInvalid) => {
+            Ok(Verdict::Unproven(error.message().to_owned()))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Never goes back, so that a restart with the same flags continues.
+fn apply_since(run: &Run, partition: &Partition, start: &mut Start, since: i64) {
+    let next = start.position().next;
+    if next > since {
+        let (topic, number) = partition;
+        tracing::warn!(
+            "the group has already read {topic}/{number} beyond --since, and continues at offset {next}; to read              those messages again, use a new --group"
+        );
+    } else if next < since {
+        if start.is_exact {
+            report_discarded(run, partition, next, &format!("--since skips to offset {since}"));
+        }
+        *start = Start::moved_to(Position::at(since));
+    }
+}
+
+/// The offset of each partition's first message with at least this timestamp, or else its end.
+pub(crate) fn offsets_at<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    partitions: &TopicPartitionList,
+    time: jiff::Timestamp,
+) -> KafkaResult<BTreeMap<Partition, i64>> {
+    let mut offsets = BTreeMap::new();
+    // The ends come first, so that no message is skipped that arrives between the two requests.
+    for wanted in [Offset::End, Offset::Offset(time.as_millisecond())] {
+        let mut request = TopicPartitionList::new();
+        for partition in partitions.elements() {
+            request.add_partition_offset(partition.topic(), partition.partition(), wanted)?;
+        }
+        for found in consumer.offsets_for_times(request, REQUEST_TIMEOUT)?.elements() {
+            found.error()?;
+            if let Offset::Offset(offset) = found.offset() {
+                offsets.insert((found.topic().to_owned(), found.partition()), offset);
+            }
+        }
+    }
+    Ok(offsets)
+}
+
+fn report_discarded(run: &Run, (topic, number): &Partition, offset: i64, cause: &str) {
+    run.metrics.offset_resets.inc();
+    tracing::warn!("discarding offset {offset} of {topic}/{number}: {cause}");
+}
