@@ -201,12 +201,18 @@ async fn disabling_ends_both_sides_and_the_table_can_be_enabled_again() {
     let error = east.replicator.disable("t", "west", false).await.unwrap_err();
     assert!(error.next_action().contains("--local-only"), "{error}");
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Enabled));
+    let to_east = wires.wire("west", "east");
+    to_east.refuse_identify.store(true, Ordering::Relaxed);
     east.replicator.disable("t", "west", true).await.unwrap();
     west.put("t", "c", "m", "3").await;
     let missing = west
         .until_status("t", "link missing", |link| link.state() == StreamState::Blocked)
         .await;
     assert!(missing.cause.contains("no link"), "{}", missing.cause);
+    // The next poll shows that east has given the link up.
+    to_east.refuse_identify.store(false, Ordering::Relaxed);
+    west.until_status("t", "link expired", |link| link.state() == StreamState::Expired)
+        .await;
     wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
     // Only the peer still has a link. Enabling replaces it, and copies what it could not ship.
     west.replicator.enable("t", "east").await.unwrap();

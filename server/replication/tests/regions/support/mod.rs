@@ -127,6 +127,8 @@ pub struct Wire {
     refused: Mutex<Option<Calls>>,
     /// Drops the response to the next `JoinRound`, and refuses `RoundStatus` from then on.
     pub cut_after_join: AtomicBool,
+    /// `identify` fails, so the sender learns about the link only from its streams.
+    pub refuse_identify: AtomicBool,
     /// Removes the families from responses to `identify`, so that rows overtake their schema change.
     pub hide_families: AtomicBool,
     /// Messages delivered so far.
@@ -217,6 +219,9 @@ impl TestLink {
 #[async_trait]
 impl PeerLink for TestLink {
     async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
+        if self.wire.refuse_identify.load(Ordering::Relaxed) {
+            return Err(unreachable());
+        }
         let mut identity = self.reach()?.on_identify(caller, query).await?;
         if self.wire.hide_families.load(Ordering::Relaxed) {
             identity.links.iter_mut().for_each(|note| note.families = None);
