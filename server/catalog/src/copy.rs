@@ -153,7 +153,9 @@ impl TableRecord {
     /// True if the link leads to the primary and has expired, on either side, unless the primary was rebuilt or rolled
     /// back. It is not stored, because it ends with a failover.
     fn is_cut_off(&self, link: &LinkRecord) -> bool {
-        let has_expired = link.expired && link.peer_table.is_some() && link.rolled_back != Some(RolledBack::Peer);
+        let state = link.state();
+        let has_expired =
+            state.is_expired() && link.peer_table.is_some() && state.rolled_back() != Some(RolledBack::Peer);
         has_expired && self.primary() == Some(link.peer)
     }
 

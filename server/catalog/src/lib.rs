@@ -17,6 +17,7 @@
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the settings of families, and the merge of two regions' families |
 //! | `copy` | what this region's copy of a table lacks, and its state |
+//! | `link_state` | the state of a replication link |
 //! | `timeline` | whether that copy still has the writes of an earlier moment |
 //! | `ownership`, `failback` | the region that owns a table, its epochs, and what a failover has left to undo |
 //! | `protection` | the witness and the terms of automatic failover |
@@ -46,6 +47,7 @@ mod families;
 mod forward;
 mod leader_cache;
 pub mod limits;
+mod link_state;
 mod machine;
 mod operation;
 mod ownership;
@@ -75,12 +77,13 @@ pub use families::stamp::{Stamp, Stamps};
 pub use families::{MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
+pub use link_state::LinkState;
 pub use operation::change_node::check_may_leave;
 pub use operation::register_node::check_address;
 pub use ownership::{Failback, Ownership, OwnershipChange, Promotion, Switchover};
 pub use placement::{Candidate, place, replica_count};
 pub use protection::{FailoverReport, Protection, Term, TermChange, TermId, TermPhase, Witness};
-pub use record::{LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
+pub use record::{LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};

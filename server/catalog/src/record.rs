@@ -122,34 +122,25 @@ impl NodeRecord {
     }
 }
 
-/// The phase of a replication link.
+/// Whether the round that created a link has enabled it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LinkState {
+pub enum LinkPhase {
     /// Tablets write the feed, so no write is missed, but not all members of the link's round have frozen.
     Preparing,
     /// Both regions are ready: the feed is shipped and the peer's batches are accepted.
     Enabled,
 }
 
-impl LinkState {
-    /// The stable name, as in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            LinkState::Preparing => "PREPARING",
-            LinkState::Enabled => "ENABLED",
-        }
-    }
-}
-
-/// A table's replication with one peer.
+/// A table's replication with one peer. To learn what the link does, ask [`LinkRecord::state`], not the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRecord {
     /// The peer's region ID when the link was created.
     #[serde(rename = "region", with = "serde_adapter")]
     pub peer: RegionId,
     /// The link's phase.
-    pub state: LinkState,
+    #[serde(rename = "state")]
+    pub phase: LinkPhase,
     /// An operator has paused shipping from this region; the feed is still written.
     #[serde(default)]
     pub paused: bool,
@@ -183,32 +174,6 @@ pub struct LinkRecord {
     /// The limit for copying to the peer, in bytes per second; `None` selects the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_rate: Option<u64>,
-}
-
-impl LinkRecord {
-    /// True until the round that created the link, or a later one, has ended. `table` is the link's table.
-    pub fn is_bootstrapping(&self, table: &TableRecord) -> bool {
-        !self.expired
-            && table
-                .unfinished_round()
-                .is_some_and(|round| round.completed < self.token)
-    }
-
-    /// True if the peer is incomplete because this region has expired the link. A rolled-back region does not count: it
-    /// is the one that needs the resync.
-    pub fn has_given_up(&self) -> bool {
-        self.expired && !self.expired_by_peer && self.rolled_back != Some(RolledBack::Here)
-    }
-
-    /// True unless the link has expired or is blocked by a rollback.
-    pub fn is_intact(&self) -> bool {
-        !self.expired && self.rolled_back.is_none()
-    }
-
-    /// True if schema changes may cross the link: it is established, and both sides continue one history.
-    pub fn carries_schema(&self) -> bool {
-        self.state == LinkState::Enabled && self.is_intact()
-    }
 }
 
 /// The side of a link that was rolled back, for example by restoring an old copy of its disks.
@@ -317,7 +282,7 @@ impl TableRecord {
 
     /// The links that have not expired, by the peer's name.
     pub fn live_links(&self) -> impl Iterator<Item = (&String, &LinkRecord)> {
-        self.links.iter().filter(|(_, link)| !link.expired)
+        self.links.iter().filter(|(_, link)| !link.state().is_expired())
     }
 
     /// The sync round in progress.

@@ -77,7 +77,7 @@ fn remove(table: &mut TableRecord, here: RegionId, peer: &str, is_agreed: bool) 
     if is_given_up {
         table.gaps.remove(peer);
     }
-    if link.expired && !is_given_up {
+    if link.state().is_expired() && !is_given_up {
         // An expired link has kept the home region in force.
         table.revision += u64::from(table.owner().is_none());
     } else {

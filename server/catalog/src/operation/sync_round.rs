@@ -11,7 +11,7 @@
 use super::{create_table, put_peer};
 use crate::command::{CommandOutput, NewTable, RoundStep};
 use crate::copy::{Gap, Membership};
-use crate::record::{LinkRecord, LinkState, TableRecord};
+use crate::record::{LinkPhase, LinkRecord, TableRecord};
 use crate::round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 use crate::state::{CatalogState, Outcome, table_mut};
 use std::collections::BTreeMap;
@@ -172,7 +172,7 @@ fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
         let old = table.links.get(&member.name);
         let link = LinkRecord {
             peer: member.region,
-            state: LinkState::Preparing,
+            phase: LinkPhase::Preparing,
             paused: false,
             since_ms: join.now_ms,
             linked_at_ms: join.now_ms,
@@ -242,10 +242,12 @@ pub(crate) fn advance(state: &mut CatalogState, table: TableId, id: u64, step: &
 /// Enables the link with `peer` if it is new. Returns whether it was.
 fn enable(table: &mut TableRecord, peer: &str, theirs: &FrozenTable, now_ms: u64) -> bool {
     let link = table.links.get_mut(peer);
-    let Some(link) = link.filter(|link| link.state == LinkState::Preparing && !link.expired) else {
+    let Some(link) = link.filter(|link| !link.was_established() && !link.state().is_expired()) else {
         return false;
     };
-    (link.state, link.since_ms, link.peer_table) = (LinkState::Enabled, now_ms, Some(theirs.table));
+    link.phase = LinkPhase::Enabled;
+    link.since_ms = now_ms;
+    link.peer_table = Some(theirs.table);
     table.regions.insert(peer.to_owned(), Membership::Linked);
     true
 }

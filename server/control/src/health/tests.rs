@@ -9,7 +9,7 @@ use crate::region::{LeadingGroup, NodeObservation, Pong};
 use std::sync::Arc;
 use tidemark_base::{GroupId, RegionId};
 use tidemark_catalog::testing::CatalogModel;
-use tidemark_catalog::{Command, LinkRecord, LinkState, NodeLiveness, NodeState, Operation, RequestId, TabletRecord};
+use tidemark_catalog::{Command, LinkPhase, LinkRecord, NodeLiveness, NodeState, Operation, RequestId, TabletRecord};
 
 const FIRST: TabletId = TabletId(2);
 const SECOND: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ impl Region {
     fn link(&mut self, condition: Option<LinkCondition>) {
         let link = LinkRecord {
             peer: RegionId(2),
-            state: LinkState::Enabled,
+            phase: LinkPhase::Enabled,
             paused: false,
             since_ms: 0,
             linked_at_ms: 0,

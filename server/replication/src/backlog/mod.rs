@@ -207,7 +207,7 @@ impl BacklogGuard {
         let view = self.catalog.view();
         self.gauges.expired.replace(view.tables.values().flat_map(|table| {
             let links = table.links.iter();
-            links.map(move |(peer, link)| ([&table.name, peer], f64::from(u8::from(link.expired))))
+            links.map(move |(peer, link)| ([&table.name, peer], f64::from(u8::from(link.state().is_expired()))))
         }));
     }
 

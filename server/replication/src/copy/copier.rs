@@ -53,12 +53,7 @@ impl Owed<'_> {
     }
 
     fn may_run(&self) -> bool {
-        let link = self.link;
-        is_copying(self.table)
-            && !self.recorded.done
-            && link.state == LinkState::Enabled
-            && !link.paused
-            && link.rolled_back.is_none()
+        is_copying(self.table) && !self.recorded.done && self.link.state() == LinkState::Enabled
     }
 }
 

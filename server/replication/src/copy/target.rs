@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange, TableId, TabletId};
-use tidemark_catalog::{Catalog, CatalogView, LinkState, SyncPhase};
+use tidemark_catalog::{Catalog, CatalogView, SyncPhase};
 use tidemark_proto::replication::{FilterResponse, TabletCopyRequest};
 use tidemark_runtime::{ByteBudget, Permit, SharedClock};
 use tidemark_tablet::{CopyFilter, CopyOrigin, EntryBatch, Tablet};
@@ -211,9 +211,9 @@ fn targets(view: &CatalogView, from: &RegionIdentity, scope: &CopyScope) -> Resu
     if round.id > scope.round {
         return Err(rejected(Reason::Superseded, "has joined a later sync round"));
     }
-    let link = table.links.get(&from.name).filter(|link| !link.expired);
+    let link = table.links.get(&from.name).filter(|link| !link.state().is_expired());
     let link = link.ok_or_else(|| rejected(Reason::LinkMissing, "has no live link with the sender"))?;
-    if link.state != LinkState::Enabled || round.phase == SyncPhase::Freezing {
+    if !link.was_established() || round.phase == SyncPhase::Freezing {
         return Err(pending());
     }
     if (link.peer, link.token, link.peer_table) != (from.region, scope.token, Some(TableId(scope.from_table))) {

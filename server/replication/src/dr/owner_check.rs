@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, Reason, Result, WriteKind};
-use tidemark_catalog::{LinkChange, TableRecord};
+use tidemark_catalog::{LinkChange, LinkState, TableRecord};
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::clock::next_tick;
 use tidemark_tablet::Tablet;
@@ -203,8 +203,7 @@ impl Owners {
         let table = table.filter(|table| table.owner().is_some_and(|ours| ours.owner == view.region));
         let mut links = table.into_iter().flat_map(|table| &table.links);
         links.any(|(peer, link)| {
-            link.carries_schema()
-                && !link.paused
+            link.state() == LinkState::Enabled
                 && self.monitor.is_responding(peer)
                 && tablet.awaits_first_contact(link.peer)
         })

@@ -332,20 +332,15 @@ fn link_with<'a>(table: &'a TableRecord, peer: &str) -> Result<&'a LinkRecord> {
 /// Fails unless region `at` ships to `peer` over `link`.
 fn check_link(table: &str, at: &str, peer: &str, link: &LinkRecord) -> Result<()> {
     let status = format!("see in region {at}: tidemark replication status {table}");
-    let (what, action) = match link {
-        LinkRecord { expired: true, .. } => ("has expired", status),
-        LinkRecord {
-            rolled_back: Some(_), ..
-        } => ("is blocked after a rollback", status),
-        LinkRecord {
-            state: LinkState::Preparing,
-            ..
-        } => ("is not established yet", status),
-        LinkRecord { paused: true, .. } => (
+    let (what, action) = match link.state() {
+        LinkState::Enabled => return Ok(()),
+        LinkState::Paused => (
             "is paused",
             format!("run in region {at}: tidemark replication resume {table} --peer {peer}"),
         ),
-        _ => return Ok(()),
+        LinkState::Preparing => ("is not established yet", status),
+        LinkState::RolledBack(_) => ("is blocked after a rollback", status),
+        LinkState::Expired { .. } => ("has expired", status),
     };
     let message = format!("the link from {at} to {peer} {what}");
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message).action(action))

@@ -179,7 +179,7 @@ impl LinkAdmin {
     fn phase(&self, table: TableId, peer: &str) -> Option<SyncPhase> {
         let view = self.catalog.view();
         let table = view.table_by_id(table)?;
-        table.links.get(peer).filter(|link| !link.expired)?;
+        table.links.get(peer).filter(|link| !link.state().is_expired())?;
         Some(table.sync.as_ref()?.phase)
     }
 

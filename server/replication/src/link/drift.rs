@@ -6,7 +6,7 @@
 use crate::link::schema_actions::resolve_action;
 use crate::status::report::LinkStatus;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use tidemark_catalog::{LinkRecord, SchemaChange, SchemaConflict, TableFamilies};
+use tidemark_catalog::{LinkRecord, LinkState, SchemaChange, SchemaConflict, TableFamilies};
 
 /// What a peer last reported about a table.
 pub(crate) struct PeerFamilies {
@@ -17,7 +17,7 @@ pub(crate) struct PeerFamilies {
 
 /// True if the peer may merge this region's families. A pause holds schema changes back like writes.
 pub(crate) fn sends_schema(link: &LinkRecord) -> bool {
-    link.carries_schema() && !link.paused
+    link.state() == LinkState::Enabled
 }
 
 /// A hash of the table's name and of everything that converges. If two releases hash differently, they merely exchange

@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::TableId;
 use tidemark_catalog::{
-    Catalog, CatalogView, Command, Gap, LinkChange, LinkRecord, Membership, Ownership, PeerRecord, RolledBack,
-    TableFamilies, TableRecord,
+    Catalog, CatalogView, Command, Gap, LinkChange, LinkRecord, LinkState, Membership, Ownership, PeerRecord,
+    RolledBack, TableFamilies, TableRecord,
 };
 use tidemark_runtime::SharedClock;
 
@@ -162,19 +162,25 @@ impl Monitor {
         self.drift(&table.name, &report.peer)
             .annotate(report, &view.region_name);
         let (here, peer) = (&view.region_name, &report.peer);
-        let broken = match (link.expired, link.rolled_back) {
+        let broken = match link.state() {
             // The intact region must run the resync, also if the link has expired since.
-            (true, Some(side)) => Some((StreamState::Expired, Cause::rolled_back(side, here, peer))),
-            (false, Some(side)) => Some((StreamState::Blocked, Cause::rolled_back(side, here, peer))),
-            (true, None) => Some((StreamState::Expired, Cause::expired(table, link, here, peer))),
-            (false, None) => {
+            LinkState::Expired {
+                rolled_back: Some(side),
+                ..
+            } => Some((StreamState::Expired, Cause::rolled_back(side, here, peer))),
+            LinkState::Expired { .. } => Some((StreamState::Expired, Cause::expired(table, link, here, peer))),
+            LinkState::RolledBack(side) => Some((StreamState::Blocked, Cause::rolled_back(side, here, peer))),
+            LinkState::Enabled | LinkState::Paused | LinkState::Preparing => {
                 let denial = self.grants.check(peer, &table.name).err();
                 denial.map(|denial| (StreamState::Blocked, Cause::from_error(&denial)))
             }
         };
         if let Some((state, cause)) = broken {
-            for stream in report.streams.iter_mut().filter(|_| link.expired) {
-                (stream.state, stream.cause) = (state.into(), cause.message(&report.peer));
+            if state == StreamState::Expired {
+                for stream in &mut report.streams {
+                    stream.set_state(state);
+                    stream.cause = cause.message(&report.peer);
+                }
             }
             report.set_state(state);
             report.cause = cause.message(&report.peer);
@@ -200,7 +206,7 @@ impl Monitor {
         let link = table
             .links
             .get(peer)
-            .filter(|link| !link.expired && table.unfinished_round().is_none());
+            .filter(|link| !link.state().is_expired() && table.unfinished_round().is_none());
         let (Some(link), Some(response)) = (link, all.get(peer)) else {
             return Vec::new();
         };
@@ -324,14 +330,15 @@ impl Monitor {
     /// Copies the marks that the peer has on its side of a link.
     async fn copy_marks(&self, record: &TableRecord, peer: &str, link: &LinkRecord, notes: &[LinkNote]) {
         let table = &record.name;
-        if link.rolled_back.is_none() && rollback::has_lost_link(link, notes) {
+        let state = link.state();
+        if state.rolled_back().is_none() && rollback::has_lost_link(link, notes) {
             rollback::mark(&self.catalog, table, peer, link.link, RolledBack::Here).await;
         }
         let Some(note) = note_of(link, notes) else { return };
-        if let (None, Some(side)) = (link.rolled_back, note.rolled_back) {
+        if let (None, Some(side)) = (state.rolled_back(), note.rolled_back) {
             rollback::mark(&self.catalog, table, peer, link.link, side.opposite()).await;
         }
-        if note.expired && !(link.expired && record.gaps.get(peer) >= Some(&Gap::Missed)) {
+        if note.expired && !(state.is_expired() && record.gaps.get(peer) >= Some(&Gap::Missed)) {
             let command = Command::SetLink {
                 table: table.to_owned(),
                 peer: peer.to_owned(),
@@ -386,7 +393,7 @@ pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerp
         let Some(link) = table.links.get(peer) else {
             return note_without_link(view, table, peer, ownership);
         };
-        let (rolled_back, schema_held) = (link.rolled_back, !drift::sends_schema(link));
+        let (rolled_back, schema_held) = (link.state().rolled_back(), !drift::sends_schema(link));
         let differs =
             |ours: &TableFamilies| !theirs.is_empty() && !theirs.contains(&drift::fingerprint(&table.name, ours));
         let families = Some(TableFamilies::of(table)).filter(differs);

@@ -69,7 +69,7 @@ pub(crate) async fn mark(catalog: &Catalog, table: &str, peer: &str, link: u64, 
 
 /// Rejects a message from `peer` over a marked link.
 pub(crate) fn check_not_rolled_back(view: &CatalogView, link: &LinkRecord, peer: &str) -> Result<()> {
-    let (reason, region) = match link.rolled_back {
+    let (reason, region) = match link.state().rolled_back() {
         None => return Ok(()),
         Some(RolledBack::Here) => (Reason::TargetRolledBack, &view.region_name[..]),
         Some(RolledBack::Peer) => (Reason::OriginRolledBack, peer),

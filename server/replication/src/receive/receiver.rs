@@ -245,7 +245,7 @@ impl Receiver {
                 .links
                 .get(&from.name)
                 .filter(|_| grants.allow(&from.name, &table.name))?;
-            let is_open = link.state == LinkState::Enabled && link.rolled_back.is_none() && !link.expired;
+            let is_open = matches!(link.state(), LinkState::Enabled | LinkState::Paused);
             let streams = all.get_mut(&(table.id, from.name.clone(), link.link))?;
             let stream = streams.get_mut(&idle.tablet)?;
             // INV-43: the sender's word that this region has the records does not count. It may have lost them.
@@ -328,7 +328,7 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
         )));
     }
     check_current(view, link, ship)?;
-    if link.state != LinkState::Enabled {
+    if !link.was_established() {
         let why = format!("region {} has not finished enabling replication", view.region_name);
         return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotReady, why)
             .object(format!("table {}", ship.table)));
@@ -352,7 +352,7 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
 
 /// INV-42: rejects a message of an earlier link, and any message once the link has expired.
 fn check_current(view: &CatalogView, link: &LinkRecord, ship: &Ship) -> Result<()> {
-    let why = match (link.token == ship.token, link.expired) {
+    let why = match (link.token == ship.token, link.state().is_expired()) {
         (true, false) => return Ok(()),
         (true, true) => "the link has expired",
         (false, _) => "the message belongs to another link than the one",

@@ -26,7 +26,7 @@ impl Replicator {
         let table = view.table_by_id(tablet.descriptor().table).ok_or_else(dropped)?;
         table.check((view.region, &view.region_name), CopyUse::Backup)?;
         // The tablet knows nothing of an expired link.
-        if let Some((peer, _)) = table.links.iter().find(|(_, link)| link.expired) {
+        if let Some((peer, _)) = table.links.iter().find(|(_, link)| link.state().is_expired()) {
             return Err(writes_missing(table, peer));
         }
         let arrived = async {

@@ -79,7 +79,7 @@ impl Replicator {
     pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
         let view = self.inner.catalog.view();
         let record = view.table_or_error(table)?;
-        if let Some(link) = record.links.get(peer).filter(|link| link.expired) {
+        if let Some(link) = record.links.get(peer).filter(|link| link.state().is_expired()) {
             let cause = Cause::expired(record, link, &view.region_name, peer);
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, cause.message(peer));
             return Err(error.action(cause.action(table, peer)));

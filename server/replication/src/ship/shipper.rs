@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{TableId, TabletId};
-use tidemark_catalog::{Catalog, CatalogView, LinkState, PeerRecord, TableRecord};
+use tidemark_catalog::{Catalog, CatalogView, PeerRecord, TableRecord};
 use tidemark_runtime::{CancellationToken, RngSource, SharedClock, Tasks, next_tick};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
@@ -229,11 +229,12 @@ impl Shipper {
         for (tablet, table, term) in self.led(view) {
             for (name, link) in table.live_links() {
                 let Some(peer) = view.peers.get(name) else { continue };
-                let (LinkState::Enabled, Some(peer_table)) = (link.state, link.peer_table) else {
+                let (true, Some(peer_table)) = (link.was_established(), link.peer_table) else {
                     continue;
                 };
                 let rolled_back = link
-                    .rolled_back
+                    .state()
+                    .rolled_back()
                     .map(|side| Cause::rolled_back(side, &view.region_name, name));
                 let identity = Identity {
                     term,

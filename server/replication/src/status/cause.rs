@@ -4,7 +4,7 @@
 
 use crate::link::location::MOVE_ACTION;
 use tidemark_base::{Error, ErrorKind, Reason};
-use tidemark_catalog::{LinkRecord, RolledBack, TableRecord};
+use tidemark_catalog::{LinkRecord, LinkState, RolledBack, TableRecord};
 
 /// Why a stream is blocked or degraded. String payloads hold the underlying error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Cause {
 
     /// The cause of an expired link between the regions `here` and `peer`.
     pub fn expired(table: &TableRecord, link: &LinkRecord, here: &str, peer: &str) -> Cause {
-        let (region, behind) = if link.expired_by_peer {
+        let (region, behind) = if matches!(link.state(), LinkState::Expired { by_peer: true, .. }) {
             (peer, here)
         } else {
             (here, peer)

@@ -19,7 +19,8 @@ pub(crate) fn annotate(view: &CatalogView, link: &mut LinkStatus) {
     let writes = |region: RegionId| primary.is_none_or(|primary| primary.owner == region);
     // A former primary may still have unshipped writes, so the outgoing lag always counts.
     let incoming_ms = if writes(record.peer) { link.rpo_ms } else { 0 };
-    let throttles = limit.throttle && writes(view.region) && !record.expired && !record.is_bootstrapping(table);
+    let throttles =
+        limit.throttle && writes(view.region) && !record.state().is_expired() && !record.is_bootstrapping(table);
     if let Some(warning) = warning(limit, &link.peer, (link.lag_ms, incoming_ms), throttles) {
         link.rpo_exceeded = true;
         link.warn(&warning);

@@ -36,12 +36,8 @@ pub struct LinkInputs {
     pub table: String,
     /// Peer name.
     pub peer: String,
-    /// PREPARING or ENABLED.
+    /// Its state. Unless that is intact, any write may be missing (INV-46).
     pub state: LinkState,
-    /// Paused by an operator.
-    pub paused: bool,
-    /// One side has lost data (INV-46), or the link has expired. It ships nothing, and any write may be missing.
-    pub rolled_back: bool,
     /// When the link was created. No unshipped write is older.
     pub linked_at_ms: u64,
     /// The table's tablets here.
@@ -64,9 +60,7 @@ pub fn links(view: &CatalogView) -> Vec<LinkInputs> {
             record.links.iter().map(move |(peer, link)| LinkInputs {
                 table: record.name.clone(),
                 peer: peer.clone(),
-                state: link.state,
-                paused: link.paused,
-                rolled_back: link.rolled_back.is_some() || link.expired,
+                state: link.state(),
                 linked_at_ms: link.linked_at_ms,
                 tablets: tablets.clone(),
             })
@@ -175,11 +169,12 @@ fn merge_link(
         .iter()
         .max_by_key(|stream| (stream.state(), !stream.cause.is_empty(), stream.lag_ms));
     let describe = |cause: Cause| (cause.message(&link.peer), cause.action(&link.table, &link.peer));
-    let (state, (cause, action)) = match (link.state, link.paused, worst) {
-        (LinkState::Preparing, ..) => (StreamState::Blocked, describe(Cause::EnableUnfinished)),
-        (_, true, _) => (StreamState::Paused, describe(Cause::Paused)),
-        (_, _, Some(worst)) => (worst.state(), (worst.cause.clone(), worst.action.clone())),
-        (_, _, None) => (StreamState::Streaming, Default::default()),
+    let (state, (cause, action)) = match (link.state, worst) {
+        (LinkState::Preparing, _) => (StreamState::Blocked, describe(Cause::EnableUnfinished)),
+        (LinkState::Paused, _) => (StreamState::Paused, describe(Cause::Paused)),
+        // The monitor replaces this for a link that needs a resync, because it knows where that must run.
+        (_, Some(worst)) => (worst.state(), (worst.cause.clone(), worst.action.clone())),
+        (_, None) => (StreamState::Streaming, Default::default()),
     };
     LinkStatus {
         table: link.table.clone(),
@@ -187,7 +182,7 @@ fn merge_link(
         state: state.into(),
         cause,
         action,
-        broken: link.rolled_back || streams.iter().any(|stream| stream.broken),
+        broken: !link.state.is_intact() || streams.iter().any(|stream| stream.broken),
         lag_ms: streams.iter().map(|stream| stream.lag_ms).max().unwrap_or(0),
         lag_exact: streams.iter().all(|stream| stream.lag_exact),
         backlog_records: streams.iter().map(|stream| stream.backlog_records).sum(),
@@ -215,7 +210,7 @@ fn merge_stream(
         // A state of a later release must not look healthy.
         stream.set_state(StreamState::Blocked);
     }
-    if link.rolled_back || stream.acked_in_doubt {
+    if !link.state.is_intact() || stream.acked_in_doubt {
         // INV-43: acknowledged writes of any age may be missing, which no earlier lag included.
         known.forget(link, tablet);
         (stream.lag_ms, stream.lag_exact) = (stream.lag_ms.max(link.age_ms(now.ms)), false);
@@ -230,12 +225,8 @@ fn merge_stream(
 
 /// True if an active link has a tablet for which no node reports a stream.
 pub(crate) fn any_stream_missing(links: &[LinkInputs], table: Option<&str>, reports: &[NodeReport]) -> bool {
-    let selected = |link: &&LinkInputs| {
-        link.state == LinkState::Enabled
-            && !link.paused
-            && !link.rolled_back
-            && table.is_none_or(|table| table == link.table)
-    };
+    let selected =
+        |link: &&LinkInputs| link.state == LinkState::Enabled && table.is_none_or(|table| table == link.table);
     let has_missing_stream = |link: &LinkInputs| {
         let reported: BTreeSet<u64> = reports
             .iter()
@@ -334,7 +325,7 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], now: Now) -> LinkSt
         }
     };
     // What the peer reported says nothing about the writes that a rollback has lost.
-    let rpo = rpo(received()).filter(|_| !link.rolled_back);
+    let rpo = if link.state.is_intact() { rpo(received()) } else { None };
     let rpo = rpo.unwrap_or_else(|| Lag {
         ms: link.age_ms(now.ms),
         exact: false,

@@ -3,6 +3,7 @@
 use super::*;
 use crate::status::lag::earliest_ms;
 use tidemark_base::Hlc;
+use tidemark_catalog::RolledBack;
 
 const NOW: Now = Now {
     ms: 1_000_000,
@@ -15,8 +16,6 @@ fn link() -> LinkInputs {
         table: "t".into(),
         peer: "west".into(),
         state: LinkState::Enabled,
-        paused: false,
-        rolled_back: false,
         linked_at_ms: 400_000,
         tablets: vec![TabletId(2), TabletId(3)],
     }
@@ -129,7 +128,10 @@ fn only_active_links_can_miss_a_stream() {
     assert!(missed(&[link()], None, &one) && missed(&[link()], Some("t"), &other));
     assert!(!missed(&[link()], None, &[one, other].concat()));
     assert!(!missed(&[link()], Some("u"), &[]), "another table was requested");
-    let paused = LinkInputs { paused: true, ..link() };
+    let paused = LinkInputs {
+        state: LinkState::Paused,
+        ..link()
+    };
     let preparing = LinkInputs {
         state: LinkState::Preparing,
         ..link()
@@ -200,7 +202,7 @@ fn preparing_and_paused_links_are_reported() {
     assert_eq!(merged_link.state(), StreamState::Blocked);
     assert!(merged_link.action.contains("replication disable t --peer west"));
     let mut paused = link();
-    paused.paused = true;
+    paused.state = LinkState::Paused;
     let merged_link = merged(&[paused], &reports, &mut LagCache::default(), NOW);
     assert_eq!(merged_link.state(), StreamState::Paused);
 }
@@ -368,7 +370,7 @@ fn after_a_rollback_lag_and_rpo_are_bounds_of_at_least_the_links_age() {
     let before = merged(&[link()], &healthy, &mut known, NOW);
     assert!(before.lag_exact && before.rpo_exact);
     let links = [LinkInputs {
-        rolled_back: true,
+        state: LinkState::RolledBack(RolledBack::Peer),
         ..link()
     }];
     for reports in [&[], &healthy[..]] {

@@ -27,7 +27,11 @@ impl SyncInputs {
     pub(crate) fn of(view: &CatalogView, table: &str, peer: &str) -> Option<SyncInputs> {
         let table = view.table(table)?;
         let link = table.links.get(peer)?;
-        let round = table.unfinished_round().filter(|_| !link.expired);
+        let round = if link.state().is_expired() {
+            None
+        } else {
+            table.unfinished_round()
+        };
         Some(SyncInputs {
             round: round.map(|round| (round.id, round.phase)),
             bootstrapping: link.is_bootstrapping(table),

@@ -130,19 +130,17 @@ pub(super) fn check_link<'a>(view: &CatalogView, table: &'a TableRecord, peer: &
     })?;
     let resync = format!("in the region whose data is intact: tidemark replication resync {name} --peer OTHER");
     let wait = format!("wait until the copy has ended: tidemark replication status {name}");
-    let (state, action) = if link.expired {
-        ("has expired", resync)
-    } else if link.rolled_back.is_some() {
-        ("is blocked, because one of them was rolled back", resync)
-    } else if link.state != LinkState::Enabled || table.unfinished_round().is_some() {
-        ("is still copying the table", wait)
-    } else if table.lacks_data(peer) {
-        ("has missed writes", resync)
-    } else if link.paused {
-        let resume = format!("run in region {here}: tidemark replication resume {name} --peer {peer}");
-        ("is paused", resume)
-    } else {
-        return Ok(link);
+    let (state, action) = match link.state() {
+        LinkState::Expired { .. } => ("has expired", resync),
+        LinkState::RolledBack(_) => ("is blocked, because one of them was rolled back", resync),
+        LinkState::Preparing => ("is still copying the table", wait),
+        _ if table.unfinished_round().is_some() => ("is still copying the table", wait),
+        _ if table.lacks_data(peer) => ("has missed writes", resync),
+        LinkState::Paused => {
+            let resume = format!("run in region {here}: tidemark replication resume {name} --peer {peer}");
+            ("is paused", resume)
+        }
+        LinkState::Enabled => return Ok(link),
     };
     Err(blocked(name, format!("the link from {here} to {peer} {state}")).action(action))
 }

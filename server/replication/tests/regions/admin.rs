@@ -11,7 +11,7 @@ use tidemark_replication::StreamState;
 
 fn link_state(region: &Region, table: &str, peer: &str) -> Option<LinkState> {
     let view = region.view();
-    view.table(table)?.links.get(peer).map(|link| link.state)
+    view.table(table)?.links.get(peer).map(|link| link.state())
 }
 
 /// Leaves east's link PREPARING: west joins the round, but east does not learn of it until the partition ends.

@@ -106,7 +106,7 @@ fn a_round_passes_through_its_phases_in_order() {
     assert_eq!(fixture.phase(), SyncPhase::Freezing);
     fixture.advance(7, [copy(true), RoundStep::Done, copy(false), RoundStep::Copied]);
     let west = fixture.west();
-    assert_eq!((west.state, west.peer_table), (LinkState::Enabled, Some(TableId(5))));
+    assert_eq!((west.state(), west.peer_table), (LinkState::Enabled, Some(TableId(5))));
     assert!(fixture.lacks_data() && west.is_bootstrapping(fixture.table("t")) && schema(&fixture) == frozen);
     fixture.advance(7, [RoundStep::Done]);
     assert!(schema(&fixture).sync.is_none() && schema(&fixture).revision > frozen.revision);

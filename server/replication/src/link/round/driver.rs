@@ -129,7 +129,7 @@ impl Driver {
 
 /// The advice for the live link with `peer` after a third region has left the table.
 fn departure_warning(table: &TableRecord, peer: &str) -> Option<String> {
-    table.links.get(peer).filter(|link| !link.expired)?;
+    table.links.get(peer).filter(|link| !link.state().is_expired())?;
     let departed: Vec<&str> = table.departed().map(String::as_str).collect();
     if departed.is_empty() || table.unfinished_round().is_some() {
         return None;

@@ -4,8 +4,8 @@ use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result};
 use tidemark_catalog::{
-    FoundCopy, Gap, LinkRecord, LinkState, MemberRole, Membership, Ownership, RolledBack, RoundMember, RoundPlan,
-    SyncRecord, TableRecord,
+    FoundCopy, Gap, LinkRecord, MemberRole, Membership, Ownership, RolledBack, RoundMember, RoundPlan, SyncRecord,
+    TableRecord,
 };
 
 /// The states of all regions of a table.
@@ -131,16 +131,17 @@ impl Survey {
             return Err(self.rejection(Reason::LinkBroken, message).action(action));
         }
         // A link that the peer has removed expires, but the two copies merge as after any `disable`.
-        let is_removed = |link: &LinkRecord| link.rolled_back.is_none() && other.link(&one.name).is_none();
+        let is_removed = |link: &LinkRecord| link.state().rolled_back().is_none() && other.link(&one.name).is_none();
         let Some(link) = one
             .link(&other.name)
             .filter(|link| !link.is_intact() && !is_removed(link))
         else {
             return Ok(());
         };
-        let what = if link.expired { "has expired" } else { "was rolled back" };
+        let is_expired = link.state().is_expired();
+        let what = if is_expired { "has expired" } else { "was rolled back" };
         let message = format!("the link between {} and {} {what}", one.name, other.name);
-        let (good, behind) = if self.lacks_data(one, other) && !(link.expired && self.is_primary(one)) {
+        let (good, behind) = if self.lacks_data(one, other) && !(is_expired && self.is_primary(one)) {
             (other, one)
         } else {
             (one, other)
@@ -171,8 +172,9 @@ impl Survey {
             (Some(ours), Some(theirs)) if ours.token != theirs.token => ours.token < theirs.token,
             (ours, theirs) => {
                 table.gaps.get(&other.name).is_some_and(|gap| *gap != Gap::Departed)
-                    || theirs.is_some_and(|link| link.has_given_up() || link.rolled_back == Some(RolledBack::Peer))
-                    || (ours.map_or(theirs.is_some(), |link| link.expired) && self.is_primary(other))
+                    || theirs
+                        .is_some_and(|link| link.has_given_up() || link.state().rolled_back() == Some(RolledBack::Peer))
+                    || (ours.map_or(theirs.is_some(), |link| link.state().is_expired()) && self.is_primary(other))
             }
         }
     }
@@ -220,7 +222,8 @@ impl Survey {
 
     /// A rollback affects all links of a region, although one of them may not have noticed yet.
     fn is_rolled_back(&self, member: &MemberState) -> bool {
-        let is_marked = |link: Option<&LinkRecord>, side| link.is_some_and(|link| link.rolled_back == Some(side));
+        let is_marked =
+            |link: Option<&LinkRecord>, side| link.is_some_and(|link| link.state().rolled_back() == Some(side));
         let mut gaps = member.table.iter().flat_map(|table| table.gaps.values());
         gaps.any(|gap| *gap == Gap::RolledBack)
             || self.members.iter().any(|other| {
@@ -303,8 +306,7 @@ fn predates_link(member: &MemberState, other: &MemberState) -> bool {
     member.history() == other.history()
         && member.link(&other.name).is_none()
         && matches!(membership, None | Some(Membership::Left))
-        && (other.link(&member.name))
-            .is_some_and(|link| link.state == LinkState::Enabled && link.token > member.round_id())
+        && (other.link(&member.name)).is_some_and(|link| link.was_established() && link.token > member.round_id())
 }
 
 fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {

@@ -45,7 +45,7 @@ impl Standing {
             };
         }
         // INV-49: a peer that has lost the link has ended its round, or counts itself as copied, without this region.
-        if link.rolled_back.is_some() || theirs.is_none_or(|theirs| theirs.expired || theirs.rolled_back.is_some()) {
+        if link.state().rolled_back().is_some() || !theirs.is_some_and(LinkRecord::is_intact) {
             return Standing::Broken;
         }
         let table = table.id;
