@@ -3,7 +3,7 @@
 use crate::stderr::say;
 use std::process::ExitCode;
 use std::{fmt, io};
-use tidemark_client::{ClientError, ErrorKind, Reason};
+use tidemark_client::{ClientError, ErrorKind, ProcedureError, ProcedureErrorKind, Reason};
 
 /// Exit codes, documented in docs/reference/cli-conventions.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +173,44 @@ impl From<ClientError> for Failure {
     }
 }
 
+impl From<ProcedureError> for Failure {
+    fn from(error: ProcedureError) -> Failure {
+        let code = match error.kind {
+            ProcedureErrorKind::Unavailable => ExitStatus::Unavailable,
+            ProcedureErrorKind::Rejected | ProcedureErrorKind::RegionsDiffer => ExitStatus::Rejected,
+            ProcedureErrorKind::Misconfigured => ExitStatus::Usage,
+        };
+        // A failed request has a more exact code, a location and a default next step.
+        let mut failure = match error.request {
+            Some(request) => Failure::from(request),
+            None => Failure::new(code, "").at(&error.location),
+        };
+        if code == ExitStatus::Unavailable && !failure.is_transient() {
+            failure.code = code;
+        }
+        failure.message = error.message;
+        if !error.action.is_empty() {
+            failure.hint = error.action;
+        }
+        failure
+    }
+}
+
+/// For the callbacks of a procedure, whose failures come back as its own.
+impl From<Failure> for ProcedureError {
+    fn from(failure: Failure) -> ProcedureError {
+        let kind = match failure.code {
+            ExitStatus::Unavailable | ExitStatus::UnknownOutcome => ProcedureErrorKind::Unavailable,
+            ExitStatus::Usage => ProcedureErrorKind::Misconfigured,
+            ExitStatus::Rejected | ExitStatus::Partial | ExitStatus::PeerPending => ProcedureErrorKind::Rejected,
+        };
+        let mut error = ProcedureError::new(kind, failure.message);
+        error.location = failure.location;
+        error.action = failure.hint;
+        error
+    }
+}
+
 /// A default next step for errors that carry none.
 fn suggestion(error: &ClientError) -> String {
     let text = match error.kind() {
@@ -201,6 +239,20 @@ impl From<csv::Error> for Failure {
         match error.into_kind() {
             csv::ErrorKind::Io(error) => error.into(),
             other => Failure::new(ExitStatus::Rejected, format!("CSV: {other:?}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_of_a_callback_passes_through_a_procedure_unchanged() {
+        for code in [ExitStatus::Rejected, ExitStatus::Usage, ExitStatus::Unavailable] {
+            let failure = Failure::new(code, "no disk").at("profile prod").hint("add one");
+            let expected = format!("{failure:?}");
+            assert_eq!(format!("{:?}", Failure::from(ProcedureError::from(failure))), expected);
         }
     }
 }

@@ -30,6 +30,7 @@
 //! | Ingest at high throughput | [`Writer`] and `examples/ingest.rs` |
 //! | Scan and aggregate | [`ScanRequest`], [`Filter`], [`AggregateRequest`] and `examples/scan.rs` |
 //! | Manage tables and replication | `Admin`, with the feature `admin` |
+//! | Return tables to their region after a failover | `failback`, with the feature `admin` |
 //! | Handle errors | [`ClientError`] |
 //!
 //! The README has a short guide, and lists the features `tls`, `admin`, `serde`, `backup` and `dialer`.
@@ -120,6 +121,8 @@ pub use admin::{
 };
 #[cfg(feature = "admin")]
 pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, Witness};
+#[cfg(feature = "admin")]
+pub use admin::{ProcedureError, ProcedureErrorKind, failback};
 pub use client::Client;
 pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};

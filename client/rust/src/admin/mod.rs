@@ -15,7 +15,9 @@ use tidemark_proto::v1::{self, LinkStatus};
 mod access;
 mod convert;
 mod dr;
+pub mod failback;
 mod nodes;
+mod procedure;
 mod recover;
 mod requests;
 pub(crate) mod review;
@@ -30,6 +32,7 @@ pub use access::{
     RevokedCertificate, TokenInfo, WhoAmI,
 };
 pub use dr::{FailoverOptions, FailoverOutcome, SwitchoverOutcome, Witness};
+pub use procedure::{ProcedureError, ProcedureErrorKind};
 pub use recover::{RecoveredTablet, Recovery};
 pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
 pub use scrub::{ScrubFinding, ScrubReport};

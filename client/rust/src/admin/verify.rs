@@ -1,12 +1,18 @@
 //! Compares a table with a peer region's copy, and repairs the differences.
 
-use super::Admin;
+use super::{Admin, ProcedureError, ProcedureErrorKind};
 use crate::error::Result;
 use crate::rpc::call::Call;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
-use tidemark_base::RowRange;
+use std::time::Duration;
+use tidemark_base::{Reason, RowRange};
 use tidemark_proto::v1::{self, Difference, VerifyTotals};
+use tokio::time::Instant;
+
+/// How long a run that has begun waits out an interruption. Starting again may cost hours.
+const INTERRUPTION_MAX: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// What [`Admin::verify_replication`] compares.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +63,38 @@ pub struct VerifyPage {
 }
 
 impl Admin {
+    /// Calls [`Admin::verify_replication`] until the last page, which it returns. After the first page, it waits out
+    /// interruptions of up to ten minutes. `show` gets each page and each error that is retried, and may end the run.
+    pub async fn verify_to_end<E: From<ProcedureError>>(
+        &self,
+        verification: &Verification,
+        mut show: impl FnMut(std::result::Result<&VerifyPage, &ProcedureError>) -> std::result::Result<(), E>,
+    ) -> std::result::Result<VerifyPage, E> {
+        let (mut resume, mut advanced) = (Vec::new(), Instant::now());
+        loop {
+            let error = match self.verify_replication(verification, &resume).await {
+                Ok(page) => {
+                    show(Ok(&page))?;
+                    let Some(next) = page.next.clone() else { return Ok(page) };
+                    resume = next;
+                    advanced = Instant::now();
+                    continue;
+                }
+                // A rejection would read as a difference.
+                Err(error) if error.reason() == Reason::LinkNotReady => ProcedureError {
+                    kind: ProcedureErrorKind::Unavailable,
+                    ..ProcedureError::from(error)
+                },
+                Err(error) => ProcedureError::from(error),
+            };
+            if resume.is_empty() || !error.is_transient() || advanced.elapsed() > INTERRUPTION_MAX {
+                return Err(E::from(error.context("the verification is incomplete")));
+            }
+            show(Err(&error))?;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Compares a table with a peer for a few seconds. Writes may continue in all regions.
     ///
     /// Pass an empty `resume` first, and then each page's [`VerifyPage::next`] until there is none. A failed call can

@@ -6,8 +6,6 @@ mod progress;
 mod sync;
 mod verify;
 
-pub(crate) use verify::compare;
-
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::{OutputFormat, Printer, Record, print_record, print_report};

@@ -13,13 +13,10 @@ use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::Value;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Difference, Reason, Verification, VerifyPage, VerifyTotals};
+use tidemark_client::{Admin, Difference, ProcedureError, Verification, VerifyPage, VerifyTotals};
 
 /// The default timeout of one request. A server gives up on a link, and says why, well before it.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a run that has begun waits out an interruption. Starting again may cost hours.
-const INTERRUPTION_MAX: Duration = Duration::from_secs(600);
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The interval of progress lines if stderr is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 const COLUMNS: [&str; 8] = [
@@ -145,14 +142,14 @@ async fn verify_link(admin: &Admin, request: &Verification, here: &str, listing:
         logged: Instant::now(),
     };
     report.bar.enable_steady_tick(Duration::from_millis(200));
-    let show = |page: std::result::Result<&VerifyPage, &Failure>| match page {
+    let show = |page: std::result::Result<&VerifyPage, &ProcedureError>| match page {
         Ok(page) => report.show(page),
         Err(failure) => {
             report.progress(format!("retrying: {failure}"));
             Ok(())
         }
     };
-    let last = compare(admin, request, show).await;
+    let last = admin.verify_to_end(request, show).await;
     report.finish(last)
 }
 
@@ -169,33 +166,6 @@ fn confirm_repair(request: &Verification, here: &str, source: &str, yes: bool) -
         "writes made during the repair are kept; to list the differences first, omit --repair".to_owned(),
     ];
     confirm(&format!("repairing {table} from {source}"), &consequences, yes)
-}
-
-/// Requests pages until the last one, which it returns. `show` gets each page, and each failure that is retried.
-pub(crate) async fn compare(
-    admin: &Admin,
-    request: &Verification,
-    mut show: impl FnMut(std::result::Result<&VerifyPage, &Failure>) -> Result<()>,
-) -> Result<VerifyPage> {
-    let (mut resume, mut advanced) = (Vec::new(), Instant::now());
-    loop {
-        let failure = match admin.verify_replication(request, &resume).await {
-            Ok(page) => {
-                show(Ok(&page))?;
-                let Some(next) = page.next.clone() else { return Ok(page) };
-                (resume, advanced) = (next, Instant::now());
-                continue;
-            }
-            // Code 1 would read as a difference.
-            Err(error) if error.reason() == Reason::LinkNotReady => Failure::from(error).unavailable(),
-            Err(error) => Failure::from(error),
-        };
-        if resume.is_empty() || !failure.is_transient() || advanced.elapsed() > INTERRUPTION_MAX {
-            return Err(failure.context("the verification is incomplete"));
-        }
-        show(Err(&failure))?;
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
 }
 
 /// The differences on stdout.

@@ -1,4 +1,4 @@
-//! Saves a region's list of late writes to a file, and only then clears it.
+//! Saves a region's list of late writes to a file.
 
 use crate::commands::review::list::omitted;
 use crate::commands::review::record::{LATE_COLUMNS, record};
@@ -9,67 +9,29 @@ use serde_json::Value;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
-use tidemark_client::{Admin, ClearReviewRequest, Reason, ReviewKind, ReviewList};
+use tidemark_client::ReviewList;
 
-/// How often a list is saved if it changes before it is cleared.
-const ATTEMPTS_MAX: u32 = 3;
-
-/// The lists that were saved and cleared.
-#[derive(Debug, Default)]
-pub(super) struct Saved {
-    pub(super) writes: u64,
-    pub(super) files: Vec<String>,
-}
-
-pub(super) async fn save_and_clear(
-    admin: &Admin,
-    region: &str,
-    table: &str,
-    directory: &Path,
-    saved: &mut Saved,
-) -> Result<()> {
-    let mut attempts = 1;
-    loop {
-        let list = admin.list_review(table, Some(ReviewKind::Late), None).await?;
-        let totals = list.late_totals();
-        let count = totals.listed + totals.omitted;
-        if count == 0 {
-            return Ok(());
-        }
-        let path = save(region, table, list, directory).await.map_err(|failure| {
-            let failure = failure.context(&format!("saving the late writes in {}", directory.display()));
-            failure.hint(format!("tidemark dr failback {table} --late-writes DIR"))
-        })?;
-        let path = path.display().to_string();
-        say(format_args!(
-            "{table}: saved {} late writes of the list in {region} to {path}",
-            totals.listed
-        ));
-        if let Some(omitted) = omitted(totals) {
-            say(format_args!("warning: {table}: {omitted}"));
-        }
-        saved.files.push(path);
-        // The server clears only a list that still has the size that was saved.
-        let clear = ClearReviewRequest {
-            table: table.to_owned(),
-            kind: ReviewKind::Late.into(),
-            expected: count,
-            ..ClearReviewRequest::default()
-        };
-        match admin.clear_review(clear).await {
-            Ok(_) => {
-                saved.writes += count;
-                return Ok(());
-            }
-            Err(error) if error.reason() == Reason::OperationOutdated && attempts < ATTEMPTS_MAX => attempts += 1,
-            Err(error) => return Err(error.into()),
-        }
+/// Saves the list, says so, and returns the file's path.
+pub(super) async fn save(table: &str, region: &str, list: ReviewList, directory: &Path) -> Result<String> {
+    let totals = list.late_totals();
+    let path = write_file(table, region, list, directory).await.map_err(|failure| {
+        let failure = failure.context(&format!("saving the late writes in {}", directory.display()));
+        failure.hint(format!("tidemark dr failback {table} --late-writes DIR"))
+    })?;
+    let path = path.display().to_string();
+    say(format_args!(
+        "{table}: saved {} late writes of the list in {region} to {path}",
+        totals.listed
+    ));
+    if let Some(omitted) = omitted(totals) {
+        say(format_args!("warning: {table}: {omitted}"));
     }
+    Ok(path)
 }
 
 /// Writes a new file, and returns its path once it would survive a crash. It never replaces a file: after an
 /// interrupted clear, the earlier one has writes that the list no longer has.
-async fn save(region: &str, table: &str, mut list: ReviewList, directory: &Path) -> Result<PathBuf> {
+async fn write_file(table: &str, region: &str, mut list: ReviewList, directory: &Path) -> Result<PathBuf> {
     std::fs::create_dir_all(directory)?;
     let directory = std::fs::canonicalize(directory)?;
     let draft = NamedTempFile::new_in(&directory)?;

@@ -1,33 +1,31 @@
-//! `tidemark dr failback`: brings the tables that a failover or a drill has moved back to normal (ADR 64).
-//!
-//! ```text
-//! each table:  wait, or resync ─> verify ─> save and clear the late writes ─┐
-//! together:    restore max-rpo ─> switch over, which removes the record  <──┘
-//! ```
-//!
-//! The command keeps no state. It derives each step from what the regions report, and the table's record of the
-//! failover goes last, so that a later run finds whatever is left to do.
+//! `tidemark dr failback`: runs [`tidemark_client::failback`], asks for confirmation, and prints what it does.
 
 mod late;
-mod regions;
-mod select;
-mod state;
-mod steps;
 
-use super::tables::{CONCURRENCY, Tables, conclude};
+use super::tables::{Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::Printer;
 use crate::stderr::say;
 use clap::Args;
-use futures::StreamExt;
-use regions::Regions;
-use select::{Task, select};
+use futures::future::LocalBoxFuture;
 use serde_json::Value;
-use std::path::PathBuf;
-use steps::{Job, Outcome};
-use tokio::time::Instant;
+use std::path::{Path, PathBuf};
+use tidemark_client::failback::{Event, Operator, Outcome, Procedure, REQUEST_DEADLINE, Route, Task};
+use tidemark_client::{Client, ProcedureError, ReviewList};
+
+const COLUMNS: [&str; 9] = [
+    "table",
+    "from",
+    "owner",
+    "resynced",
+    "verified_cells",
+    "late_writes",
+    "late_writes_files",
+    "salvaged_cells",
+    "throttle_restored",
+];
 
 /// Return the tables that a failover moved: wait for the region or rebuild it, verify, and switch back
 #[derive(Debug, Args)]
@@ -59,9 +57,56 @@ pub(crate) struct Failback {
     yes: bool,
 }
 
+/// Gives the procedure the command's connection settings, its directory and stderr.
+struct Terminal<'a> {
+    context: &'a Context,
+    late_writes: &'a Path,
+}
+
+impl Operator for Terminal<'_> {
+    fn connect(&self, route: Route) -> LocalBoxFuture<'_, std::result::Result<Client, ProcedureError>> {
+        Box::pin(async move {
+            let client = match route {
+                Route::Configured(region) => self.context.client_of_region(REQUEST_DEADLINE, region).await,
+                Route::Registered(peer) => self.context.client_of_peer(REQUEST_DEADLINE, &peer).await,
+            };
+            client.map_err(ProcedureError::from)
+        })
+    }
+
+    fn save_late_writes<'a>(
+        &'a self,
+        table: &'a str,
+        region: &'a str,
+        list: ReviewList,
+    ) -> LocalBoxFuture<'a, std::result::Result<String, ProcedureError>> {
+        Box::pin(async move {
+            let path = late::save(table, region, list, self.late_writes).await;
+            path.map_err(ProcedureError::from)
+        })
+    }
+
+    fn report(&self, table: &str, event: Event<'_>) {
+        match event {
+            Event::Progress(text) => say(format_args!("{table}: {text}")),
+            Event::Salvaged { region, peer, cells } => {
+                let flags = peer.map(|peer| format!(" {}", self.context.peer_flags(peer)));
+                let export = format!("tidemark{} review export", flags.unwrap_or_default());
+                say(format_args!(
+                    "{table}: the salvage list of {region} has {cells} cells; run: {export} {table} --kind salvage"
+                ));
+            }
+        }
+    }
+}
+
 pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
-    let (regions, names) = (Regions::new(context)?, &command.tables.names);
-    let selection = select(&regions.survey().await?, names, command.stay)?;
+    let terminal = Terminal {
+        context,
+        late_writes: &command.late_writes,
+    };
+    let procedure = Procedure::new(&terminal, context.regions()?);
+    let selection = procedure.select(&command.tables.names, command.stay).await?;
     selection
         .notes
         .iter()
@@ -70,8 +115,7 @@ pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
         return nothing_to_do(&selection.doubts);
     }
     let (tasks, total) = (&selection.tasks, selection.tasks.len());
-    let plans = futures::stream::iter(tasks).map(|task| Job::new(task, &regions).plan());
-    let plans: Vec<String> = plans.buffered(CONCURRENCY).collect().await;
+    let plans = procedure.plan(tasks).await;
     if command.dry_run {
         confirm("failing back (dry run)", &consequences(tasks, &plans, &command), true)?;
         let record = |(task, plan): (&Task, String)| [&task.table, &task.owner, &task.to, &plan].map(String::clone);
@@ -83,17 +127,23 @@ pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
     }
     confirm("failing back", &consequences(tasks, &plans, &command), command.yes)?;
 
-    let (records, mut failures) = execute(tasks, &regions, &command, context).await;
+    let (mut records, mut failures) = (Vec::new(), Vec::new());
+    for (task, result) in procedure.execute(tasks, context.global.timeout).await {
+        match result {
+            Ok(outcome) => records.extend(output_record(&task, outcome)),
+            Err(error) => failures.push((task.table.clone(), Failure::from(error).hint(task.command()))),
+        }
+    }
     if failures.is_empty() {
         // A region that was down when the plan was made may have taken over other tables.
-        let left = select(&regions.survey().await?, names, command.stay)?.tasks;
+        let left = procedure.select(&command.tables.names, command.stay).await?.tasks;
         let unplanned = left.into_iter().filter(|task| task.record.is_some()).map(|task| {
             let failure = Failure::new(ExitStatus::Partial, format!("{} still needs a failback", task.table));
             (task.table.clone(), failure.hint(task.command()))
         });
         failures.extend(unplanned);
     }
-    let printed = print(&Outcome::COLUMNS, records, context);
+    let printed = print(&COLUMNS, records, context);
     let total = total
         + failures
             .iter()
@@ -126,45 +176,20 @@ fn consequences(tasks: &[Task], plans: &[String], command: &Failback) -> Vec<Str
     lines
 }
 
-/// Returns the output records of the tables that are back to normal, and the failures of the others.
-async fn execute(
-    tasks: &[Task],
-    regions: &Regions<'_>,
-    command: &Failback,
-    context: &Context,
-) -> (Vec<Vec<Value>>, Vec<(String, Failure)>) {
-    let deadline = context
-        .global
-        .timeout
-        .and_then(|timeout| Instant::now().checked_add(timeout));
-    let prepare = async |task| {
-        let mut job = Job::new(task, regions);
-        let prepared = job.prepare(deadline, &command.late_writes).await;
-        (job, prepared)
-    };
-    let prepared: Vec<_> = futures::stream::iter(tasks)
-        .map(prepare)
-        .buffer_unordered(CONCURRENCY)
-        .collect()
-        .await;
-    // No table moves before all are ready or have failed, because an application's tables should move together.
-    let finished = futures::stream::iter(prepared).map(|(mut job, prepared)| async move {
-        let finished = match prepared {
-            Ok(()) => job.finish().await,
-            failed => failed,
-        };
-        (job, finished)
-    });
-    let mut finished: Vec<_> = finished.buffer_unordered(CONCURRENCY).collect().await;
-    finished.sort_by(|(one, _), (other, _)| one.task.table.cmp(&other.task.table));
-    let (mut records, mut failures) = (Vec::new(), Vec::new());
-    for (job, result) in finished {
-        match result {
-            Ok(()) => records.extend(job.outcome.record(job.task)),
-            Err(failure) => failures.push((job.task.table.clone(), failure.hint(job.task.command()))),
-        }
-    }
-    (records, failures)
+/// The output record of a table that is back to normal; `None` if there was nothing to do.
+fn output_record(task: &Task, outcome: Outcome) -> Option<Vec<Value>> {
+    let is_news = task.record.is_some() || outcome.resyncs > 0;
+    is_news.then_some(vec![
+        task.table.as_str().into(),
+        task.owner.as_str().into(),
+        task.to.as_str().into(),
+        (outcome.resyncs > 0).into(),
+        outcome.verified_cells.into(),
+        outcome.late_writes.into(),
+        outcome.late_writes_saved_in.into(),
+        outcome.salvaged_cells.into(),
+        outcome.is_throttle_restored.into(),
+    ])
 }
 
 fn print(columns: &[&str], records: Vec<Vec<Value>>, context: &Context) -> Result<()> {

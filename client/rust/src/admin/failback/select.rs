@@ -1,28 +1,29 @@
 //! Decides which tables need a failback, from the table lists of the regions that responded. Pure.
 
-use crate::commands::dr::tables::none_replicated;
-use crate::failure::{ExitStatus, Failure, Result};
+use super::Result;
+use crate::{CopyUse, Failback, Ownership, ProcedureError, TableInfo};
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_client::{CopyUse, Failback, Ownership, TableInfo};
 
 /// Each region's tables, by the region's name.
 pub(super) type Survey = BTreeMap<String, Vec<TableInfo>>;
 
 /// The failback of one table, as the operator confirms it.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Task {
-    pub(super) table: String,
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Task {
+    /// The table's name.
+    pub table: String,
     /// The owner now.
-    pub(super) owner: String,
+    pub owner: String,
     /// The owner afterwards.
-    pub(super) to: String,
+    pub to: String,
     /// `None` for a table that has not moved, and only needs its copy in a returning region.
-    pub(super) record: Option<Failback>,
+    pub record: Option<Failback>,
 }
 
 impl Task {
     /// The command that continues this task.
-    pub(super) fn command(&self) -> String {
+    pub fn command(&self) -> String {
         match self.home() {
             Some(home) if home != self.to => format!("tidemark dr failback {} --stay", self.table),
             _ => format!("tidemark dr failback {}", self.table),
@@ -35,13 +36,16 @@ impl Task {
     }
 }
 
+/// The result of [`Procedure::select`](super::Procedure::select).
 #[derive(Debug, Default)]
-pub(super) struct Selection {
-    pub(super) tasks: Vec<Task>,
+#[non_exhaustive]
+pub struct Selection {
+    /// The tables that need a failback.
+    pub tasks: Vec<Task>,
     /// Why a table without a task may not be back to normal.
-    pub(super) doubts: Vec<String>,
+    pub doubts: Vec<String>,
     /// Problems that a failback does not solve.
-    pub(super) notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// No `names` select all tables.
@@ -53,7 +57,7 @@ pub(super) fn select(survey: &Survey, names: &[String], stay: bool) -> Result<Se
     }
     if names.is_empty() {
         let hint = "if this region was redeployed, give the addresses of another in --region-addresses";
-        return Err(none_replicated().replace_hint(hint));
+        return Err(ProcedureError::rejected("no table is replicated").with_action(hint));
     }
     let tables = names
         .into_iter()
@@ -85,11 +89,10 @@ pub(super) fn select(survey: &Survey, names: &[String], stay: bool) -> Result<Se
             selection.tasks.push(Task {
                 table: name.clone(),
                 owner: owner.clone(),
-                to: record
-                    .as_ref()
-                    .filter(|_| !stay)
-                    .map_or(owner, |record| &record.to)
-                    .clone(),
+                to: match &record {
+                    Some(record) if !stay => record.to.clone(),
+                    _ => owner.clone(),
+                },
                 record,
             });
             continue;
@@ -120,14 +123,14 @@ fn latest<'a>(survey: &'a Survey, name: &str) -> Result<(&'a String, &'a TableIn
         (survey.keys()).filter_map(|region| view(survey, region, name).map(|(table, known)| (region, table, known)));
     // Within an epoch, the owner's record is the newest.
     let latest = views.max_by_key(|(region, _, known)| (known.epoch, known.owner == **region));
-    let missing = || Failure::new(ExitStatus::Rejected, format!("there is no replicated table {name}"));
-    latest.ok_or_else(|| missing().hint("tidemark dr status"))
+    let missing = || ProcedureError::rejected(format!("there is no replicated table {name}"));
+    latest.ok_or_else(|| missing().with_action("tidemark dr status"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live_region::tests::table;
+    use crate::admin::failback::tests::table;
 
     fn view(peer: &str, owner: &str, epoch: u32, to: Option<&str>) -> Vec<TableInfo> {
         let mut table = table(&[peer]);

@@ -1,22 +1,17 @@
 //! Carries out the failback of one table. Every step may be repeated.
 
-use super::late;
 use super::regions::Regions;
 use super::select::Task;
 use super::state::{Kind, Obstacle, Views, obstacle};
-use crate::commands::replication::compare;
-use crate::failure::{ExitStatus, Failure, Result};
-use crate::stderr::say;
+use super::{Event, Result, late};
+use crate::{Ownership, ProcedureError, ProcedureErrorKind, Reason, TableChange, TableInfo, Verification, VerifyPage};
 use futures::future::join_all;
-use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
-use tidemark_client::{Ownership, Reason, TableChange, TableInfo, Verification, VerifyPage};
 use tokio::time::{Instant, sleep, timeout_at};
 
 const POLL: Duration = Duration::from_millis(500);
-/// How long a table may make no progress, unless there is a `--timeout`.
+/// How long a table may make no progress, unless there is a timeout.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// The same during a copy, which outlasts a restart of either region.
 const COPY_STALL_MAX: Duration = Duration::from_secs(600);
@@ -30,44 +25,22 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 const ATTEMPTS_MAX: u32 = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What this run has done to a table.
-#[derive(Debug, Default)]
-pub(super) struct Outcome {
-    resyncs: u32,
-    verified_cells: Option<u64>,
-    late: late::Saved,
-    salvaged_cells: u64,
-    is_throttle_restored: bool,
-}
-
-impl Outcome {
-    pub(super) const COLUMNS: [&str; 9] = [
-        "table",
-        "from",
-        "owner",
-        "resynced",
-        "verified_cells",
-        "late_writes",
-        "late_writes_files",
-        "salvaged_cells",
-        "throttle_restored",
-    ];
-
-    /// `None` if there was nothing to do.
-    pub(super) fn record(self, task: &Task) -> Option<Vec<Value>> {
-        let is_news = task.record.is_some() || self.resyncs > 0;
-        is_news.then_some(vec![
-            task.table.as_str().into(),
-            task.owner.as_str().into(),
-            task.to.as_str().into(),
-            (self.resyncs > 0).into(),
-            self.verified_cells.into(),
-            self.late.writes.into(),
-            self.late.files.into(),
-            self.salvaged_cells.into(),
-            self.is_throttle_restored.into(),
-        ])
-    }
+/// What a failback has done to a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// The resyncs that it started.
+    pub resyncs: u32,
+    /// The cells that it compared with the last peer; `None` if the table needed no verification.
+    pub verified_cells: Option<u64>,
+    /// The late writes that it cleared.
+    pub late_writes: u64,
+    /// What [`Operator::save_late_writes`](super::Operator::save_late_writes) returned for each list.
+    pub late_writes_saved_in: Vec<String>,
+    /// The cells that remain in the regions' salvage lists.
+    pub salvaged_cells: u64,
+    /// Whether it let `max-rpo` throttle again.
+    pub is_throttle_restored: bool,
 }
 
 /// When a wait has last come closer to its end.
@@ -154,7 +127,7 @@ impl<'a> Job<'a> {
     }
 
     /// Makes the regions equal, and saves the late writes.
-    pub(super) async fn prepare(&mut self, deadline: Option<Instant>, directory: &Path) -> Result<()> {
+    pub(super) async fn prepare(&mut self, deadline: Option<Instant>) -> Result<()> {
         self.settle(deadline).await?;
         let epoch = self.owned()?.1.epoch;
         // Only a failover or a resync can have left anything behind.
@@ -164,8 +137,7 @@ impl<'a> Job<'a> {
             }
             // After a second failover, more than one region has a list.
             for region in self.views.keys() {
-                let admin = self.regions.admin(region).await?;
-                late::save_and_clear(&admin, region, &self.task.table, directory, &mut self.outcome.late).await?;
+                late::save_and_clear(self.regions, region, &self.task.table, &mut self.outcome).await?;
             }
             self.report_salvage();
         }
@@ -173,7 +145,7 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// Restores the settings and the owner. It has no deadline, because another table may have used up `--timeout`.
+    /// Restores the settings and the owner. It has no deadline, because another table may have used up the timeout.
     pub(super) async fn finish(&mut self) -> Result<()> {
         let Task { table, owner, to, .. } = self.task;
         if self.task.record.is_none() {
@@ -222,13 +194,13 @@ impl<'a> Job<'a> {
             };
             agreed = (obstacle.kind == Kind::Behind).then(|| agreed.unwrap_or_else(Instant::now));
             damaged = matches!(obstacle.kind, Kind::Damaged(_)).then(|| damaged.unwrap_or_else(Instant::now));
-            let mut failure = Failure::new(ExitStatus::Unavailable, &obstacle.why).hint(&obstacle.next);
+            let mut failure = ProcedureError::unavailable(&obstacle.why).with_action(&obstacle.next);
             if let Kind::Damaged(region) = &obstacle.kind
                 && damaged.is_some_and(|since| since.elapsed() >= self.grace())
             {
                 // A resync after the verification would bring back late writes that nobody has saved.
                 if self.prepared.is_some() || self.outcome.resyncs == ATTEMPTS_MAX {
-                    return Err(failure.replace_hint(self.task.command()));
+                    return Err(failure.with_action(self.task.command()));
                 }
                 match self.resync(region).await {
                     Ok(()) => {
@@ -268,7 +240,7 @@ impl<'a> Job<'a> {
         let epoch = self.owned().ok().map(|(_, ownership)| ownership.epoch);
         if self.prepared.zip(epoch).is_some_and(|(prepared, now)| prepared != now) {
             let message = format!("another command has changed the owner or mode of {table} meanwhile");
-            return Err(Failure::new(ExitStatus::Rejected, message));
+            return Err(ProcedureError::rejected(message));
         }
         obstacle(self.task, &self.views, lag_max)
     }
@@ -278,7 +250,7 @@ impl<'a> Job<'a> {
         let view = self.views.get(&self.task.owner).and_then(|view| view.as_ref().ok());
         let info = view.and_then(|view| view.table.as_ref());
         let owned = info.and_then(|info| Some((info, info.ownership.as_ref()?)));
-        owned.ok_or_else(|| Failure::new(ExitStatus::Unavailable, "the owner has not reported the table"))
+        owned.ok_or_else(|| ProcedureError::unavailable("the owner has not reported the table"))
     }
 
     fn grace(&self) -> Duration {
@@ -314,12 +286,12 @@ impl<'a> Job<'a> {
             }
         };
         let is_unreachable = error.reason() == Reason::PeerUnreachable;
-        let failure = Failure::from(error).context(&format!("resyncing {region} from {owner}"));
+        let failure = ProcedureError::from(error).context(&format!("resyncing {region} from {owner}"));
         let (now, known) = (regions.describe(region).await?, regions.peer(region));
         // The registered addresses may be a gateway that the operator has chosen, so they are not replaced unasked.
         let has_moved = known.is_some_and(|known| known.addresses.iter().all(|old| !now.addresses.contains(old)));
         Err(if is_unreachable && has_moved {
-            failure.replace_hint(format!(
+            failure.with_action(format!(
                 "if {region} has new addresses, run in the other regions: tidemark peer add {region} --region-id {} \
                  --addresses {}",
                 now.region_id,
@@ -340,18 +312,18 @@ impl<'a> Job<'a> {
         self.say(format_args!("comparing {owner} and {peer}"));
         let last = loop {
             let admin = self.regions.admin(owner).await?;
-            let show = |page: std::result::Result<&VerifyPage, &Failure>| {
+            let show = |page: std::result::Result<&VerifyPage, &ProcedureError>| {
                 self.report(match page {
                     Ok(page) => format!("compared {} of {} tablets with {peer}", page.tablets_done, page.tablets),
                     Err(failure) => format!("retrying: {failure}"),
                 });
-                Ok(())
+                Ok::<(), ProcedureError>(())
             };
-            let compared = match (compare(&admin, &request, show), deadline) {
+            let compared = match (admin.verify_to_end(&request, show), deadline) {
                 (comparison, Some(deadline)) => timeout_at(deadline, comparison).await,
                 (comparison, None) => Ok(comparison.await),
             };
-            match compared.map_err(|_| Failure::new(ExitStatus::Unavailable, "timed out during the verification"))? {
+            match compared.map_err(|_| ProcedureError::unavailable("timed out during the verification"))? {
                 Err(failure) if failure.is_transient() && attempts < ATTEMPTS_MAX => attempts += 1,
                 last => break last?,
             }
@@ -362,25 +334,24 @@ impl<'a> Job<'a> {
             let message =
                 format!("{cells} cells differ between {owner} and {peer}, and {ranges} ranges are unreadable");
             let next = format!("run in region {owner}: tidemark replication verify {table} --peer {peer}");
-            return Err(Failure::new(ExitStatus::Rejected, message).hint(next));
+            return Err(ProcedureError::new(ProcedureErrorKind::RegionsDiffer, message).with_action(next));
         }
         self.outcome.verified_cells = Some(last.totals.cells);
         Ok(())
     }
 
-    /// The salvage lists stay in their regions, because only the operator can tell which cells should return.
     fn report_salvage(&mut self) {
         for (region, view) in &self.views {
             let links = view.iter().flat_map(|view| &view.links);
             let cells = links.map(|link| link.salvaged_cells).max().unwrap_or(0);
             if cells > 0 {
                 let peer = self.regions.peer(region);
-                let flags = peer.map(|peer| format!(" {}", self.regions.context.peer_flags(&peer)));
-                let export = format!("tidemark{} review export", flags.unwrap_or_default());
-                let table = &self.task.table;
-                self.say(format_args!(
-                    "the salvage list of {region} has {cells} cells; run: {export} {table} --kind salvage"
-                ));
+                let event = Event::Salvaged {
+                    region,
+                    peer: peer.as_ref(),
+                    cells,
+                };
+                self.regions.operator.report(&self.task.table, event);
             }
             self.outcome.salvaged_cells += cells;
         }
@@ -394,7 +365,7 @@ impl<'a> Job<'a> {
                 Ok(outcome) => return Ok(outcome.ownership),
                 Err(error) => error,
             };
-            let (reason, failure) = (error.reason(), Failure::from(error));
+            let (reason, failure) = (error.reason(), ProcedureError::from(error));
             let may_pass = failure.is_transient() || matches!(reason, Reason::SwitchoverAborted | Reason::WrongCluster);
             if !may_pass || attempts == ATTEMPTS_MAX {
                 return Err(failure);
@@ -408,7 +379,8 @@ impl<'a> Job<'a> {
     }
 
     fn say(&self, text: impl std::fmt::Display) {
-        say(format_args!("{}: {text}", self.task.table));
+        let text = text.to_string();
+        self.regions.operator.report(&self.task.table, Event::Progress(&text));
     }
 
     fn report(&mut self, text: impl std::fmt::Display) {

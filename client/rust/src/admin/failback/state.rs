@@ -1,11 +1,11 @@
 //! Decides what a table's failback must do next, from what its regions report. Pure.
 
+use super::Result;
 use super::select::Task;
-use crate::failure::{ExitStatus, Failure, Result};
-use crate::syntax::size::format_size;
+use super::units::{format_seconds, format_size};
+use crate::{LinkStatus, ProcedureError, StreamState, TableInfo};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_client::{LinkStatus, StreamState, TableInfo};
 
 /// What one region reports about the table.
 #[derive(Clone, Debug, Default)]
@@ -85,7 +85,7 @@ pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<
     }
     if let Some(link @ (region, paused)) = links.iter().find(|(_, link)| link.state() == StreamState::Paused) {
         let resume = format!("tidemark replication resume {} --peer {}", task.table, paused.peer);
-        return Err(rejected(describe(*link)).hint(format!("run in region {region}: {resume}")));
+        return Err(ProcedureError::rejected(describe(*link)).with_action(format!("run in region {region}: {resume}")));
     }
     if let Some(copying) = copying(&links) {
         return Ok(Some(copying));
@@ -107,10 +107,6 @@ pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<
     Ok(behind(task, &links, views, lag_max))
 }
 
-fn rejected(message: String) -> Failure {
-    Failure::new(ExitStatus::Rejected, message)
-}
-
 /// Fails unless the table is as it was when the operator confirmed the plan.
 fn check_owner(task: &Task, view: &View) -> Result<()> {
     let Task { table, owner, to, .. } = task;
@@ -120,15 +116,17 @@ fn check_owner(task: &Task, view: &View) -> Result<()> {
         .and_then(|info| Some((info, info.ownership.as_ref()?)))
     else {
         let next = format!("run in a region that has it: tidemark dr failover {table}");
-        return Err(rejected(format!("{owner}, the owner of {table}, no longer has the table")).hint(next));
+        let message = format!("{owner}, the owner of {table}, no longer has the table");
+        return Err(ProcedureError::rejected(message).with_action(next));
     };
     if ownership.owner != *owner || ownership.failback.as_ref().map(|now| now.to.as_str()) != task.home() {
-        return Err(rejected(format!(
+        return Err(ProcedureError::rejected(format!(
             "another command has changed the owner of {table} meanwhile"
         )));
     }
     if to != owner && !info.peers.contains(to) {
-        return Err(rejected(format!("{table} is no longer replicated with {to}")).hint(format!(
+        let message = format!("{table} is no longer replicated with {to}");
+        return Err(ProcedureError::rejected(message).with_action(format!(
             "to keep it in {owner}: tidemark dr failback {table} --stay; to return it, first run in region {owner}: \
              tidemark replication resync {table} --peer {to}"
         )));
@@ -168,10 +166,7 @@ fn copying(links: &[Link<'_>]) -> Option<Obstacle> {
         format_size(sent)
     );
     if let Some(seconds) = slowest.seconds_left.filter(|seconds| *seconds > 0) {
-        why += &format!(
-            ", about {} left",
-            humantime::format_duration(Duration::from_secs(seconds))
-        );
+        why += &format!(", about {} left", format_seconds(seconds));
     }
     let stalled = rounds().map(|(link, _)| link).find(|(_, link)| !link.action.is_empty());
     why.extend(stalled.map(|link| format!("; {}", describe(link))));
@@ -228,8 +223,8 @@ fn action((region, link): Link<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live_region::tests::table;
-    use tidemark_client::{Failback, SyncStatus};
+    use crate::admin::failback::tests::table;
+    use crate::{Failback, SyncStatus};
 
     const REGIONS: [&str; 3] = ["east", "north", "west"];
 
@@ -267,7 +262,7 @@ mod tests {
         views.get_mut(region).unwrap().as_mut().unwrap()
     }
 
-    fn ownership<'a>(views: &'a mut Views, region: &str) -> &'a mut tidemark_client::Ownership {
+    fn ownership<'a>(views: &'a mut Views, region: &str) -> &'a mut crate::Ownership {
         of(views, region).table.as_mut().unwrap().ownership.as_mut().unwrap()
     }
 

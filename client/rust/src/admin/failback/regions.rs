@@ -2,22 +2,18 @@
 
 use super::select::Survey;
 use super::state::View;
-use crate::context::Context;
-use crate::failure::{ExitStatus, Failure, Result};
-use futures::FutureExt;
+use super::{Operator, Result, Route};
+use crate::{Admin, ErrorKind, Peer, Permission, ProcedureError, ProcedureErrorKind, RegionEndpoints, TableInfo};
 use futures::future::{join_all, select_ok};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_client::{Admin, ErrorKind, Peer, Permission, RegionEndpoints, TableInfo};
 
-/// The retry deadline of a request. A resync and a page of a verification are the longest.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a region may take to report. It allows for an election, or a node that is down.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) struct Regions<'a> {
-    pub(super) context: &'a Context,
+    pub(super) operator: &'a dyn Operator,
     /// A region that has responded has its name.
     configured: RefCell<Vec<RegionEndpoints>>,
     peers: RefCell<BTreeMap<String, Peer>>,
@@ -27,23 +23,23 @@ pub(super) struct Regions<'a> {
 }
 
 impl<'a> Regions<'a> {
-    pub(super) fn new(context: &'a Context) -> Result<Regions<'a>> {
-        Ok(Regions {
-            context,
-            configured: RefCell::new(context.regions()?),
+    pub(super) fn new(operator: &'a dyn Operator, configured: Vec<RegionEndpoints>) -> Regions<'a> {
+        Regions {
+            operator,
+            configured: RefCell::new(configured),
             peers: RefCell::default(),
             connected: RefCell::default(),
             resyncing: tokio::sync::Mutex::default(),
-        })
+        }
     }
 
     /// Lists the tables of the configured regions and of their peers, as far as they respond.
     pub(super) async fn survey(&self) -> Result<Survey> {
         let configured = self.configured.borrow().clone();
         let visit = async |(at, region): (usize, RegionEndpoints)| {
-            let name = self.context.client_of_region(TIMEOUT, region).await?.active_region();
+            let name = self.operator.connect(Route::Configured(region)).await?.active_region();
             self.configured.borrow_mut()[at].name = Some(name.clone());
-            Ok::<_, Failure>((name.clone(), self.list(&name).await?))
+            Ok::<_, ProcedureError>((name.clone(), self.list(&name).await?))
         };
         let (mut survey, mut failure) = (Survey::new(), None);
         for visited in join_all(configured.into_iter().enumerate().map(visit)).await {
@@ -63,7 +59,10 @@ impl<'a> Regions<'a> {
         );
         // The region that responded may be the redeployed one.
         let has_tables = survey.values().flatten().any(|table| table.ownership.is_some());
-        failure.filter(|_| !has_tables).map_or(Ok(survey), Err)
+        match failure {
+            Some(failure) if !has_tables => Err(failure),
+            _ => Ok(survey),
+        }
     }
 
     async fn list(&self, region: &str) -> Result<Vec<TableInfo>> {
@@ -98,13 +97,11 @@ impl<'a> Regions<'a> {
 
     async fn ask<T>(&self, region: &str, request: impl AsyncFnOnce(Admin) -> Result<T>) -> Result<T> {
         let response = tokio::time::timeout(REPORT_TIMEOUT, request(self.admin(region).await?)).await;
-        let silent = || {
-            Failure::new(
-                ExitStatus::Unavailable,
-                format!("no response within {REPORT_TIMEOUT:?}"),
-            )
+        let silent = || ProcedureError {
+            location: format!("region {region}"),
+            ..ProcedureError::unavailable(format!("no response within {REPORT_TIMEOUT:?}"))
         };
-        let response = response.unwrap_or_else(|_| Err(silent().at(&format!("region {region}"))));
+        let response = response.unwrap_or_else(|_| Err(silent()));
         if response.is_err() {
             // It may come back at its other addresses, or behind a load balancer that now leads elsewhere.
             self.connected.borrow_mut().remove(region);
@@ -121,13 +118,14 @@ impl<'a> Regions<'a> {
         for known in self.configured.borrow().iter() {
             if known.name.as_deref().is_none_or(|name| name == region) {
                 let named = RegionEndpoints::new(Some(region.to_owned()), known.addresses.clone());
-                attempts.push(self.context.client_of_region(TIMEOUT, named).boxed_local());
+                attempts.push(self.operator.connect(Route::Configured(named)));
             }
         }
-        attempts.extend((peer.iter()).map(|peer| self.context.client_of_peer(TIMEOUT, peer).boxed_local()));
+        attempts.extend(peer.map(|peer| self.operator.connect(Route::Registered(peer))));
         if attempts.is_empty() {
             let message = format!("the addresses of region {region} are unknown");
-            return Err(Failure::usage(message).hint("give them in --region-addresses"));
+            let error = ProcedureError::new(ProcedureErrorKind::Misconfigured, message);
+            return Err(error.with_action("give them in --region-addresses"));
         }
         let admin = select_ok(attempts).await?.0.admin();
         self.connected.borrow_mut().insert(region.to_owned(), admin.clone());
