@@ -1,4 +1,4 @@
-//! INV-81: reviews the late writes that a forced failover has left, as an operator would, and clears their list.
+//! INV-81: checks that each late write of a forced failover is still listed, or was saved by the failback.
 
 use super::TABLE;
 use crate::sync;
@@ -6,7 +6,7 @@ use crate::workload::recorded_cell;
 use std::collections::BTreeSet;
 use tidemark_checkers::history::{Action, Cell, Mutation, Octets, Operation, Outcome};
 use tidemark_checkers::{FinalState, History};
-use tidemark_client::{Admin, ClearReviewRequest, ClientError, ReviewContent, ReviewEntry, ReviewKind};
+use tidemark_client::{Admin, ClientError, ReviewContent, ReviewEntry, ReviewKind, ReviewList};
 
 /// A forced failover of an active-passive table.
 #[derive(Clone, Copy, Debug)]
@@ -15,52 +15,68 @@ pub(super) struct Promotion {
     pub(super) epoch: u32,
 }
 
-/// Checks and clears each region's list, and returns the number of listed puts.
+/// A list that the failback has saved, and then cleared unless it failed.
+pub(super) struct Saved {
+    pub(super) region: String,
+    pub(super) writes: Vec<ReviewEntry>,
+}
+
+/// Checks each region's list together with its saved ones, and returns the number of listed puts.
 pub(super) async fn review(
     operator: &sync::Operator,
     history: &History,
     finals: &[FinalState],
     promotion: Option<Promotion>,
+    saved: &[Saved],
 ) -> turmoil::Result<usize> {
     let mut puts = 0;
     for (client, state) in operator.clients.iter().zip(finals) {
         let writes = loop {
-            match read_and_clear(&client.admin()).await {
+            match read(&client.admin()).await {
                 Ok(writes) => break writes,
                 Err(error) => operator.pause(format!("the late writes are unreadable: {error}")).await,
             }
         };
         let promotion = promotion.filter(|promotion| promotion.region == state.region);
-        puts += check(&writes, history, state, promotion).map_err(|why| format!("INV-81: {}: {why}", state.region))?;
+        let violation = |why: String| format!("INV-81: {}: {why}", state.region);
+        let mut listed = check_list(&writes, Age::Final, history, state, promotion).map_err(violation)?;
+        for list in saved.iter().filter(|list| list.region == state.region) {
+            listed.extend(check_list(&list.writes, Age::Earlier, history, state, promotion).map_err(violation)?);
+        }
+        puts += check_complete(&listed, history, promotion).map_err(violation)?;
     }
     Ok(puts)
 }
 
-/// Once the list has been read, clearing it is repeated for as long as it fails.
-async fn read_and_clear(admin: &Admin) -> Result<Vec<ReviewEntry>, ClientError> {
-    let mut list = admin.list_review(TABLE, Some(ReviewKind::Late), None).await?;
-    let (totals, mut writes) = (list.late_totals(), Vec::new());
+async fn read(admin: &Admin) -> Result<Vec<ReviewEntry>, ClientError> {
+    read_entries(admin.list_review(TABLE, Some(ReviewKind::Late), None).await?).await
+}
+
+pub(super) async fn read_entries(mut list: ReviewList) -> Result<Vec<ReviewEntry>, ClientError> {
+    let mut writes = Vec::new();
     while let Some(write) = list.next_entry().await? {
         writes.push(write);
-    }
-    let clear = ClearReviewRequest {
-        table: TABLE.to_owned(),
-        kind: ReviewKind::Late.into(),
-        expected: totals.listed + totals.omitted,
-        ..ClearReviewRequest::default()
-    };
-    while totals.listed > 0 && admin.clear_review(clear.clone()).await.is_err() {
-        tokio::time::sleep(crate::audit::PAUSE).await;
     }
     Ok(writes)
 }
 
-fn check(
+/// When a list was read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Age {
+    /// While clients wrote. They may have hidden a visible cell since, but nothing reveals a hidden one (R11).
+    Earlier,
+    /// After the last write.
+    Final,
+}
+
+/// Checks that the list has only late writes, each once. Returns its puts.
+fn check_list(
     writes: &[ReviewEntry],
+    age: Age,
     history: &History,
     state: &FinalState,
     promotion: Option<Promotion>,
-) -> Result<usize, String> {
+) -> Result<BTreeSet<(Octets, Cell)>, String> {
     let mut listed = BTreeSet::new();
     for write in writes {
         let promotion = promotion.ok_or_else(|| format!("{write:?} is listed without a promotion"))?;
@@ -75,12 +91,22 @@ fn check(
         });
         let mut rows = state.tables.iter().flat_map(|table| &table.rows);
         let is_visible = rows.any(|seen| seen.row == row && seen.cells.contains(&cell));
-        if !is_late || is_visible != write.visible || !listed.insert((row, cell)) {
+        let is_flag_right = is_visible == write.visible || (age == Age::Earlier && write.visible);
+        if !is_late || !is_flag_right || !listed.insert((row, cell)) {
             return Err(format!(
                 "{write:?} is listed twice, or late: {is_late}, visible: {is_visible}"
             ));
         }
     }
+    Ok(listed)
+}
+
+/// Checks that no late put is missing. Returns the number of listed ones.
+fn check_complete(
+    listed: &BTreeSet<(Octets, Cell)>,
+    history: &History,
+    promotion: Option<Promotion>,
+) -> Result<usize, String> {
     let Some(Promotion { region, epoch }) = promotion else {
         return Ok(0);
     };

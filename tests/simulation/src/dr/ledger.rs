@@ -1,6 +1,6 @@
 //! Runs the clients of [`TABLE`], keeps their history and the tablets' owners, and audits the table.
 
-use super::late::{self, Promotion};
+use super::late::{self, Promotion, Saved};
 use super::{Story, TABLE};
 use crate::control::Control;
 use crate::retention::{FIRST_LIMIT, VERSIONS, first_limit};
@@ -18,7 +18,7 @@ use tidemark_base::TabletId;
 use tidemark_checkers::checks::ownership::{self, Forced, Owners, Tenure};
 use tidemark_checkers::history::{CommitTs, FORMAT, Family, Nanos, Octets, Record, Retention, Run, Table};
 use tidemark_checkers::{History, Recorder};
-use tidemark_client::ReplicationMode;
+use tidemark_client::{ReplicationMode, ReviewEntry};
 use tidemark_tablet::Tablet;
 
 pub(crate) const NOT_PRIMARY: &str = "write rejected by a standby";
@@ -59,6 +59,7 @@ struct State {
     tenures: BTreeMap<(usize, TabletId, u64), Tenure>,
     forced: Option<Forced>,
     promotion: Option<Promotion>,
+    saved: Vec<Saved>,
     /// The acknowledged writes of each follower, and then of all other clients.
     acknowledged: [u64; FOLLOWERS + 1],
 }
@@ -150,6 +151,11 @@ impl Ledger {
         self.state.borrow_mut().promotion = Some(promotion);
     }
 
+    pub(super) fn save_late_writes(&self, region: &str, writes: Vec<ReviewEntry>) {
+        let region = region.to_owned();
+        self.state.borrow_mut().saved.push(Saved { region, writes });
+    }
+
     pub(super) fn end_forced_period(&self) {
         if let Some(forced) = &mut self.state.borrow_mut().forced {
             forced.until = time::nanos();
@@ -222,9 +228,10 @@ impl Ledger {
         let mut errors = history.operations.iter().filter_map(|op| op.error.as_ref());
         control.mark(NOT_PRIMARY, errors.any(|error| error.contains("NOT_PRIMARY")));
         let promotion = self.state.borrow().promotion;
+        let saved = std::mem::take(&mut self.state.borrow_mut().saved);
         control.mark(
             LATE_LISTED,
-            late::review(operator, &history, &finals, promotion).await? > 0,
+            late::review(operator, &history, &finals, promotion, &saved).await? > 0,
         );
         operator.verify(TABLE).await
     }

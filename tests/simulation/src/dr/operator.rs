@@ -184,7 +184,7 @@ impl<'a> Operator<'a> {
 }
 
 /// Fails on an error that no fault explains.
-fn ensure_explicable(error: ClientError) -> Result<(), ClientError> {
+pub(super) fn ensure_explicable(error: ClientError) -> Result<(), ClientError> {
     match error.kind() {
         ErrorKind::Internal | ErrorKind::InvalidArgument | ErrorKind::Unsupported => Err(error),
         _ => Ok(()),

@@ -68,14 +68,14 @@ struct Outage {
 
 impl Story {
     /// Like [`Story::new`], but leaves less to the seed. A failover interrupts no switchover, which could have moved
-    /// the table already. Without a failover, the story begins with a switchover that has too little time, one that has
-    /// enough, and a change of the mode.
+    /// the table already, and is the last step, so the failback begins during the outage. Without a failover, the story
+    /// begins with a switchover that has too little time, one that has enough, and a change of the mode.
     pub(crate) fn forced(shape: &Shape, plan: &[Planned], mode: ReplicationMode) -> Story {
         let mut story = Story::new(shape, plan, true);
         story.mode = mode;
         match story.steps.iter().position(|step| matches!(step, Step::Failover(_))) {
             // The wait for the outage stays.
-            Some(failover) => drop(story.steps.drain(..failover - 1)),
+            Some(failover) => story.steps = story.steps[failover - 1..=failover].to_vec(),
             None => {
                 let pause = Step::Wait(Duration::from_millis(700));
                 let [aborted, completed] = [Duration::from_millis(1), APART].map(|catch_up_timeout| Step::Switchover {

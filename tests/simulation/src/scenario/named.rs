@@ -54,14 +54,14 @@ pub(super) fn find(wanted: &str, seed: u64) -> Option<Scenario> {
     Some(recipe(Scenario::calm(name, Shape::of(seed))))
 }
 
-/// The east loses power. Writes resume in the west, and the regions converge when it returns.
+/// The east loses power. Writes resume in the west, and a failback returns the table when the east is back.
 fn region_loss(mut scenario: Scenario) -> Scenario {
     // With skew, a delete is not ordered after the put that it follows so closely.
     scenario.shape.skew = Duration::ZERO;
     scenario
         .fault(1_000..7_000, Kind::CrashRegion(EAST))
         .owned(ActivePassive)
-        .requires([FAILED_OVER, STAYED_DELETED, dr::FORCED])
+        .requires([FAILED_OVER, STAYED_DELETED, dr::FORCED, dr::FAILED_BACK])
 }
 
 /// All tablets are on RocksDB, and nodes crash in spills, seals and flushes.
@@ -230,15 +230,15 @@ fn frozen_owner(scenario: Scenario) -> Scenario {
     scenario
         .disaster(1_000..7_500, EAST, DisasterKind::FreezeRegion { inside: false })
         .owned(ActiveActive)
-        .requires([FAILED_OVER, dr::FORCED])
+        .requires([FAILED_OVER, dr::FORCED, dr::FAILED_BACK])
 }
 
-/// The deposed primary goes on writing.
+/// The deposed primary goes on writing. The failback saves those writes.
 fn partitioned_owner(scenario: Scenario) -> Scenario {
     scenario
         .fault(1_000..8_000, Kind::CutWan(EAST, WEST))
         .owned(ActivePassive)
-        .requires([dr::FORCED, dr::LATE_LISTED, ownership::LATE])
+        .requires([dr::FORCED, dr::FAILED_BACK, dr::LATE_LISTED, ownership::LATE])
 }
 
 /// One fault of a table with a witness.
