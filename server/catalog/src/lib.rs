@@ -27,6 +27,7 @@
 //! | `codec`, `serde_adapter` | the JSON formats |
 //! | `version_gate` | the cluster version of the node's data directory |
 //! | `leader_cache` | each group's last reported leader, for routing |
+//! | `impairment` | why a region cannot commit a table's writes |
 //! | `limits` | size limits |
 //!
 //! To add a command, change `command`, add a file to `operation`, a golden example to `codec` and a case to the
@@ -45,6 +46,7 @@ mod executor;
 mod failback;
 mod families;
 mod forward;
+mod impairment;
 mod leader_cache;
 pub mod limits;
 mod link_state;
@@ -76,6 +78,7 @@ pub use families::spec::{FamilyChange, FamilySpec};
 pub use families::stamp::{Stamp, Stamps};
 pub use families::{MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 pub use forward::CatalogForward;
+pub use impairment::Impairment;
 pub use leader_cache::LeaderCache;
 pub use link_state::LinkState;
 pub use operation::change_node::check_may_leave;
