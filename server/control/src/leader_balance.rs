@@ -4,24 +4,32 @@
 //! that replica once its node has been healthy for a while and the replica has caught up. A node whose clock is not
 //! trusted cannot accept writes (R8), so it transfers all its leaderships away. So does a node whose disk is low or
 //! hangs.
+//!
+//! A node also hands over if its disk is slow, if no other node can connect to it, or if it has lost a peer region, but
+//! only to nodes that do better. A fault that all nodes share therefore moves nothing.
 
+use crate::region::{NodeHealth, Observations};
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::NodeId;
 
 /// How long a node must have been healthy before leaderships return to it.
 const HEALTHY_FOR_MS: u64 = 5_000;
+/// How long all others must fail to reach a node before it hands over. A restart or a busy moment takes less.
+const UNREACHABLE_FOR_MS: u64 = 5_000;
 /// A transfer that takes longer has stopped its tablet for more than a balanced load is worth, as on slow disks.
 const RETURN_MS_MAX: u64 = 1_000;
 /// The pauses after consecutive rounds of such transfers to one node.
 const PAUSES_MS: [u64; 5] = [0, 5_000, 20_000, 80_000, 600_000];
 
-/// Tracks which other nodes are fit to receive a leadership.
+/// Tracks which nodes are fit to receive a leadership.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderBalancer {
     /// Since when each node has responded to every ping without reporting an error, in monotonic milliseconds.
     healthy_since_ms: BTreeMap<NodeId, u64>,
     /// The number of consecutive slow returns to each node, and when the next may be tried.
     slow_returns: BTreeMap<NodeId, (usize, u64)>,
+    /// Since when every node that responds has reported this one as unreachable.
+    unreachable_since_ms: Option<u64>,
 }
 
 impl LeaderBalancer {
@@ -39,14 +47,38 @@ impl LeaderBalancer {
 
     /// Whether leaderships may return to `node`. With an untrusted clock it would only transfer them away again.
     pub(crate) fn is_eligible(&self, node: NodeId, trusted: &BTreeSet<NodeId>, now_ms: u64) -> bool {
-        let since_ms = self.healthy_since_ms.get(&node);
         let is_paused = self
             .slow_returns
             .get(&node)
             .is_some_and(|(_, until_ms)| now_ms < *until_ms);
-        !is_paused
-            && trusted.contains(&node)
-            && since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
+        !is_paused && trusted.contains(&node) && self.has_stayed_healthy(node, now_ms)
+    }
+
+    fn has_stayed_healthy(&self, node: NodeId, now_ms: u64) -> bool {
+        let since_ms = self.healthy_since_ms.get(&node);
+        since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
+    }
+
+    /// Records what a round of pings says about this node, and returns the nodes that should lead in its place. There
+    /// are none while it commits, accepts connections and ships as well as they do.
+    pub(crate) fn observe_own(&mut self, own: NodeId, observed: &Observations, now_ms: u64) -> BTreeSet<NodeId> {
+        let Some(ours) = observed.pong(own) else {
+            return BTreeSet::new();
+        };
+        // Its heartbeats still arrive, so no election replaces it. While one node reaches it, requests go through that.
+        let is_unreachable = observed.others(own).next().is_some()
+            && observed
+                .others(own)
+                .all(|(_, pong)| pong.health.unreachable.contains(&own));
+        let since_ms = self.unreachable_since_ms.unwrap_or(now_ms);
+        self.unreachable_since_ms = is_unreachable.then_some(since_ms);
+        // Without a route to a peer, it still completes its successor's quorum.
+        self.observe(own, ours.error.is_empty() && !is_unreachable, now_ms);
+        let cannot_serve = ours.health.disk_slow || (is_unreachable && now_ms >= since_ms + UNREACHABLE_FOR_MS);
+        let better = observed.others(own).filter(|(node, theirs)| {
+            self.has_stayed_healthy(*node, now_ms) && (cannot_serve || ships_better(&theirs.health, &ours.health))
+        });
+        better.map(|(node, _)| node).collect()
     }
 
     /// Records how long the slowest of a round's returns to `node` took, whether or not it succeeded.
@@ -58,7 +90,7 @@ impl LeaderBalancer {
         }
     }
 
-    /// The replica to take over from a leader that is stuck or whose disk is low: the most up-to-date healthy one.
+    /// The replica to take over from a leader that is stuck or unfit: the most up-to-date healthy one.
     /// There is none unless a majority of the voters is healthy. An election could not finish, or further writes would
     /// use up the reserve of a disk that the quorum needs.
     pub(crate) fn healthy_target(&self, voters: &[NodeId], matched: &BTreeMap<NodeId, u64>) -> Option<NodeId> {
@@ -66,6 +98,22 @@ impl LeaderBalancer {
         let healthy: BTreeSet<NodeId> = healthy.copied().collect();
         evacuation_target(matched, &healthy).filter(|_| healthy.len() > voters.len() / 2)
     }
+}
+
+/// True if the other node reaches a peer that this one has lost, and has lost no further one. So a leadership never
+/// moves in a circle.
+fn ships_better(theirs: &NodeHealth, ours: &NodeHealth) -> bool {
+    let mut regained = ours.lost_peers.difference(&theirs.lost_peers);
+    theirs.lost_peers.is_subset(&ours.lost_peers) && regained.any(|peer| theirs.reached_peers.contains(peer))
+}
+
+/// Whether the routes of `node` allow leaderships to return to it from `own`. It must also reach the same peers now,
+/// because a node that has just restarted does not know yet that it has lost one.
+pub(crate) fn ships_as_well(observed: &Observations, node: NodeId, own: NodeId) -> bool {
+    let pongs = observed.pong(node).zip(observed.pong(own));
+    pongs.is_some_and(|(theirs, ours)| {
+        theirs.health.lost_peers.is_empty() && ours.health.reached_peers.is_subset(&theirs.health.reached_peers)
+    })
 }
 
 /// The replica to take over from a leader with an untrusted clock: the most up-to-date one with a trusted clock.
@@ -77,8 +125,115 @@ pub(crate) fn evacuation_target(matched: &BTreeMap<NodeId, u64>, trusted: &BTree
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::region::Pong;
 
     const NODE: NodeId = NodeId(2);
+    const OWN: NodeId = NodeId(1);
+
+    /// What a node reports; `None` if it is silent.
+    type Report = fn(Pong) -> Option<Pong>;
+
+    const WELL: Report = Some;
+    const SILENT: Report = |_| None;
+    const IN_DOUBT: Report = |mut pong| {
+        pong.error = "its disk has stalled recently".into();
+        Some(pong)
+    };
+    const SLOW: Report = |mut pong| {
+        pong.health.disk_slow = true;
+        IN_DOUBT(pong)
+    };
+    const WITHOUT_WEST: Report = |mut pong| {
+        pong.health.reached_peers.clear();
+        Some(pong)
+    };
+    const LOST_WEST: Report = |mut pong| {
+        pong.health.lost_peers = std::mem::take(&mut pong.health.reached_peers);
+        Some(pong)
+    };
+    const REGAINING_WEST: Report = |mut pong| {
+        pong.health.lost_peers.insert("west".into());
+        Some(pong)
+    };
+    const WITHOUT_OWN: Report = |mut pong| {
+        pong.health.unreachable.push(OWN);
+        Some(pong)
+    };
+
+    fn observations(reports: [Report; 3]) -> Observations {
+        let mut well = Pong::default();
+        well.health.reached_peers.insert("west".into());
+        let round = (1..).map(NodeId).zip(reports.map(|report| report(well.clone())));
+        Observations::default().next(round, std::time::Duration::ZERO)
+    }
+
+    /// The node to which the first of three hands a leadership after each of these rounds. The third has the most log.
+    fn targets(rounds: &[(u64, [Report; 3])]) -> Vec<Option<u64>> {
+        let (mut balancer, mut targets) = (LeaderBalancer::default(), Vec::new());
+        for (now_ms, reports) in rounds {
+            let observed = observations(*reports);
+            for node in [2, 3].map(NodeId) {
+                balancer.observe(
+                    node,
+                    observed.pong(node).is_some_and(|pong| pong.error.is_empty()),
+                    *now_ms,
+                );
+            }
+            let successors = balancer.observe_own(OWN, &observed, *now_ms);
+            let matched: BTreeMap<NodeId, u64> = successors.into_iter().map(|node| (node, node.0)).collect();
+            let target = balancer.healthy_target(&[1, 2, 3].map(NodeId), &matched);
+            targets.push(target.map(|node| node.0));
+        }
+        targets
+    }
+
+    #[test]
+    fn an_unfit_node_hands_over_only_to_one_that_does_better() {
+        let cases: [([Report; 3], Option<u64>); 13] = [
+            ([WELL, WELL, WELL], None),
+            ([SLOW, WELL, WELL], Some(3)),
+            ([SLOW, IN_DOUBT, IN_DOUBT], None),
+            ([SLOW, SLOW, SLOW], None),
+            ([SLOW, WELL, SILENT], None),
+            ([LOST_WEST, WELL, WELL], Some(3)),
+            ([LOST_WEST, WELL, LOST_WEST], Some(2)),
+            ([LOST_WEST, WELL, SILENT], Some(2)),
+            ([LOST_WEST, SLOW, REGAINING_WEST], None),
+            ([LOST_WEST, WITHOUT_WEST, WITHOUT_WEST], None),
+            ([WELL, WITHOUT_OWN, WITHOUT_OWN], Some(3)),
+            ([WELL, WITHOUT_OWN, WELL], None),
+            ([WELL, WITHOUT_OWN, SILENT], None),
+        ];
+        for (case, (reports, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(
+                targets(&[(0, reports), (5_000, reports)]),
+                [None, expected],
+                "case {case}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_node_that_was_unreachable_for_a_moment_keeps_its_leaderships() {
+        let (well, blocked) = ([WELL; 3], [WELL, WITHOUT_OWN, WITHOUT_OWN]);
+        let rounds = [
+            (0, well),
+            (60_000, blocked),
+            (61_000, well),
+            (62_000, blocked),
+            (66_000, blocked),
+            (67_000, blocked),
+        ];
+        assert_eq!(targets(&rounds), [None, None, None, None, None, Some(3)]);
+    }
+
+    #[test]
+    fn leaderships_return_only_to_a_node_that_has_its_routes() {
+        let may_return = |ours: Report, theirs: Report| ships_as_well(&observations([ours, theirs, WELL]), NODE, OWN);
+        assert!(may_return(WELL, WELL) && may_return(WITHOUT_WEST, WITHOUT_WEST));
+        assert!(!may_return(WELL, WITHOUT_WEST) && !may_return(WELL, REGAINING_WEST));
+        assert!(!may_return(WITHOUT_WEST, LOST_WEST));
+    }
 
     #[test]
     fn a_node_is_eligible_only_while_continuously_healthy_and_trusted() {

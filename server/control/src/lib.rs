@@ -18,7 +18,7 @@
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
 //! | `scrub` | verifies files and compares replicas, in the background and on request |
-//! | [`watchdog`] | whether this node's disk and its replicas make progress, and when the node exits |
+//! | [`watchdog`] | whether this node's disk, replicas and routes to peers work, and when the node exits |
 //! | `split` | requests splits by size and load, and carries out reserved ones |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 

@@ -5,12 +5,13 @@
 //!     ping all nodes concurrently
 //!     update the leader cache, the nodes' health (leader_balance) and this node's clock verdict (clock_trust)
 //!     own disk low or hung   -> transfer leaderships away where a majority is healthy; likewise for a stuck apply
+//!     slow, unreachable, or without a route to a peer -> transfer them to the nodes that do better
 //!     own clock trusted      -> return a few leaderships to their preferred replicas
 //!     own clock not trusted  -> transfer all leaderships away
 //! ```
 
 use crate::clock_trust::{ClockMonitor, NodeClock, Region};
-use crate::leader_balance::{LeaderBalancer, evacuation_target};
+use crate::leader_balance::{LeaderBalancer, evacuation_target, ships_as_well};
 use crate::region::{Pong, RegionState};
 use crate::registry::TabletRegistry;
 use crate::watchdog::CONFIRMATION;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
-use tidemark_consensus::Group;
+use tidemark_consensus::{Group, GroupStatus};
 use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, SharedClock, next_tick};
 use tracing::{info, warn};
 
@@ -82,6 +83,7 @@ impl Liveness {
             self.region
                 .set(self.region.get().next(round, elapsed), observed_at, offset_ms);
             let trusted = self.check_clock(&mut monitor, &others, &clocks);
+            let successors = balancer.observe_own(self.node, &self.region.get(), self.monotonic_ms());
             let is_stalled = !own.health.disk_error.is_empty() || !own.health.failed.is_empty();
             stalled_at = stalled_at.or(Some(observed_at)).filter(|_| is_stalled);
             let is_confirmed = stalled_at.is_some_and(|since| observed_at >= since + CONFIRMATION);
@@ -90,12 +92,13 @@ impl Liveness {
                 (is_stuck && is_confirmed) || (own.disk_low && group != GroupId::CATALOG)
             };
             if !trusted.contains(&self.node) {
-                let target = |_: &[NodeId], matched: &_| evacuation_target(matched, &trusted);
+                let target = |_: &Group, status: GroupStatus| evacuation_target(&status.matched, &trusted);
                 self.evacuate(|group| group != GroupId::CATALOG, target).await;
             } else if own.disk_low || is_confirmed {
-                self.evacuate(is_unfit, |voters, matched| balancer.healthy_target(voters, matched))
-                    .await;
+                let target = |_: &Group, status: GroupStatus| balancer.healthy_target(&status.voters, &status.matched);
+                self.evacuate(is_unfit, target).await;
             }
+            self.hand_over(&balancer, &successors & &trusted).await;
             if trusted.contains(&self.node) && !own.disk_low && own.health.disk_error.is_empty() {
                 self.return_leaderships(&mut balancer, &trusted).await;
             }
@@ -151,13 +154,13 @@ impl Liveness {
         }
     }
 
-    /// Transfers the leadership of each chosen group for which `target` names a voter, given the voters and their match
-    /// indexes. The transfers run concurrently, because clients leave the region if a tablet rejects writes for a few
-    /// seconds.
+    /// Transfers the leadership of each chosen group for which `target` names a voter, given a status that has the
+    /// match indexes of the candidates. The transfers run concurrently, because clients leave the region if a tablet
+    /// rejects writes for a few seconds.
     async fn evacuate(
         &self,
         is_chosen: impl Fn(GroupId) -> bool,
-        target: impl Fn(&[NodeId], &BTreeMap<NodeId, u64>) -> Option<NodeId>,
+        target: impl Fn(&Group, GroupStatus) -> Option<NodeId>,
     ) {
         let (tablets, observed) = (self.tablets.all(), self.region.get());
         let groups = tablets
@@ -172,7 +175,7 @@ impl Liveness {
             status
                 .matched
                 .retain(|node, _| status.voters.contains(node) && !observed.is_damaged(*node, id));
-            let to = target(&status.voters, &status.matched)?;
+            let to = target(group, status)?;
             Some(async move {
                 if let Err(error) = group.transfer_leader(to).await {
                     warn!(group = %group.id(), %to, %error, "leader transfer failed");
@@ -182,14 +185,31 @@ impl Liveness {
         join_all(transfers.collect::<Vec<_>>()).await;
     }
 
+    /// Transfers all leaderships to `successors`. This node still commits, so it waits for a replica that could serve
+    /// at once: a transfer that fails in every round would stop the tablet.
+    async fn hand_over(&self, balancer: &LeaderBalancer, successors: BTreeSet<NodeId>) {
+        if successors.is_empty() {
+            return;
+        }
+        let target = |group: &Group, mut status: GroupStatus| {
+            let members = group.members()?;
+            status
+                .matched
+                .retain(|node, _| successors.contains(node) && members.may_lead(*node));
+            balancer.healthy_target(&status.voters, &status.matched)
+        };
+        self.evacuate(|_| true, target).await;
+    }
+
     /// Transfers a few leaderships to their preferred replicas.
     async fn return_leaderships(&self, balancer: &mut LeaderBalancer, trusted: &BTreeSet<NodeId>) {
         let (view, observed, tablets) = (self.catalog.view(), self.region.get(), self.tablets.all());
-        let began_ms = self.monotonic_ms();
+        let (began_ms, mut candidates) = (self.monotonic_ms(), trusted.clone());
+        candidates.retain(|node| ships_as_well(&observed, *node, self.node));
         let transfers = tablets.iter().filter_map(|tablet| {
             let (id, group) = (tablet.descriptor().tablet, tablet.group());
             let to = *view.tablets.get(&id)?.target().first().filter(|to| **to != self.node)?;
-            let is_fit = balancer.is_eligible(to, trusted, began_ms) && observed.is_intact(to, id);
+            let is_fit = balancer.is_eligible(to, &candidates, began_ms) && observed.is_intact(to, id);
             let members = is_fit.then(|| group.members())??;
             let transfer = async move {
                 match group.transfer_leader(to).await {

@@ -89,6 +89,12 @@ pub struct NodeHealth {
     pub lacks_space_for: Vec<GroupId>,
     /// Why it cannot reload its JWT keys; empty if it can.
     pub jwt_keys_error: String,
+    /// Its disk has been too slow to commit in time, and has not recovered yet.
+    pub disk_slow: bool,
+    /// The linked peer regions that have responded to it recently.
+    pub reached_peers: BTreeSet<String>,
+    /// Those that it has failed to reach while other nodes did, until it has recovered.
+    pub lost_peers: BTreeSet<String>,
 }
 
 /// One node as this node sees it.
@@ -155,6 +161,17 @@ impl Observations {
     /// True if the node responds and can use its disk.
     pub fn is_working(&self, node: NodeId) -> bool {
         self.pong(node).is_some_and(|pong| pong.health.disk_error.is_empty())
+    }
+
+    /// True if the node responds and reports a slow disk.
+    pub(crate) fn is_slow(&self, node: NodeId) -> bool {
+        self.pong(node).is_some_and(|pong| pong.health.disk_slow)
+    }
+
+    /// The responses of all nodes but `own`.
+    pub(crate) fn others(&self, own: NodeId) -> impl Iterator<Item = (NodeId, &Pong)> {
+        let others = self.nodes.iter().filter(move |(node, _)| **node != own);
+        others.filter_map(|(node, seen)| Some((*node, seen.pong.as_deref()?)))
     }
 
     /// True if `node` did not respond to the latest ping, but `other` did and reaches it.

@@ -41,11 +41,11 @@ groups:
           runbook_url: docs/operations/monitoring.md#problems
 
       - alert: TidemarkNodeFailed
-        expr: max by (cluster, region, kind) (tidemark_cluster_problems{kind=~"NODE_FAILED|REPLICA_FAILED"}) > 0
+        expr: max by (cluster, region, kind) (tidemark_cluster_problems{kind=~"NODE_(FAILED|SLOW)|REPLICA_FAILED"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "A Raft log or a replica in {{ $labels.region }} has failed."
+          summary: "A disk or a replica in {{ $labels.region }} has failed, or is too slow to commit in time."
           runbook_url: docs/runbooks/disk-failed.md#a-disk-hangs-or-fails
 
       # The minimum, because an isolated node sees no leaders although the others have them.

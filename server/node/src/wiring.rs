@@ -136,6 +136,7 @@ fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStat
         host: layers.host.clone(),
         catalog: layers.catalog.clone(),
         clock: shared.clock.clone(),
+        clock_verdict: shared.clock_verdict.clone(),
     };
     tasks.spawn("watchdog", watchdog.run(stop()));
     tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));

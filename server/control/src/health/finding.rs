@@ -47,7 +47,9 @@ kinds! {
     NodeDown = "NODE_DOWN",
     /// A node's disk has failed, or makes no progress.
     NodeFailed = "NODE_FAILED",
-    /// A node cannot reach others that are running.
+    /// A node's disk is too slow to commit in time.
+    NodeSlow = "NODE_SLOW",
+    /// A node cannot reach others that are running, or a peer region that they reach.
     NodePartitioned = "NODE_PARTITIONED",
     /// A replica's files are damaged.
     ReplicaDamaged = "REPLICA_DAMAGED",

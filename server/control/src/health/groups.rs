@@ -83,6 +83,19 @@ impl GroupHealth {
         self.is_majority_without(|_, fault| !fault.can_vote())
     }
 
+    /// True if a voter's disk is slow, and the other voters that acknowledge entries are no majority.
+    pub(super) fn waits_for_slow_disk(&self, observed: &Observations) -> bool {
+        let is_absent = |node: NodeId| {
+            self.fault(node)
+                .is_some_and(|fault| !fault.can_vote() || fault == Fault::Partitioned)
+        };
+        let timely = self
+            .voters
+            .iter()
+            .filter(|node| !observed.is_slow(**node) && !is_absent(**node));
+        self.voters.iter().any(|node| observed.is_slow(*node)) && timely.count() <= self.voters.len() / 2
+    }
+
     /// True if it would have a quorum if the replica on `node` were healthy.
     pub(super) fn has_quorum_with(&self, node: NodeId) -> bool {
         self.is_majority_without(|faulty, fault| faulty != node && !fault.can_vote())

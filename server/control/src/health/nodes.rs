@@ -1,7 +1,7 @@
 //! Checks each node: whether it responds, its disk, clock and network, and whether its replicas can leave it.
 
 use super::finding::{Finding, Kind, list, name_tablets};
-use super::{Groups, Inputs};
+use super::{GroupHealth, Groups, Inputs};
 use crate::planner::Space;
 use crate::region::Pong;
 use tidemark_base::limits::MAX_SKEW_MS;
@@ -18,6 +18,9 @@ pub(super) fn check(inputs: &Inputs<'_>, groups: &Groups) -> Vec<Finding> {
             Some(pong) => findings.extend(check_running(inputs, node, pong)),
             None if super::certificates::is_locked_out(inputs, node.id) => {}
             None => findings.push(silent(inputs, groups, node)),
+        }
+        if inputs.observed.is_slow(node.id) {
+            findings.push(slow(inputs, groups, node.id));
         }
         if !node.is_active() {
             findings.extend(leaving(inputs, node));
@@ -73,6 +76,15 @@ fn check_running(inputs: &Inputs<'_>, node: &NodeRecord, pong: &Pong) -> Vec<Fin
         let action = "if this persists, check the network between their addresses: tidemark cluster status";
         report(Kind::NodePartitioned, message, action);
     }
+    for peer in &health.lost_peers {
+        let message = format!(
+            "{id} has failed to reach {peer} while other nodes did; it leaves its leaderships to those until {peer} \
+             has responded to it for half a minute"
+        );
+        let action =
+            format!("check the routes and firewall rules from {id} to the addresses of {peer}: tidemark peer list");
+        report(Kind::NodePartitioned, message, &action);
+    }
     if pong.disk_low {
         let (free, backlog) = (pong.disk_free_bytes, &health.disk_backlog);
         let message = format!("{id} rejects writes: only {free} bytes of its disk are free{backlog}");
@@ -109,6 +121,34 @@ fn check_running(inputs: &Inputs<'_>, node: &NodeRecord, pong: &Pong) -> Vec<Fin
         report(Kind::ClockOffset, message, synchronize);
     }
     findings
+}
+
+fn slow(inputs: &Inputs<'_>, groups: &Groups, id: NodeId) -> Finding {
+    let is_delayed = |group: &GroupHealth| group.voters.contains(&id) && group.waits_for_slow_disk(inputs.observed);
+    let tablets = groups.tablets.iter().filter(|(_, group)| is_delayed(group));
+    let delayed: Vec<TabletId> = tablets.map(|(tablet, _)| *tablet).collect();
+    let check = "check the latency and the throughput limits of its disk";
+    let (outlook, action) = if delayed.is_empty() {
+        let action = format!(
+            "{check}. To replace it, add a node in its zone; then: {}",
+            decommission(id)
+        );
+        (
+            "it leaves its leaderships to healthy nodes until it has recovered".to_owned(),
+            action,
+        )
+    } else {
+        // A replacement would have to copy from slow disks, and may get the same storage.
+        let action = format!("{check}, or reduce the load. For a table with a standby, see: tidemark dr status");
+        (
+            format!("writes to {} wait for a slow disk", name_tablets(&delayed)),
+            action,
+        )
+    };
+    let message = format!("{id} cannot commit in time, because its disk's syncs take over a second; {outlook}");
+    Finding::new(Kind::NodeSlow, id, message)
+        .action(action)
+        .tablets(delayed)
 }
 
 fn silent(inputs: &Inputs<'_>, groups: &Groups, node: &NodeRecord) -> Finding {

@@ -5,7 +5,7 @@ use crate::region::Observations;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{NodeId, TableId};
-use tidemark_catalog::CatalogView;
+use tidemark_catalog::{CatalogView, Impairment};
 
 pub(super) fn check(view: &CatalogView) -> Option<Finding> {
     let here = (view.region, &view.region_name[..]);
@@ -22,13 +22,13 @@ pub(super) fn check(view: &CatalogView) -> Option<Finding> {
     Some(Finding::new(Kind::LinkUnprotected, "witness", message).action("tidemark dr status"))
 }
 
-/// The tables with a witness of which some tablet cannot take writes, and why. An election, a move or the loss of a
-/// minority is no reason, and neither is a lack of observations.
+/// The tables with a witness of which some tablet cannot take writes, or not in time. An election, a move, or a lost or
+/// slow minority is no reason, and neither is a lack of observations.
 pub fn unwritable_tables(
     view: &CatalogView,
     observed: &Observations,
     observed_ago: Duration,
-) -> BTreeMap<TableId, String> {
+) -> BTreeMap<TableId, Impairment> {
     let mut tables = view
         .tables
         .values()
@@ -38,6 +38,17 @@ pub fn unwritable_tables(
         return BTreeMap::new();
     }
     let groups = Groups::of(view, observed);
+    let verdicts = tables.filter_map(|table| Some((table.id, impairment(view, observed, &groups, table.id)?)));
+    verdicts.collect()
+}
+
+/// The worst state of the table's tablets.
+pub(super) fn impairment(
+    view: &CatalogView,
+    observed: &Observations,
+    groups: &Groups,
+    table: TableId,
+) -> Option<Impairment> {
     let may_write = |node: &NodeId| {
         observed
             .pong(*node)
@@ -51,11 +62,18 @@ pub fn unwritable_tables(
                 .then_some("has a tablet whose nodes all have a full disk or a wrong clock")
         }
     };
-    let verdicts = tables.filter_map(|table| {
-        let problem = view
-            .tablets_of(table.id)
-            .find_map(|tablet| problem(groups.tablets.get(&tablet.id)?))?;
-        Some((table.id, format!("{} {problem}", view.region_name)))
-    });
-    verdicts.collect()
+    let region = &view.region_name;
+    let tablets = || {
+        view.tablets_of(table)
+            .filter_map(|tablet| groups.tablets.get(&tablet.id))
+    };
+    if let Some(problem) = tablets().find_map(problem) {
+        return Some(Impairment::Down(format!("{region} {problem}")));
+    }
+    let is_slow = tablets().any(|group| group.waits_for_slow_disk(observed));
+    is_slow.then(|| {
+        Impairment::Slow(format!(
+            "{region} has a tablet whose disks are too slow to commit in time"
+        ))
+    })
 }

@@ -2,6 +2,8 @@
 
 #[path = "gauges_tests.rs"]
 mod gauges;
+#[path = "progress_tests.rs"]
+mod progress;
 
 use super::alerts::{Alert, Alerts};
 use super::*;

@@ -251,6 +251,9 @@ impl NodeStatus {
             tls_errors: tls.errors,
             stopping: self.stopping.load(Ordering::Relaxed),
             disk_error: self.log_error().or(verdict.disk_error).unwrap_or_default(),
+            disk_slow: verdict.disk_slow,
+            reached_peers: verdict.reached_peers,
+            lost_peers: verdict.lost_peers,
             disk_spare_bytes: self.disk.free_bytes().saturating_sub(self.disk.resume_bytes()),
             lacks_space_for: self.host.lacks_space_for(self.disk.free_bytes()),
             jwt_keys_error: self.access.jwt_keys_error().unwrap_or_default(),
@@ -282,10 +285,13 @@ impl NodeStatus {
             parts.push("stopping".into());
         }
         let verdict = self.verdict.borrow().clone();
+        let slow = verdict
+            .disk_slow
+            .then(|| "its disk is too slow to commit in time".to_owned());
         let probation = verdict
             .is_on_probation
             .then(|| "its disk has stalled recently".to_owned());
-        parts.extend(self.log_error().or(verdict.disk_error).or(probation));
+        parts.extend(self.log_error().or(verdict.disk_error).or(slow).or(probation));
         parts.extend(verdict.stalled.iter().map(|(group, why)| format!("{group}: {why}")));
         if self.log.stalled_no_space() {
             parts.push("the Raft log is waiting for disk space".into());

@@ -1,12 +1,14 @@
-//! Collects the inputs of [`tidemark_control::watchdog`]: the progress of the Raft log, reads, apply and a disk probe.
+//! Collects the inputs of [`tidemark_control::watchdog`]: the progress of the Raft log, reads, apply and a disk probe,
+//! and which peer regions respond.
 
 use crate::health::probe::Probe;
 use crate::health::status::NodeStatus;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, Host};
-use tidemark_control::watchdog::{Activity, INTERVAL, Inputs, Watchdog, others_work};
-use tidemark_runtime::{CancellationToken, SharedClock, disk_calls, next_tick};
+use tidemark_control::watchdog::{Activity, INTERVAL, Inputs, Watchdog, others_work, reach_of_peers};
+use tidemark_runtime::{CancellationToken, ClockVerdict, SharedClock, disk_calls, next_tick};
 use tracing::{error, info};
 
 /// The watchdog's loop and its dependencies.
@@ -17,6 +19,8 @@ pub(crate) struct Monitor {
     pub(crate) host: Host,
     pub(crate) catalog: Catalog,
     pub(crate) clock: SharedClock,
+    /// It has a recent reading of each peer that this node reaches.
+    pub(crate) clock_verdict: Arc<ClockVerdict>,
 }
 
 impl Monitor {
@@ -57,12 +61,15 @@ impl Monitor {
             .chain(reads.map(|read| (Activity::Read(read), Some(0))))
             .filter_map(|(activity, progress)| Some((activity, progress?)));
         let probe_error = self.probe.count_round();
+        let (observed, own) = (self.status.region().get(), self.status.settings().node);
+        let reached: BTreeSet<String> = self.clock_verdict.peers().into_keys().collect();
         Inputs {
             pending: pending.collect(),
             probe_error,
             log_error: self.log.poisoned(),
             catalog_error: self.catalog.group().fault(),
-            others_work: others_work(&self.status.region().get(), self.status.settings().node),
+            others_work: others_work(&observed, own),
+            peers: reach_of_peers(&self.catalog.view(), &observed, own, &reached),
         }
     }
 }

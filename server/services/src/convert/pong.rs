@@ -46,6 +46,9 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         disk_spare_bytes: health.disk_spare_bytes,
         lacks_space_for: health.lacks_space_for.iter().map(|group| group.0).collect(),
         jwt_keys_error: health.jwt_keys_error,
+        disk_slow: health.disk_slow,
+        reached_peers: health.reached_peers.into_iter().collect(),
+        lost_peers: health.lost_peers.into_iter().collect(),
         tls_errors: tls_errors
             .map(|(node, error)| wire::TlsError { node: node.0, error })
             .collect(),
@@ -71,6 +74,9 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
         disk_spare_bytes: health.disk_spare_bytes,
         lacks_space_for: health.lacks_space_for.into_iter().map(GroupId).collect(),
         jwt_keys_error: health.jwt_keys_error,
+        disk_slow: health.disk_slow,
+        reached_peers: health.reached_peers.into_iter().collect(),
+        lost_peers: health.lost_peers.into_iter().collect(),
         tls_errors: tls_errors.map(|one| (NodeId(one.node), one.error)).collect(),
     }
 }

@@ -1,5 +1,6 @@
 //! Measures the clocks of peer regions (R8). The readings confirm or contradict a step of the local clock, and give the
-//! offset that status, logs and metrics show. The responses also keep the peers' addresses current.
+//! offset that status, logs and metrics show. The responses also keep the peers' addresses current, and tell the
+//! watchdog which peers this node reaches.
 
 use crate::context::ServiceContext;
 use crate::region::addresses::{AddressTracker, Advertised};

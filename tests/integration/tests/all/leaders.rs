@@ -1,11 +1,14 @@
-//! Losing a leader to `kill -9`, and to a graceful stop that transfers leadership first.
+//! Losing a leader to `kill -9`, to a blocked port, and to a graceful stop that transfers leadership first.
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_harness::ready::http_get;
-use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_test};
+use tidemark_client::Timestamp;
+use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_harness::{World, WorldOptions};
+use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
+use tidemark_integration::proxy::Proxy;
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,6 +97,44 @@ async fn an_unresponsive_node_of_four_does_not_stop_writes() {
     .await;
 }
 
+/// Its heartbeats still arrive, so the followers hold no election.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_accepts_no_connections_hands_over() {
+    run_test(async {
+        let mut world = World::prepare(WorldOptions::one(3))?;
+        let mut proxies = Vec::new();
+        for address in world.regions[0].addresses() {
+            proxies.push(Proxy::start(&address, u32::MAX).await?);
+        }
+        let seeds: Vec<(u64, String)> = (1..).zip(proxies.iter().map(Proxy::address)).collect();
+        for (node, proxy) in world.regions[0].nodes.iter_mut().zip(&proxies) {
+            let mut spec = node.spec().clone();
+            spec.seeds.clone_from(&seeds);
+            node.reconfigure(spec)?;
+            node.add_environment([("TIDEMARK_LISTEN__ADVERTISE".to_owned(), proxy.address())]);
+        }
+        let cluster = TestCluster::start_prepared(world).await?;
+        cluster.create(&[]).await?;
+        cluster.wait_preferred_leaders().await?;
+        let leader = cluster.leader_of(0, b"k").await?;
+        let blocked = usize::try_from(leader)? - 1;
+        proxies[blocked].set_cut(true);
+
+        let other = &cluster.world.regions[0].nodes[(blocked + 1) % 3].spec().admin;
+        wait_for("another node to lead", TIMEOUT, || async {
+            let page: serde_json::Value = serde_json::from_str(&http_get(other, "/status").await?.1)?;
+            Ok(page["tablets"][0]["leader"].as_u64().filter(|next| *next != leader))
+        })
+        .await?;
+        wait_for("a write", TIMEOUT, || async {
+            cluster.table(0).put("k", FAMILY, "q", Timestamp::now(), "7").await?;
+            Ok(Some(()))
+        })
+        .await
+    })
+    .await;
+}
+
 /// The Raft group and current term of the only tablet, from a node's status page.
 async fn group_and_term(cluster: &TestCluster, node: u64) -> Result<(GroupId, u64)> {
     let spec = cluster.world.regions[0].nodes[usize::try_from(node)? - 1].spec();
@@ -104,7 +145,7 @@ async fn group_and_term(cluster: &TestCluster, node: u64) -> Result<(GroupId, u6
 
 /// Waits until another node leads the tablet.
 async fn wait_for_another(cluster: &TestCluster, leader: u64) -> Result<u64> {
-    tidemark_harness::ready::wait_for("another leader", TIMEOUT, || async {
+    wait_for("another leader", TIMEOUT, || async {
         let next = cluster.leader_of(0, b"k0").await?;
         Ok((next != leader).then_some(next))
     })
