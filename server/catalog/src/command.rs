@@ -91,6 +91,9 @@ pub enum LinkChange {
         /// See [`crate::LinkRecord::link`].
         link: u64,
     },
+    /// Records that rows of the peer are about to be discarded from quarantine: this region is incomplete until a
+    /// resync, and the link stays. Fails during a sync round.
+    MarkDiscarded,
     /// Sets [`crate::TableRecord::unchecked_writes`].
     SetUncheckedWrites(bool),
     /// Sets [`crate::LinkRecord::backlog_budget`].

@@ -7,6 +7,7 @@
 //! a round brings rows to a copy that has its own    Merging     ends with the round or the link
 //! a round fills an empty or damaged copy            Partial
 //! the peer has given up the link                    Missed
+//! an operator discards quarantined rows             Missed
 //! the region's disks were rolled back               RolledBack  Partial once the resync starts
 //! a link ends while others remain                   Departed    ends with the last link
 //! a failover                                        Accepted    ends with the link
@@ -26,7 +27,7 @@ pub enum Gap {
     Departed,
     /// Its rows are being copied here, beside this region's own.
     Merging,
-    /// Its feed has lost writes before they arrived.
+    /// Its feed has lost writes before they arrived, or they were discarded here.
     Missed,
     /// It has data that this region never had or has lost, and the copy has not ended.
     Partial,

@@ -28,6 +28,9 @@ const RESPONSE_GRACE: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The most calls that one node has waiting at tablets. They share connections with replication itself.
 const CALLS_MAX: usize = 1 << 14;
+/// How long before its receipt a write may have been committed. A retry is answered from its request ID for ten
+/// minutes, a request takes up to 30 s, and clocks differ by up to 10 s.
+const COMMIT_AGE_MS_MAX: u64 = 11 * 60_000;
 
 /// Acknowledged writes of this region.
 #[derive(Clone, Debug)]
@@ -42,6 +45,8 @@ pub struct Receipt {
     pub link: u64,
     /// When the first of the writes had completed.
     pub issued_ms: u64,
+    /// It also stands for writes of any age before that, so it is not confirmed while a peer lacks discarded rows.
+    pub covers_earlier: bool,
     /// Row ranges that cover the writes.
     pub ranges: Vec<RowRange>,
 }
@@ -54,6 +59,15 @@ impl Receipt {
             .into_iter()
             .flat_map(|table| table.links.values());
         links.map(|link| link.token).max().unwrap_or(0)
+    }
+
+    /// None of the writes was committed before this time.
+    fn oldest_ms(&self) -> u64 {
+        if self.covers_earlier {
+            0
+        } else {
+            self.issued_ms.saturating_sub(COMMIT_AGE_MS_MAX)
+        }
     }
 }
 
@@ -99,7 +113,7 @@ pub(crate) async fn serve(tablet: &Tablet, request: WaitRequest) -> Result<WaitR
     }
     let timeout = Duration::from_millis(request.timeout_ms).min(PEER_WAIT_MAX);
     let unconfirmed = tablet
-        .wait_for_peers(request.epoch, request.owner_epoch, timeout)
+        .wait_for_peers(request.epoch, request.owner_epoch, request.oldest_ms, timeout)
         .await?;
     let (peer, cause): (Option<RegionId>, &str) = match unconfirmed {
         None => (None, ""),
@@ -114,6 +128,10 @@ pub(crate) async fn serve(tablet: &Tablet, request: WaitRequest) -> Result<WaitR
         ),
         Some(Unconfirmed::Copying(peer)) => (Some(peer), "is still receiving its initial copy"),
         Some(Unconfirmed::Quarantined(peer)) => (Some(peer), "has rows of the tablet in quarantine"),
+        Some(Unconfirmed::Discarded(peer)) => (
+            Some(peer),
+            "has discarded quarantined rows of the tablet, and needs a resync from this region",
+        ),
         Some(Unconfirmed::Behind(peer)) => (Some(peer), "has not acknowledged the write yet"),
     };
     Ok(WaitResponse {
@@ -200,6 +218,7 @@ impl PeerWaiter {
                 timeout_ms: millis(remaining()),
                 owner_epoch: receipt.owner_epoch,
                 uptime_min_ms: if has_restarted { age_ms } else { 0 },
+                oldest_ms: receipt.oldest_ms(),
             });
             WaitResponse::from_reply(self.tablets.call(tablet, call).await?)
         };

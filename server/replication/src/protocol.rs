@@ -189,6 +189,8 @@ pub struct Shipped {
     pub late_below: u32,
     /// The epoch of the target's latest failover in either mode, or 0.
     pub promoted: u32,
+    /// The target has discarded rows that were committed through this time, and has not been resynced since.
+    pub discarded_ms: Option<u64>,
 }
 
 /// RPCs to a peer region. Any call may fail, and every call is safe to retry.

@@ -195,6 +195,7 @@ fn replication_messages() {
         duplicate: true,
         late_below: 11,
         promoted: 12,
+        discarded_ms: None,
     };
     corpus::holds(&[
         example("feed-entry", "write-with-offsets", written.encode()),

@@ -363,6 +363,7 @@ fn link_changes_have_their_names() {
         ),
         (LinkChange::SetBacklogBudget(Some(9)), r#"{"set_backlog_budget":9}"#),
         (LinkChange::SetCopyRate(None), r#"{"set_copy_rate":null}"#),
+        (LinkChange::MarkDiscarded, r#""mark_discarded""#),
         (LinkChange::Pause, r#""pause""#),
         (LinkChange::Resume, r#""resume""#),
         (LinkChange::Remove, r#""remove""#),

@@ -47,6 +47,10 @@ pub(crate) fn apply(
         },
         LinkChange::Expire { link } => expire(record, peer, link, false),
         LinkChange::MarkIncomplete { link } => expire(record, peer, link, true),
+        LinkChange::MarkDiscarded => {
+            link?;
+            mark_discarded(record, peer)?
+        }
         LinkChange::SetUncheckedWrites(value) => replace(&mut record.unchecked_writes, value) != value,
         LinkChange::SetBacklogBudget(bytes) => replace(&mut link?.backlog_budget, bytes) != bytes,
         LinkChange::SetCopyRate(rate) => replace(&mut link?.copy_rate, rate) != rate,
@@ -54,6 +58,20 @@ pub(crate) fn apply(
     };
     let output = CommandOutput::Done;
     Ok(Outcome { changed, output })
+}
+
+/// INV-88: the end of a running round would clear the gap, although its copy lacks the rows written since it began.
+fn mark_discarded(table: &mut TableRecord, peer: &str) -> Result<bool> {
+    if table.unfinished_round().is_none() {
+        return Ok(table.raise_gap(peer, Gap::Missed));
+    }
+    let name = &table.name;
+    let message = "quarantined rows cannot be discarded while the table is being copied";
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotReady, message)
+        .object(format!("table {name}"))
+        .action(format!(
+            "retry when the copy has ended: tidemark replication status {name}"
+        )))
 }
 
 /// Removes the link. What the copy lacks stays recorded, unless nobody expects it here any more (INV-88).

@@ -29,6 +29,8 @@ const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TARGET_TIMEOUT: Duration = Duration::from_secs(8);
 /// The catalog's leader joins a switchover that has been catching up for this long, in case its driver has died.
 const RESUME_DELAY: Duration = Duration::from_millis(500);
+/// The target is checked again after a longer catch-up, which an operator may have ended by discarding its quarantine.
+const RECHECK_AFTER: Duration = Duration::from_secs(2);
 
 /// The result of a switchover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -231,14 +233,18 @@ impl Owners {
         let elapsed_ms = self.admin.clock.now_ms().saturating_sub(running.started_ms);
         let left = Duration::from_millis(running.timeout_ms.saturating_sub(elapsed_ms));
         let caught_up = async {
-            if self
+            let started = self.admin.clock.monotonic();
+            if !self
                 .await_shipped(id, link_with(table, to)?.peer, revision, left)
                 .await?
             {
-                Ok(())
-            } else {
-                Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms)))
+                return Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms)));
             }
+            let waited = self.admin.clock.monotonic().saturating_sub(started);
+            if waited < RECHECK_AFTER {
+                return Ok(());
+            }
+            Box::pin(self.check_target(table, to, ours.epoch, left.saturating_sub(waited))).await
         };
         // An idle table is caught up without a message, and must not be given to a region that has just died.
         let ready = try_join(caught_up, self.check_target(table, to, ours.epoch, left));

@@ -149,6 +149,7 @@ impl Receiver {
             // INV-82: from the tablets, because this node's catalog may be behind their schemas.
             late_below: outcomes.iter().map(|outcome| outcome.late_below).max().unwrap_or(0),
             promoted: outcomes.iter().map(|outcome| outcome.promoted).max().unwrap_or(0),
+            discarded_ms: outcomes.iter().filter_map(|outcome| outcome.discarded_ms).max(),
         })
     }
 

@@ -443,6 +443,7 @@ fn report_progress(deps: &StreamDeps, core: &StreamCore) {
         lag: Duration::from_millis(lag.lag(deps.clock.now_ms(), deps.clock.monotonic()).ms),
         copying: copying.unwrap_or(false),
         quarantined,
+        discarded_ms: core.discarded_ms(),
     };
     deps.tablet
         .report_progress(deps.peer_region, deps.link_number, progress);

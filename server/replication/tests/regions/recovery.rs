@@ -186,13 +186,13 @@ async fn a_failover_is_contested_until_the_old_home_has_shipped_its_writes() {
     let tablet = &east.tablets("t")[0];
     assert!(
         tablet
-            .wait_for_peers(0, old_epoch, LONG)
+            .wait_for_peers(0, old_epoch, 0, LONG)
             .await
             .unwrap()
             .is_some_and(|why| why.is_permanent())
     );
     assert_eq!(
-        tablet.wait_for_peers(0, 0, LONG).await.unwrap(),
+        tablet.wait_for_peers(0, 0, 0, LONG).await.unwrap(),
         None,
         "a put is confirmed"
     );

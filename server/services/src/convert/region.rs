@@ -196,6 +196,7 @@ pub fn wire_shipped(shipped: Shipped) -> wire::ShipResponse {
         responded_at_ms: shipped.responded_at_ms,
         late_below: shipped.late_below,
         promoted: shipped.promoted,
+        discarded_ms: shipped.discarded_ms.unwrap_or(0),
     }
 }
 
@@ -210,6 +211,7 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
         responded_at_ms: response.responded_at_ms,
         late_below: response.late_below,
         promoted: response.promoted,
+        discarded_ms: (response.discarded_ms > 0).then_some(response.discarded_ms),
     }
 }
 
@@ -294,6 +296,7 @@ mod tests {
             responded_at_ms: 4,
             late_below: 5,
             promoted: 6,
+            discarded_ms: Some(7),
         };
         assert_eq!(shipped(wire_shipped(response.clone())), response);
     }

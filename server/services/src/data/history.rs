@@ -151,6 +151,7 @@ pub(super) async fn undo(
             owner_epoch: 0,
             link,
             issued_ms: context.clock.now_ms(),
+            covers_earlier: true,
             ranges: vec![rows],
         };
         let pending = context

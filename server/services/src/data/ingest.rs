@@ -120,6 +120,8 @@ pub struct Ingest {
     epoch: u32,
     /// What the peers must confirm, if the client waits for them.
     receipts: Option<Receipts>,
+    /// The time of the first receipt.
+    issued_ms: Option<u64>,
 }
 
 /// The ranges written, by region, table ID, epoch and link.
@@ -133,6 +135,7 @@ impl Ingest {
             table,
             epoch,
             receipts: None,
+            issued_ms: None,
         }
     }
 
@@ -190,6 +193,7 @@ impl Ingest {
         let response = writing.await.map_err(|_| deadline_exceeded(limit))?;
         let response = response.map_err(|failure| failure.error)?;
         if let Some((receipts, receipt)) = self.receipts.as_mut().zip(response.peer.and_then(|peer| peer.receipt)) {
+            self.issued_ms = self.issued_ms.or(Some(receipt.issued_ms));
             let ranges = receipts.entry((receipt.region, receipt.table_id, receipt.epoch, receipt.link));
             let written = receipt.ranges.into_iter().map(|range| (range.start, range.end));
             ranges.or_default().extend(written);
@@ -208,8 +212,7 @@ impl Ingest {
                 epoch,
                 owner_epoch: 0,
                 link,
-                // This node has run since the writes.
-                issued_ms: self.context.clock.now_ms(),
+                issued_ms: self.issued_ms.unwrap_or(0),
                 ranges: ranges
                     .into_iter()
                     .map(|(start, end)| v1::RowRange { start, end })

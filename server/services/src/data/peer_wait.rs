@@ -47,6 +47,7 @@ impl PeerWait {
             owner_epoch: 0,
             link: Receipt::link_of(&table.view, table.id),
             issued_ms: 0,
+            covers_earlier: false,
             ranges: ranges.collect(),
         };
         let timeout = Duration::from_millis(timeout_ms.into());
@@ -153,6 +154,7 @@ pub async fn wait_for_peer(
             owner_epoch: receipt.owner_epoch,
             link: receipt.link,
             issued_ms: receipt.issued_ms,
+            covers_earlier: false,
             ranges,
         },
         timeout: Duration::from_millis(request.timeout_ms.into()),

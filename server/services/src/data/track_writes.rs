@@ -121,6 +121,7 @@ impl Tracking<'_> {
             owner_epoch: 0,
             link: Receipt::link_of(&self.table.view, self.table.id),
             issued_ms: self.context.clock.now_ms(),
+            covers_earlier: true,
             ranges: vec![RowRange::all()],
         };
         let pending = self.context.replicator.wait_for_peers(&receipt, self.timeout).await;

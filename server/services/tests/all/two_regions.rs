@@ -1,7 +1,7 @@
 //! Replication between regions through their gRPC services: setup, shipping in both directions and quarantine.
 
 use crate::world::request::*;
-use crate::world::{DEADLINE, Node, World};
+use crate::world::{DEADLINE, Node, World, eventually};
 use std::sync::atomic::Ordering;
 use tidemark_base::{ErrorKind, NodeId, Reason, RegionId, TabletId};
 use tidemark_proto::v1;
@@ -301,6 +301,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
         options: None,
     };
     east.replication().enable_replication(link("t")).await.unwrap();
+    eventually("the copy has ended", || is_complete(west)).await;
     add_conflicting_families(east, west).await;
     let rows = vec![put("a", "late", "q", 1, "x"), put("z", "late", "q", 1, "y")];
     east.data().write(write("t", rows)).await.unwrap();
@@ -371,6 +372,100 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     tokio::time::timeout(DEADLINE, gone)
         .await
         .expect("the quarantine is empty");
+}
+
+/// INV-82, INV-88.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_discarded_write_is_not_confirmed_until_a_resync_has_restored_it() {
+    let east = World::start_region("east", RegionId(1), 1).await;
+    let west = World::start_region("west", RegionId(2), 1).await;
+    let (east, west) = (&east.nodes[0], &west.nodes[0]);
+    east.tables().create_table(create("t", &[])).await.unwrap();
+    add_peer(east, "west", 2, west).await;
+    add_peer(west, "east", 1, east).await;
+    let enable = v1::EnableReplicationRequest {
+        table: "t".into(),
+        peer: "west".into(),
+        options: None,
+    };
+    east.replication().enable_replication(enable).await.unwrap();
+    eventually("the copy has ended", || is_complete(east) && is_complete(west)).await;
+    add_conflicting_families(east, west).await;
+    let mut row = put("a", "m", "q", 1, "kept");
+    row.mutations.extend(put("a", "late", "q", 1, "x").mutations);
+    let request = v1::WriteRequest {
+        wait_for_peer_ms: Some(0),
+        ..write("t", vec![row])
+    };
+    let written = east.data().write(request).await.unwrap().into_inner();
+    let receipt = written.peer.unwrap().receipt.unwrap();
+
+    let held = async {
+        loop {
+            if let Some(entry) = quarantined(west).await.pop() {
+                return entry.id;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    let id = tokio::time::timeout(DEADLINE, held).await.expect("the row is held");
+    let discard = v1::ClearReviewRequest {
+        table: "t".into(),
+        kind: v1::ReviewKind::Quarantine.into(),
+        peer: "east".into(),
+        ids: vec![id],
+        accept_loss: true,
+        expected: 0,
+    };
+    west.review().clear_review(discard).await.unwrap();
+    assert!(!is_complete(west));
+    wait_until(east, &receipt, |status| {
+        assert!(!status.confirmed);
+        status.cause.contains("discarded")
+    })
+    .await;
+
+    let drop_family = v1::AlterTableRequest {
+        name: "t".into(),
+        drop_families: vec!["late".into()],
+        ..v1::AlterTableRequest::default()
+    };
+    east.tables().alter_table(drop_family).await.unwrap();
+    let resync = v1::ResyncReplicationRequest {
+        table: "t".into(),
+        peer: "west".into(),
+        ..v1::ResyncReplicationRequest::default()
+    };
+    east.replication().resync_replication(resync).await.unwrap();
+    wait_until(east, &receipt, |status| status.confirmed).await;
+    assert_eq!(digest(west).await.rows, 1);
+    eventually("west is complete", || is_complete(west)).await;
+}
+
+fn is_complete(node: &Node) -> bool {
+    let view = node.context.catalog.view();
+    view.table("t")
+        .is_some_and(|table| table.unfinished_round().is_none() && table.gaps.is_empty())
+}
+
+/// Asks for the confirmation of a receipt until its status is accepted.
+async fn wait_until(node: &Node, receipt: &v1::WriteReceipt, accept: impl Fn(&v1::PeerStatus) -> bool) {
+    let request = v1::WaitForPeerRequest {
+        table: "t".into(),
+        receipt: Some(receipt.clone()),
+        timeout_ms: 300,
+    };
+    let asking = async {
+        loop {
+            let status = node.data().wait_for_peer(request.clone()).await.unwrap();
+            if accept(status.get_ref()) {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(DEADLINE, asking)
+        .await
+        .expect("the status changes");
 }
 
 /// Table IDs start at 1 in every region, so they cannot distinguish the intended peer from a third region.

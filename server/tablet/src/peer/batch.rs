@@ -108,6 +108,8 @@ pub struct RemoteOutcome {
     pub late_below: u32,
     /// The epoch of its region's latest failover, or 0.
     pub promoted: u32,
+    /// It has discarded rows that the origin had committed through this time, and no sync round has restored them.
+    pub discarded_ms: Option<u64>,
 }
 
 impl RemotePart {
@@ -292,6 +294,7 @@ impl RemoteOutcome {
             duplicate: self.duplicate,
             late_below: self.late_below,
             promoted: self.promoted,
+            discarded_ms: self.discarded_ms,
         };
         records::encode(&record).into()
     }
@@ -307,6 +310,7 @@ impl RemoteOutcome {
             duplicate: record.duplicate,
             late_below: record.late_below,
             promoted: record.promoted,
+            discarded_ms: record.discarded_ms,
         })
     }
 }
@@ -404,6 +408,7 @@ mod tests {
             duplicate: true,
             late_below: 11,
             promoted: 12,
+            discarded_ms: Some(13),
         };
         assert_eq!(RemoteOutcome::decode(&outcome.encode()).unwrap(), outcome);
     }

@@ -26,6 +26,8 @@ pub struct PeerProgress {
     pub copying: bool,
     /// The peer has rows of this stream in quarantine.
     pub quarantined: bool,
+    /// The exception to `confirmed_seq`: the peer has discarded writes that were committed through this time.
+    pub discarded_ms: Option<u64>,
 }
 
 /// Why a write is not known to be in every peer region.
@@ -41,6 +43,8 @@ pub enum Unconfirmed {
     Copying(RegionId),
     /// This peer has rows of the tablet in quarantine.
     Quarantined(RegionId),
+    /// This peer has discarded rows that may include the write, and has not been resynced since.
+    Discarded(RegionId),
     /// This peer has not acknowledged the write yet.
     Behind(RegionId),
 }
@@ -84,7 +88,7 @@ impl Progress {
         self.0.get(&(peer, schema.link(peer)?))
     }
 
-    /// Stores a report. Returns true if it can change the result of [`Progress::unconfirmed`].
+    /// Stores a report. Returns true if it can change whether a write is confirmed.
     pub(crate) fn report(
         &mut self,
         schema: &TableSchema,
@@ -98,6 +102,7 @@ impl Progress {
         let before = entry.report.replace((progress, now));
         before.is_none_or(|(before, _)| {
             (before.confirmed_seq, before.copying) != (progress.confirmed_seq, progress.copying)
+                || before.discarded_ms != progress.discarded_ms
         })
     }
 
@@ -150,6 +155,15 @@ impl Progress {
     pub(crate) fn superseded_by(&self, schema: &TableSchema, epoch: u32) -> Option<RegionId> {
         let is_ahead = |peer: &RegionId| self.get(schema, *peer).is_some_and(|link| link.late_below > epoch);
         schema.peers.iter().copied().find(is_ahead)
+    }
+
+    /// A peer that may have discarded a write that was committed at `oldest_ms` or later.
+    pub(crate) fn discarded_by(&self, schema: &TableSchema, oldest_ms: u64) -> Option<RegionId> {
+        let has_discarded = |peer: &RegionId| {
+            let report = self.get(schema, *peer).and_then(|link| link.report);
+            report.is_some_and(|(progress, _)| progress.discarded_ms >= Some(oldest_ms))
+        };
+        schema.peers.iter().copied().find(has_discarded)
     }
 
     /// Why the feed through `seq`, which ends with writes of `epoch`, is not confirmed; `None` if it is.
@@ -279,6 +293,21 @@ mod tests {
         progress.report(&schema, (NORTH, LINK), through(9), secs(0));
         assert_eq!(progress.unconfirmed(&schema, 9, 0), None);
         assert_eq!(progress.unconfirmed(&schema, 10, 0), Some(Unconfirmed::Behind(WEST)));
+    }
+
+    /// INV-82.
+    #[test]
+    fn a_discard_concerns_only_the_writes_through_its_time() {
+        let (schema, mut progress) = (linked(&[WEST]), Progress::default());
+        let discarded = PeerProgress {
+            discarded_ms: Some(500),
+            ..through(9)
+        };
+        progress.report(&schema, (WEST, LINK), discarded, secs(0));
+        let peers = [0, 500, 501].map(|oldest_ms| progress.discarded_by(&schema, oldest_ms));
+        assert_eq!(peers, [Some(WEST), Some(WEST), None]);
+        assert!(progress.report(&schema, (WEST, LINK), through(9), secs(0)));
+        assert_eq!(progress.discarded_by(&schema, 0), None);
     }
 
     /// INV-89.

@@ -318,6 +318,11 @@ impl Pins {
             .is_some_and(|pins| pins.by_seq.contains_key(&seq))
     }
 
+    /// The smallest hlc in the entry, if it exists.
+    pub(crate) fn pin_hlc(&self, stream: StreamId, seq: u64) -> Option<Hlc> {
+        Some(self.streams.get(&stream)?.by_seq.get(&seq)?.pin_hlc)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.streams.is_empty()
     }

@@ -153,6 +153,8 @@ pub(crate) struct PeerHistory {
     pub(crate) copied_hlc: Hlc,
     /// The first feed record that is meant for the peer. The copy covers earlier ones.
     pub(crate) feed_start: u64,
+    /// Rows that it had committed through this time were discarded from quarantine, and no round has restored them.
+    pub(crate) discarded_ms: Option<u64>,
 }
 
 pub(crate) fn salvage_key(number: u64) -> Vec<u8> {
@@ -224,6 +226,7 @@ impl SyncState {
             received: history.received.hlc().0,
             copied_hlc: history.copied_hlc.0,
             feed_start: history.feed_start,
+            discarded_ms: history.discarded_ms,
         };
         records::encode(&records::SyncState {
             sweep: self.sweep.map(|Sweep { id, horizon }| sync_state::Sweep {
@@ -258,6 +261,7 @@ impl SyncState {
                 received: Received::through(Hlc(peer.received)),
                 copied_hlc: Hlc(peer.copied_hlc),
                 feed_start: peer.feed_start,
+                discarded_ms: peer.discarded_ms,
             };
             peers.insert(region(id)?, history);
         }
@@ -288,6 +292,7 @@ mod tests {
             received: Received::Through(Hlc(5)),
             copied_hlc: Hlc(6),
             feed_start: 7,
+            discarded_ms: Some(12),
         };
         let copy = CopyProgress {
             cursor: "row".into(),

@@ -32,7 +32,9 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
         freeze(&mut sync, ctx, old, new);
     } else if new.sync.is_none() && sync.round.take().is_some() && sync.intact {
         for peer in &new.peers {
-            sync.peers.entry(*peer).or_default().common = Agreement::InStep;
+            let history = sync.peers.entry(*peer).or_default();
+            history.common = Agreement::InStep;
+            history.discarded_ms = None;
         }
     }
     for peer in new.peers.iter().filter(is_replaced) {

@@ -170,7 +170,7 @@ impl Tablet {
         page.map_err(|e| Error::internal(format!("listing the quarantine panicked: {e}")))?
     }
 
-    /// Discards the given quarantine entries from `region`. Leader only. The rows are permanently lost in this region,
+    /// Discards the given quarantine entries from `region`. Leader only. The rows are lost in this region,
     /// and the complete watermark no longer waits for them. Only an operator's request calls this.
     pub async fn discard_quarantine(&self, region: RegionId, entry_ids: &[(StreamId, u64)]) -> Result<Discarded> {
         if entry_ids.len() > discard::ENTRIES_MAX {

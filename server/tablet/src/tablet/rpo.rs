@@ -137,10 +137,18 @@ impl Tablet {
     /// A failover of an active-active table leaves the commit epoch alone. For its conditional writes, `owner_epoch` is
     /// the latest failover that they have certainly followed; it is 0 for all other writes.
     ///
+    /// The caller's writes were committed at `oldest_ms` or later, so a peer may have discarded older ones.
+    ///
     /// # Errors
     ///
     /// `NOT_LEADER`, `NO_QUORUM` or `TABLET_SPLIT`. Repeat the call at the next leader, or at both children.
-    pub async fn wait_for_peers(&self, epoch: u32, owner_epoch: u32, timeout: Duration) -> Result<Option<Unconfirmed>> {
+    pub async fn wait_for_peers(
+        &self,
+        epoch: u32,
+        owner_epoch: u32,
+        oldest_ms: u64,
+        timeout: Duration,
+    ) -> Result<Option<Unconfirmed>> {
         let shared = &self.inner.shared;
         let deadline = shared.clock.monotonic().saturating_add(timeout);
         // INV-82: a deposed leader may not have the write, and would confirm an earlier position.
@@ -166,7 +174,9 @@ impl Tablet {
             let schema = shared.schema().ok_or_else(error::schema_pending)?;
             let unconfirmed = match &*progress.borrow_and_update() {
                 all if owner_epoch != 0 && all.is_contested(&schema, owner_epoch) => Some(Unconfirmed::Contested),
-                all => all.unconfirmed(&schema, seq, epoch),
+                all => all
+                    .unconfirmed(&schema, seq, epoch)
+                    .or_else(|| all.discarded_by(&schema, oldest_ms).map(Unconfirmed::Discarded)),
             };
             let remaining = deadline.saturating_sub(shared.clock.monotonic());
             if unconfirmed.is_none_or(Unconfirmed::is_permanent) || remaining.is_zero() {

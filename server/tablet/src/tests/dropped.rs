@@ -211,3 +211,18 @@ fn discard_removes_one_entry_or_all_of_a_peer() {
     );
     assert_eq!(replica.value("z", "late").as_deref(), Some("3"));
 }
+
+/// INV-82.
+#[test]
+fn every_response_reports_a_discard_even_after_a_crash() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    let held = message(1, puts(&[("a", "late", "1")]));
+    assert_eq!(deliver_batch(&mut replica, &held).unwrap().discarded_ms, None);
+    replica.apply(discard::encode(REMOTE, &[(STREAM, 1)])).unwrap();
+    replica.crash();
+    for batch in [held, message(2, puts(&[("b", "f", "2")]))] {
+        let outcome = deliver_batch(&mut replica, &batch).unwrap();
+        assert_eq!(outcome.rows_quarantined_now, 0);
+        assert_eq!(outcome.discarded_ms, Some(remote_ts(1).hlc.ms() + 1));
+    }
+}

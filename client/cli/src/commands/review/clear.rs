@@ -118,7 +118,8 @@ async fn discard(command: Clear, context: &Context) -> Result<()> {
         };
         let done = admin.clear_review(request).await?;
         say(format_args!(
-            "discarded {} rows from {peer}; the digests of {table} may now differ between the two regions",
+            "discarded {} rows from {peer}; this region's copy of {table} is incomplete until you run in {peer}: \
+             tidemark replication resync {table} --peer THIS_REGION",
             done.rows
         ));
         total.entries += done.entries;

@@ -216,3 +216,29 @@ fn a_bookmark_ends_with_every_command_that_can_lose_a_write() {
         assert_eq!(bookmark.is_some(), is_kept, "{command:?}");
     }
 }
+
+#[test]
+fn a_standby_that_discards_rows_cannot_be_promoted_until_a_later_round_has_ended() {
+    let mut fixture = Fixture::ready();
+    let plan = RoundPlan {
+        ownership: Some(first(ActivePassive, WEST)),
+        ..with_west(MemberRole::Joining)
+    };
+    fixture.run(join("t", 1, plan)).unwrap();
+    let refused = fixture.run(link(LinkChange::MarkDiscarded)).unwrap_err();
+    assert_eq!(refused.reason(), Reason::LinkNotReady);
+    fixture.advance(1, [copy(true), RoundStep::Copied, RoundStep::Done]);
+
+    fixture.run(link(LinkChange::MarkDiscarded)).unwrap();
+    assert!(!fixture.copy_state().allows(CopyUse::Promote) && fixture.west().is_intact());
+    let remedy = fixture.table("t").remedy("east");
+    assert!(remedy.starts_with("run in region west: tidemark replication resync t"));
+
+    let mut plan = with_west(MemberRole::Joining);
+    plan.members[0].kept.insert("west".into(), fixture.west().token);
+    fixture.run(join("t", 2, plan)).unwrap();
+    fixture.advance(2, [copy(true), RoundStep::Copied]);
+    assert_eq!(fixture.copy_state(), Behind);
+    fixture.advance(2, [RoundStep::Done]);
+    assert_eq!(fixture.copy_state(), Complete);
+}

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
-    CatalogView, Command, FrozenTable, LinkChange, LinkRecord, PeerRecord, RoundStep, SharedRecord, SyncPhase,
+    CatalogView, Command, FrozenTable, Gap, LinkChange, LinkRecord, PeerRecord, RoundStep, SharedRecord, SyncPhase,
     SyncRecord, TableFamilies, TableRecord,
 };
 use tidemark_proto::replication::{JoinRequest, StatusRequest};
@@ -124,7 +124,23 @@ impl Driver {
         if let Some(warning) = departure_warning(table, &report.peer) {
             report.warn(&warning);
         }
+        if let Some(warning) = discard_warning(table, &view.region_name, &report.peer) {
+            report.warn(&warning);
+        }
     }
+}
+
+/// The advice for a region that has missed writes of `peer` although their link is intact.
+fn discard_warning(table: &TableRecord, here: &str, peer: &str) -> Option<String> {
+    let has_missed = table.gaps.get(peer) == Some(&Gap::Missed) && table.unfinished_round().is_none();
+    if !has_missed || !table.links.get(peer)?.is_intact() {
+        return None;
+    }
+    Some(format!(
+        "this region has discarded rows of {peer} (to restore them, run in region {peer}: tidemark replication resync \
+         {} --peer {here} --yes)",
+        table.name
+    ))
 }
 
 /// The advice for the live link with `peer` after a third region has left the table.

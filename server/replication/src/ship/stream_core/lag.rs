@@ -177,6 +177,21 @@ impl StreamCore {
         self.read_ms.max(earliest_ms(self.read_hlc)).max(self.linked_at_ms)
     }
 
+    /// The time through which the peer may have discarded acknowledged rows.
+    pub fn discarded_ms(&self) -> Option<u64> {
+        self.discarded_ms
+    }
+
+    /// INV-82: responses can be reordered, so only a message that was sent later can show that a resync has ended.
+    pub(super) fn update_discarded(&mut self, first_seq: u64, response: &Shipped) {
+        if response.discarded_ms.is_some() {
+            self.discarded_ms = self.discarded_ms.max(response.discarded_ms);
+            self.discarded_seq = self.last_seq;
+        } else if first_seq > self.discarded_seq {
+            self.discarded_ms = None;
+        }
+    }
+
     /// Updates the known state of the peer's quarantine from a response.
     ///
     /// Responses can be reordered. Each covers the records through its `applied_seq` and those of its own message. One

@@ -146,6 +146,10 @@ pub struct StreamCore {
     quarantine: PeerQuarantine,
     /// Records through this one may be quarantined. A response that covers them all replaces `quarantine`.
     quarantine_seq: u64,
+    /// See [`Shipped::discarded_ms`].
+    discarded_ms: Option<u64>,
+    /// The end of the feed when a response last had that.
+    discarded_seq: u64,
     /// When the last record was written that the peer acknowledged with an empty quarantine; 0 if unknown.
     complete_ms: u64,
     /// The peer's clock in its last response, and when that response arrived.
@@ -190,6 +194,8 @@ impl StreamCore {
             halted: None,
             quarantine: start.quarantine,
             quarantine_seq: if holds { acked } else { 0 },
+            discarded_ms: None,
+            discarded_seq: 0,
             complete_ms: 0,
             peer_clock: None,
             set_back: lag::SetBack::default(),
@@ -395,6 +401,7 @@ impl StreamCore {
         self.peer_clock = Some((response.responded_at_ms, now));
         self.grow_after_fast_response(first_seq, now);
         self.update_quarantine(first_seq, response);
+        self.update_discarded(first_seq, response);
         (self.cause, self.unlinked) = (None, false);
         let sent = self.window.message(first_seq);
         self.matched |= sent.is_some_and(|(message, _)| response.applied_seq <= message.ship.last_seq);

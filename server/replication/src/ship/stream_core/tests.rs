@@ -535,6 +535,26 @@ fn a_quarantine_of_unknown_age_makes_the_lag_unknown_and_not_zero() {
     assert_eq!(core.acknowledged_ms(), 0);
 }
 
+/// INV-82.
+#[test]
+fn a_delayed_response_does_not_hide_a_discard() {
+    let mut core = core(Some(0));
+    feed(&mut core, 2, 2, secs(0));
+    read(&mut core, 1, 1, secs(0));
+    read(&mut core, 2, 1, secs(0));
+    let discarded = Shipped {
+        discarded_ms: Some(NOW_MS),
+        ..applied(2)
+    };
+    core.on_response(2, &discarded, secs(0));
+    core.on_response(1, &applied(1), secs(0));
+    assert_eq!(core.discarded_ms(), Some(NOW_MS));
+    feed(&mut core, 3, 2, secs(1));
+    read(&mut core, 3, 0, secs(1));
+    core.on_response(3, &applied(3), secs(1));
+    assert_eq!(core.discarded_ms(), None);
+}
+
 /// INV-43: a new leader reads the peer's quarantine from the log.
 #[test]
 fn the_quarantine_state_survives_a_leader_change() {

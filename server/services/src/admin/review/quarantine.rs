@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! read     one tablet: the local replica, else the leader's, else any other
-//! discard  every tablet named by an entry ID, at its leader, one log entry each
+//! discard  the catalog marks the copy as incomplete; then
+//!          every tablet named by an entry ID, at its leader, one log entry each
 //! ```
 //! Discarding is not atomic across tablets. It is safe to retry: entries that are already gone are skipped.
 
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TabletId};
-use tidemark_catalog::CatalogView;
+use tidemark_catalog::{CatalogView, Command, LinkChange};
 use tidemark_proto::v1::{self, ReviewKind, review_entry::Content};
 use tidemark_tablet::{Discarded, QuarantineEntry, QuarantinePage, StreamId};
 
@@ -56,7 +57,7 @@ pub(super) async fn discard(
 ) -> std::result::Result<v1::ClearReviewResponse, Failure> {
     let (table, peer) = (&request.table, &request.peer);
     if !request.accept_loss {
-        let message = "discarded rows are permanently lost in this region: the peer does not resend them";
+        let message = "this region loses the discarded rows, and its copy is incomplete until a resync";
         return Err(
             Error::new(ErrorKind::FailedPrecondition, Reason::WouldLoseData, message)
                 .object(format!("table {table}"))
@@ -82,6 +83,13 @@ pub(super) async fn discard(
             .action("use the IDs from: tidemark review list TABLE --kind quarantine")
             .into());
     }
+    // INV-88: first, so that no failure leaves a copy that lacks the rows and counts as complete.
+    let mark = Command::SetLink {
+        table: table.clone(),
+        peer: peer.clone(),
+        change: LinkChange::MarkDiscarded,
+    };
+    context.catalog.execute(mark).await?;
     let mut total = Discarded::default();
     for (tablet, record_ids) in &named {
         let mut pending = vec![*tablet];

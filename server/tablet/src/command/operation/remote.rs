@@ -247,6 +247,7 @@ fn outcome(ctx: &ApplyContext<'_>, stream: StreamId, rows: u64, duplicate: bool)
         duplicate,
         late_below: writer.map_or(0, |writer| writer.late_below),
         promoted: writer.map_or(0, |writer| writer.promoted),
+        discarded_ms: state.sync.peer(stream.region).discarded_ms,
     };
     response::ok(&outcome.encode())
 }
