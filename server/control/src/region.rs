@@ -113,6 +113,8 @@ pub struct Observations {
     pub nodes: BTreeMap<NodeId, NodeObservation>,
     /// The tablets' sizes in earlier rounds, less 2 % for each round since.
     pub earlier_bytes: BTreeMap<TabletId, u64>,
+    /// The nodes whose disks are low, and for how long they have reported that in every round.
+    pub low_for: BTreeMap<NodeId, Duration>,
 }
 
 impl Observations {
@@ -199,8 +201,17 @@ impl Observations {
             .tablet_bytes()
             .into_iter()
             .map(|(tablet, bytes)| (tablet, bytes / 50 * 49));
+        let nodes: BTreeMap<NodeId, NodeObservation> = round.map(observe).collect();
+        let mut low_for = BTreeMap::new();
+        for (node, seen) in &nodes {
+            if seen.pong.as_ref().is_some_and(|pong| pong.disk_low) {
+                let before = self.low_for.get(node);
+                low_for.insert(*node, before.map_or(Duration::ZERO, |before| *before + elapsed));
+            }
+        }
         Observations {
-            nodes: round.map(observe).collect(),
+            nodes,
+            low_for,
             earlier_bytes: faded.filter(|(_, bytes)| *bytes > 0).collect(),
         }
     }
@@ -254,6 +265,21 @@ impl RegionState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_counts_as_low_since_it_last_had_space() {
+        let (node, second) = (NodeId(1), Duration::from_secs(1));
+        let mut observed = Observations::default();
+        let seconds = [true, true, false, true].map(|disk_low| {
+            let pong = Pong {
+                disk_low,
+                ..Pong::default()
+            };
+            observed = observed.next([(node, Some(pong))].into_iter(), second);
+            observed.low_for.get(&node).map(Duration::as_secs)
+        });
+        assert_eq!(seconds, [Some(0), Some(1), None, Some(0)]);
+    }
 
     /// Otherwise the tablet would count as empty, and move back to a full disk to even out the counts.
     #[test]

@@ -21,7 +21,7 @@ pub(super) fn spread_zones<K: Ord>(
 }
 
 /// Each pair of a replica and a place that has none.
-fn swaps<'a>(replicas: &'a [NodeId], places: &'a [NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> + 'a {
+pub(super) fn swaps<'a>(replicas: &'a [NodeId], places: &'a [NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> + 'a {
     let others = places.iter().filter(|node| !replicas.contains(node));
     others.flat_map(|to| replicas.iter().map(|from| (*from, *to)))
 }

@@ -4,7 +4,8 @@
 //! 1. liveness    record which nodes are down or dead; nothing else happens in a round that changes this
 //! 2. follow up   redirect stuck moves, finish reseeds, forget split parents, remove decommissioned nodes
 //! 3. repair      replace dead and draining replicas, grow to three, reseed damaged ones        (`repair`)
-//! 4. balance     only while every node responds and no repair is running                       (`balance`)
+//! 4. shed        move replicas off the nodes whose disks are full                              (`shed`)
+//! 5. balance     only while every node responds and neither of those has work                  (`balance`)
 //! ```
 //! A move never lowers the number of distinct zones of a tablet, and a node receives few replicas at a time, and only
 //! those that fit (`space`).
@@ -12,6 +13,7 @@
 mod balance;
 mod loads;
 mod repair;
+mod shed;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -76,7 +78,8 @@ pub fn plan(
     let mut round = Round::new(view, observed, settings);
     round.follow_up(catalog_voters);
     let is_repairing = round.repair();
-    if settings.rebalance && !is_repairing && round.is_stable() {
+    let is_shedding = round.shed();
+    if settings.rebalance && !is_repairing && !is_shedding && round.is_stable() {
         round.balance();
     }
     round.commands.truncate(COMMANDS_MAX);
@@ -102,7 +105,9 @@ pub fn catalog_voters(view: &CatalogView, observed: &Observations, voters: &[Nod
     let mut staying = voters.to_vec();
     staying.retain(|node| view.nodes.get(node).is_some_and(NodeRecord::is_active));
     let shrunk = (staying.len() < voters.len() && !staying.is_empty()).then_some(staying);
-    repaired.or(shrunk).or_else(spread).unwrap_or_else(|| voters.to_vec())
+    let shed = || shed::catalog_voters(view, observed, voters, &places);
+    let next = repaired.or(shrunk).or_else(shed).or_else(spread);
+    next.unwrap_or_else(|| voters.to_vec())
 }
 
 /// True if the node can receive a replica now.

@@ -109,7 +109,7 @@ impl Round<'_> {
     }
 
     /// True if a majority of `target` responds.
-    fn keeps_quorum(&self, tablet: &TabletRecord, target: &[NodeId]) -> bool {
+    pub(super) fn keeps_quorum(&self, tablet: &TabletRecord, target: &[NodeId]) -> bool {
         let responds = |node: &&NodeId| self.observed.pong(**node).is_some();
         let has_majority = |nodes: &[NodeId]| nodes.iter().filter(responds).count() > nodes.len() / 2;
         has_majority(target) && has_majority(&tablet.replicas)

@@ -98,12 +98,17 @@ impl<'a> Space<'a> {
         }
     }
 
-    fn size(&self, tablet: &TabletRecord) -> u64 {
+    pub(super) fn size(&self, tablet: &TabletRecord) -> u64 {
         self.sizes.get(&tablet.id).copied().unwrap_or(0)
     }
 
     fn disk(&self, node: NodeId) -> Disk {
         self.disks.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The size of the node's replicas.
+    pub(super) fn bytes(&self, node: NodeId) -> u64 {
+        self.disk(node).bytes
     }
 
     /// True if the node has the disk space and the memory for a replica of the tablet.

@@ -25,6 +25,8 @@ struct Region {
     /// The sizes of tablets and of disks. A disk that is not listed is large.
     sizes: BTreeMap<TabletId, u64>,
     disks: BTreeMap<NodeId, u64>,
+    /// The nodes that are below their reserve while their replicas take at least this many bytes.
+    low_from: BTreeMap<NodeId, u64>,
     /// The snapshots that did not fit.
     rejected: BTreeSet<(NodeId, TabletId)>,
 }
@@ -136,11 +138,18 @@ impl Region {
         for (node, tablet) in &self.damaged {
             pongs.get_mut(node).unwrap().damaged.push(*tablet);
         }
+        let mut low_for = BTreeMap::new();
         for (node, pong) in &mut pongs {
             let disk = self.disks.get(node).unwrap_or(&(1_000 * GB));
             pong.health.disk_spare_bytes = disk
                 .checked_sub(self.bytes_on(*node))
                 .expect("INV-103: the replicas fit");
+            if let Some(limit) = self.low_from.get(node) {
+                pong.disk_low = self.bytes_on(*node) >= *limit;
+                // The node resumes above its reserve, and counts only what is beyond that as spare.
+                pong.health.disk_spare_bytes = limit.saturating_sub(self.bytes_on(*node) + GB / 16);
+                low_for.extend(pong.disk_low.then_some((*node, MINUTE)));
+            }
             let rejected = self.rejected.iter().filter(|(by, _)| by == node);
             pong.health.lacks_space_for = rejected.map(|(_, tablet)| tablet.group()).collect();
         }
@@ -154,6 +163,7 @@ impl Region {
         let nodes = view.nodes.keys().map(observe).collect();
         Observations {
             nodes,
+            low_for,
             ..Observations::default()
         }
     }

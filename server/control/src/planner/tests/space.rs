@@ -40,7 +40,52 @@ fn a_node_gets_no_more_replicas_than_it_can_run() {
     assert_eq!(region.replicas(), [10, 12, 12, 2]);
 }
 
+#[test]
+fn full_nodes_pass_their_replicas_and_the_catalog_to_new_ones() {
+    let mut region = Region::of("abc", 1);
+    region.low_from = [1, 2, 3].map(|node| (NodeId(node), 0)).into();
+    assert!(!region.plan(), "there is no place");
+    region.join("abc");
+    region.settle();
+    assert_eq!((region.replicas(), region.moves), (vec![0, 0, 0, 1, 1, 1], 3));
+    assert_eq!(region.voters, [4, 5, 6].map(NodeId));
+}
+
+#[test]
+fn one_new_node_relieves_all_full_nodes_of_its_zone() {
+    let mut region = Region::of("aaa", 12);
+    region.set_sizes(&[1; 12]);
+    region.low_from = [1, 2, 3].map(|node| (NodeId(node), 12 * GB)).into();
+    region.join("a");
+    region.plan();
+    let loads = Loads::of(region.view());
+    let table = region.first_tablet().table;
+    assert!(
+        [1, 2, 3]
+            .iter()
+            .all(|node| loads.replicas.rank(table, NodeId(*node)).0 < 12)
+    );
+    region.settle();
+    assert!(region.observe().low_for.is_empty());
+}
+
 proptest! {
+    /// `settle` checks that the moves end.
+    #[test]
+    fn shedding_ends_with_no_replica_on_a_full_node(
+        sizes in prop::collection::vec(0..40_u64, 1..16),
+        limits in prop::collection::vec(0..200_u64, 3),
+    ) {
+        let mut region = Region::of("abc", sizes.len() as u8);
+        region.set_sizes(&sizes);
+        region.low_from = (1..).map(NodeId).zip(limits.iter().map(|size| size * GB)).collect();
+        region.join("abc");
+        region.settle();
+        for node in region.observe().low_for.keys() {
+            prop_assert_eq!(region.view().tablets_on(*node).count(), 0);
+        }
+    }
+
     /// `observe` checks that the replicas fit, and `settle` that the moves end.
     #[test]
     fn moves_fit_and_end(
