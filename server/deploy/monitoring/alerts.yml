@@ -521,5 +521,5 @@ groups:
           or (tidemark_kafka_offset_resets_total > 0 unless tidemark_kafka_offset_resets_total offset 30m)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has discarded an offset; its log says why."
+          summary: "{{ $labels.instance }} has discarded an offset, or uses one set by hand; its log says why."
           runbook_url: docs/guides/kafka.md#discarded-offsets

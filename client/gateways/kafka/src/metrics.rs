@@ -80,7 +80,11 @@ impl Metrics {
                 &self.dead_letters,
             ),
             ("rewinds", "Returns to the last commit", &self.rewinds),
-            ("offset_resets", "Offsets that were discarded", &self.offset_resets),
+            (
+                "offset_resets",
+                "Offsets discarded, or set by others",
+                &self.offset_resets,
+            ),
         ] {
             registry.register(name, help, counter.clone());
         }

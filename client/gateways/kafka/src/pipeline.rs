@@ -39,7 +39,7 @@ pub(crate) struct Pipeline {
     /// The families with their current types.
     families: watch::Receiver<Families>,
     until: Option<Until>,
-    /// Every assigned partition has been read up to `--until`.
+    /// Every assigned partition has been searched for messages before `--until`.
     has_read_all: bool,
     /// The consumer's positions when they were last recorded.
     positions: HashMap<Partition, Offset>,
@@ -81,15 +81,15 @@ impl Pipeline {
     /// Takes the next message. Blocks while too many are incomplete, for as long as a write or a dead letter may take.
     pub(crate) fn push(&mut self, message: &BorrowedMessage<'_>) -> Result<(), Failure> {
         let Some(until) = &mut self.until else {
-            return self.add(message.detach());
+            return self.add(message.detach(), Position::after(message));
         };
         let passed = until.pass(message.detach(), Timestamp::now().as_millisecond());
-        passed.into_iter().try_for_each(|message| self.add(message))
+        passed.into_iter().try_for_each(|(message, end)| self.add(message, end))
     }
 
-    fn add(&mut self, message: OwnedMessage) -> Result<(), Failure> {
+    fn add(&mut self, message: OwnedMessage, end: Position) -> Result<(), Failure> {
         let (chunk, offsets) = &mut self.open;
-        offsets.add(message.topic(), message.partition(), Position::after(&message));
+        offsets.add(message.topic(), message.partition(), end);
         let headers = message.headers().map_or(0, Headers::count);
         chunk.push(&mut self.reader, message, headers * HEADER_BYTES)?;
         if chunk.is_full() {
@@ -126,21 +126,13 @@ impl Pipeline {
         metrics.record_assignment(self.committer.written().map(|(partition, _)| partition));
         self.has_read_all = self.committer.written().next().is_some();
         for (partition, written) in self.committer.written() {
-            let is_end = |offset: i64| {
-                watermarks
-                    .get(partition)
-                    .is_some_and(|all| offset.max(all.start) >= all.end)
-            };
-            let read = self
-                .positions
-                .get(partition)
-                .and_then(|read| read.to_raw())
-                .unwrap_or(0);
-            let is_read = self
-                .until
-                .as_ref()
-                .is_some_and(|until| until.has_ended(partition) || is_end(read.max(written)));
-            if is_read || is_end(written) {
+            let all = watermarks.get(partition);
+            if let (Some(until), Some(all)) = (&mut self.until, all) {
+                let read = self.positions.get(partition).and_then(|read| read.to_raw());
+                until.observe(partition, read.unwrap_or(0).max(written), all);
+            }
+            let is_read = self.until.as_ref().is_some_and(|until| until.has_ended(partition));
+            if is_read || all.is_some_and(|all| written.max(all.start) >= all.end) {
                 metrics.record_flow(partition);
             }
             self.has_read_all &= is_read;
@@ -201,9 +193,12 @@ impl Pipeline {
         for (key, position) in &positions {
             if let Offset::Offset(next) = *position
                 && self.positions.get(key) != Some(position)
-                && !self.until.as_ref().is_some_and(|until| until.holds_back(key))
             {
-                self.open.1.skip_to(&key.0, key.1, next);
+                if self.until.as_ref().is_some_and(|until| until.holds_back(key)) {
+                    self.run.metrics.record_flow(key);
+                } else {
+                    self.open.1.skip_to(&key.0, key.1, next);
+                }
             }
         }
         self.positions = positions;

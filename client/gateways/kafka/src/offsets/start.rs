@@ -115,7 +115,10 @@ fn from_commits<C: ConsumerContext>(
     for (partition, start) in &mut starts {
         match commits.remove(partition) {
             Some((offset, Some(metadata))) => *start = from_metadata(run, partition, offset, metadata)?,
-            Some((offset, None)) => *start = Start::moved_to(Position::at(offset)),
+            Some((offset, None)) => {
+                report_unverified(run, partition, offset);
+                *start = Start::moved_to(Position::at(offset));
+            }
             None => tracing::info!(
                 "the group has no offset for {}/{}; {FROM_OLDEST}",
                 partition.0,
@@ -156,6 +159,8 @@ fn from_metadata(run: &Run, partition: &Partition, offset: i64, metadata: Metada
             let offset = position.next;
             if origin != Origin::Moved {
                 tracing::info!("{topic}/{number} mirrors {source}; continuing at offset {offset}");
+            } else if offset > metadata.committed.next {
+                report_unverified(run, partition, offset);
             }
             if let Some(local) = metadata.local {
                 let cause = format!("it belongs to another commit, of {source}; reading again from offset {offset}");
@@ -227,7 +232,8 @@ fn apply_since(run: &Run, partition: &Partition, start: &mut Start, since: i64) 
     if next > since {
         let (topic, number) = partition;
         tracing::warn!(
-            "the group has already read {topic}/{number} beyond --since, and continues at offset {next}; to read              those messages again, use a new --group"
+            "the group has already read {topic}/{number} beyond --since, and continues at offset {next}; to read \
+             those messages again, use a new --group"
         );
     } else if next < since {
         if start.is_exact {
@@ -263,4 +269,17 @@ pub(crate) fn offsets_at<C: ConsumerContext>(
 fn report_discarded(run: &Run, (topic, number): &Partition, offset: i64, cause: &str) {
     run.metrics.offset_resets.inc();
     tracing::warn!("discarding offset {offset} of {topic}/{number}: {cause}");
+}
+
+/// Such an offset is used: an operator may have moved it on purpose, and nothing tells that from a wrong copy.
+fn report_unverified(run: &Run, (topic, number): &Partition, offset: i64) {
+    if offset == 0 {
+        return;
+    }
+    run.metrics.offset_resets.inc();
+    tracing::warn!(
+        "another program has set the offset of {topic}/{number} to {offset}, so the messages before it may not be in \
+         the table; continuing there. If it was copied from another topic, read the interval that it may have skipped \
+         with a new --group, --since and --until"
+    );
 }

@@ -91,7 +91,9 @@ async fn ingest_outlasts_a_missing_offset_a_rebalance_and_a_dropped_table() -> R
     broker.send_readings(0..10).await?;
     broker.commit(0, 1_000)?;
     let first = Ingest::start(&broker, &world.regions, &LOCAL)?;
-    first.wait_metric("offset_resets_total", |resets| resets > 0).await?;
+    // The offset is reported as set by hand, and then as missing.
+    first.wait_metric("offset_resets_total", |resets| resets > 1).await?;
+    ensure!(first.log().contains("another program has set the offset"));
     broker.wait_committed(10).await?;
     wait_devices(&client, 10).await?;
     // An idle process commits nothing, and must not count as stalled.

@@ -103,6 +103,8 @@ async fn an_interval_is_replayed_and_the_group_can_continue_after_it() -> Result
     }
     records[120].timestamp = Some(START_MS + 86_400_000);
     records[130].timestamp = Some(1);
+    // This one is of the first interval, and over 10,000 messages late.
+    records[10_500].timestamp = Some(START_MS + 150_000);
     topic.produce(&broker.producer("none")?, records).await?;
 
     // The times are those of the messages 100, 160 and 10,900. Only after the first end are there many more.
@@ -112,6 +114,9 @@ async fn an_interval_is_replayed_and_the_group_can_continue_after_it() -> Result
         let mut replay = Ingester::start(&format!("{arguments} --topic readings --until {until}"))?;
         ensure!(replay.exit().await?.success());
         readings(100..end, &mut expected);
+        if end < 10_500 {
+            readings(10_500..10_501, &mut expected);
+        }
         fixture.expect_cells("t", &expected).await?;
     }
     assert_eq!(ingest(broker, &topic, &arguments).await?, (100.0, 0.0));
