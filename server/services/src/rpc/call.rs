@@ -124,22 +124,25 @@ pub(crate) fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) ->
     let Some(expected) = metadata.get(CLUSTER_ID) else {
         return Ok(());
     };
-    if context
-        .catalog
-        .view()
-        .cluster_id
-        .as_ref()
-        .is_some_and(|id| expected == id)
-    {
-        return Ok(());
-    }
+    let view = context.catalog.view();
     let identity = &context.identity;
-    let message = format!(
-        "this address belongs to {} of cluster {:?}, region {}, not to the cluster that the sender expects",
-        identity.node, identity.cluster, identity.region_name
-    );
+    let (message, object) = match &view.cluster_id {
+        Some(id) if expected == id => return Ok(()),
+        Some(_) => {
+            let message = format!(
+                "this address belongs to {} of cluster {:?}, region {}, not to the cluster that the sender expects",
+                identity.node, identity.cluster, identity.region_name
+            );
+            (message, OTHER_CLUSTER.to_owned())
+        }
+        // Behind a load balancer, one node with an empty directory must not make its region appear rebuilt.
+        None => {
+            let message = format!("{} has not joined a cluster yet", identity.node);
+            (message, identity.node.to_string())
+        }
+    };
     Err(Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
-        .object(OTHER_CLUSTER)
+        .object(object)
         .action("check the addresses: tidemark cluster status, tidemark peer list"))
 }
 
