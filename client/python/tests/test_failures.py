@@ -11,7 +11,7 @@ from conftest import LIMIT, free_address, wait_for
 from fake import ALL, Fake, error
 
 import tidemark
-from tidemark import _convert, _routing
+from tidemark import _convert, _routing, _transport
 
 DATA = pa.table({"row": ["a", "b", "c"]})
 
@@ -104,6 +104,24 @@ def test_an_incomplete_copy_is_read_only_by_a_client_without_another_region(fake
     assert raised.value.reason == "COPY_INCOMPLETE" and not east.sent
     assert numbers(table(east)) == ALL
     assert "rows may be missing" in caplog.text
+
+
+@pytest.mark.parametrize("hook", ["on_status", "on_plan"])
+def test_a_bad_node_behind_a_load_balancer_is_left_without_a_failover(fake, monkeypatch, hook):
+    bad, good, west = fake(), fake(), fake("west")
+    setattr(bad, hook, fail())
+    # Only the first connection to east leads to the bad node.
+    first, connect = [bad.address], _transport.flight.FlightClient
+
+    def balance(url, **options):
+        if url == "grpc://east:1":
+            url = f"grpc://{first.pop() if first else good.address}"
+        return connect(url, **options)
+
+    monkeypatch.setattr(_transport.flight, "FlightClient", balance)
+    monkeypatch.setattr(_transport, "RECONNECT_AFTER", 0)
+    assert numbers(tidemark.connect({"east": "east:1", "west": west.address}).table("t")) == ALL
+    assert good.sent and not west.sent
 
 
 def test_a_table_is_not_reported_missing_while_a_region_is_down(fake):

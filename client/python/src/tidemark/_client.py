@@ -103,7 +103,7 @@ class Client:
         """The names of the tables that the caller may read, in any one region."""
 
         def names(call: Call[list[str]]) -> Iterator[list[str]]:
-            infos = call.node.flight.list_flights(options=call.node.options(self._router.timeout))
+            infos = call.flight.list_flights(options=call.node.options(self._router.timeout))
             yield sorted(info.descriptor.path[0].decode() for info in infos)
 
         [result] = self._router.run(None, names, self._router.timeout)
@@ -129,7 +129,7 @@ class Client:
 
         def create(call: Call[None]) -> Iterator[None]:
             action = flight.Action("create_table", json.dumps(body).encode())
-            list(call.node.flight.do_action(action, call.node.options(timeout)))
+            list(call.flight.do_action(action, call.node.options(timeout)))
             yield None
 
         list(Router([node for node in nodes if node.region == nodes[0].region], timeout).run(None, create, timeout))
@@ -143,7 +143,7 @@ class Client:
         ticket, after = partition.ticket, None
 
         def get(call: Call[Any]) -> Iterator[Any]:
-            reader = call.node.flight.do_get(flight.Ticket(ticket), call.node.options())
+            reader = call.flight.do_get(flight.Ticket(ticket), call.node.options())
             call.attach(reader)
             yield from reader
 
@@ -325,7 +325,7 @@ class Table:
             command = target | {"epoch": router.epoch(self.name)}
             command["wait_for_peer_ms"] = max(1, round(peer_wait * 1000)) if peer_wait else None
             descriptor = flight.FlightDescriptor.for_command(json.dumps({k: v for k, v in command.items() if v}))
-            writer, results = call.node.flight.do_put(descriptor, chunk[0].schema, call.node.options(limit))
+            writer, results = call.flight.do_put(descriptor, chunk[0].schema, call.node.options(limit))
             # `close` raises the call's status, which explains a failure of the other steps.
             with writer:
                 for batch in chunk:
@@ -355,7 +355,7 @@ class Scan:
         descriptor = flight.FlightDescriptor.for_command(json.dumps(self._command))
 
         def plan(call: Call[Any]) -> Iterator[Any]:
-            yield call.node.flight.get_flight_info(descriptor, call.node.options(PLAN_TIMEOUT))
+            yield call.flight.get_flight_info(descriptor, call.node.options(PLAN_TIMEOUT))
 
         [info] = self._client._router.run(self._command["table"], plan, PLAN_TIMEOUT)
         return info

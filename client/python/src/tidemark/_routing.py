@@ -29,6 +29,9 @@ PROBE_MAX_AGE = 10.0
 FAILOVER_DELAY = 5.0
 AVOID_DURATION = 60.0
 
+#: Over how many more connections a probe tries a region's only address, which may be a load balancer.
+SPARES = 3
+
 
 @dataclass(frozen=True)
 class Status:
@@ -178,7 +181,10 @@ class Router:
                 if now - failed_at >= self.timeout:
                     raise
                 log.info("retrying a request for table %s: %s", table, error)
-                if table and node and error.kind != "BUSY" and error.reason not in ("WRITES_FENCED", "RPO_EXCEEDED"):
+                is_outage = error.kind != "BUSY" and error.reason not in ("WRITES_FENCED", "RPO_EXCEEDED")
+                if node and is_outage:
+                    node.reconnect()
+                if table and node and is_outage:
                     since = failing.setdefault(node.region, now - silence if error.reason == "RPC_TIMEOUT" else now)
                     if now - since >= min(FAILOVER_DELAY, self.timeout / 3):
                         self._avoided[table, write] = {**self._avoided.get((table, write), {}), node.region: now}
@@ -223,20 +229,11 @@ class Router:
 
         def status(call: Call[Status]) -> Iterator[Status]:
             action = flight.Action("status", json.dumps({"table": table}).encode())
-            for result in list(call.node.flight.do_action(action, call.node.options(PROBE_TIMEOUT))):
+            for result in list(call.flight.do_action(action, call.node.options(PROBE_TIMEOUT))):
                 body = json.loads(result.body.to_pybytes())
                 yield Status(**{name: body[name] for name in Status.__annotations__})
 
-        calls = [Call(node, status) for node in self.nodes]
-        results: dict[Node, Status | TidemarkError] = {}
-        deadline = time.monotonic() + PROBE_TIMEOUT
-        while (waiting := [call for call in calls if call.node not in results]) and time.monotonic() < deadline:
-            check()
-            waiting[0].join(0.02)
-            results.update({call.node: result for call in waiting if (result := call.poll()) is not None})
-            heard = {node.region for node, result in results.items() if isinstance(result, Status)}
-            if all(call.node in results or call.node.region in heard for call in calls):
-                deadline = min(deadline, time.monotonic() + PROBE_GRACE)
+        results = self._ask_all(status, check)
         epochs: dict[str | None, int] = {}
         for node, result in results.items():
             if isinstance(result, Status):
@@ -247,3 +244,34 @@ class Router:
                 log.warning("cannot use %s, not even for a failover: %s", node.address, result)
         self._epochs[table] = {**self._epochs.get(table, {}), **epochs}
         return {node: results.get(node) or timed_out(node, PROBE_TIMEOUT) for node in self.nodes}
+
+    def _ask_all(
+        self, status: Callable[[Call[Status]], Iterator[Status]], check: Callable[[], None]
+    ) -> dict[Node, Status | TidemarkError]:
+        """The results that arrive in time. One bad node behind a load balancer must not make its region look lost."""
+        calls = [Call(node, status) for node in self.nodes]
+        regions = [node.region for node in self.nodes]
+        alone = [node for node in self.nodes if regions.count(node.region) == 1]
+        results: dict[Node, Status | TidemarkError] = {}
+        started = time.monotonic()
+        deadline = started + PROBE_TIMEOUT
+        while calls and time.monotonic() < deadline:
+            check()
+            calls[0].join(0.02)
+            for call in list(calls):
+                if (result := call.poll()) is not None:
+                    calls.remove(call)
+                    if not isinstance(results.get(call.node), Status):
+                        results[call.node] = result
+                        if isinstance(result, Status):
+                            call.node.adopt(call.flight)
+            calls = [call for call in calls if not isinstance(results.get(call.node), Status)]
+            is_late = time.monotonic() - started >= PROBE_TIMEOUT / 3
+            for node in list(alone):
+                if isinstance(results.get(node), UnavailableError) or (is_late and node not in results):
+                    alone.remove(node)
+                    calls += [Call(node, status, spare=True) for _ in range(SPARES)]
+            heard = {node.region for node, result in results.items() if isinstance(result, Status)}
+            if all(call.node.region in heard for call in calls):
+                deadline = min(deadline, time.monotonic() + PROBE_GRACE)
+        return results

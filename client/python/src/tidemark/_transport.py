@@ -26,6 +26,8 @@ File = str | os.PathLike[str]
 
 #: How often a waiting thread checks whether it should stop, in seconds.
 POLL = 0.1
+#: How long a connection is kept despite failures, in seconds. It limits the handshakes that an outage causes.
+RECONNECT_AFTER = 1.0
 _END = object()
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
 #: Whether this process was forked while gRPC was running. gRPC's threads are then missing, so every call would hang.
@@ -92,21 +94,37 @@ class Node:
         self.region = region
         self.address = address
         self._credentials = credentials
-        ping_ms = int(min(max(timeout / 3, 1), 10) * 1000)
-        self.flight = flight.FlightClient(
-            f"{'grpc+tls' if credentials.tls else 'grpc'}://{address}",
+        self._ping_ms = int(min(max(timeout / 3, 1), 10) * 1000)
+        self._connected_at = time.monotonic()
+        self.flight = self.connect()
+        _nodes.add(self)
+
+    def connect(self) -> flight.FlightClient:
+        """A new connection, for which a load balancer chooses a node again."""
+        return flight.FlightClient(
+            f"{'grpc+tls' if self._credentials.tls else 'grpc'}://{self.address}",
             middleware=[_DetailsFactory()],
             generic_options=[
                 # Pings end the calls to a frozen or disconnected node, including those that cannot be cancelled.
-                ("grpc.keepalive_time_ms", ping_ms),
-                ("grpc.keepalive_timeout_ms", ping_ms),
-                ("grpc.http2.ping_timeout_ms", ping_ms),
+                ("grpc.keepalive_time_ms", self._ping_ms),
+                ("grpc.keepalive_timeout_ms", self._ping_ms),
+                ("grpc.http2.ping_timeout_ms", self._ping_ms),
                 ("grpc.http2.max_pings_without_data", 0),
                 ("grpc.max_reconnect_backoff_ms", 1000),
             ],
-            **credentials.tls,
+            **self._credentials.tls,
         )
-        _nodes.add(self)
+
+    def adopt(self, connection: flight.FlightClient) -> None:
+        """Uses this connection for later calls, unless the client is closed. Running calls keep theirs."""
+        if self.flight is not None and self.flight is not connection:
+            self.flight = connection
+            self._connected_at = time.monotonic()
+
+    def reconnect(self) -> None:
+        """Leaves a node that may be frozen or cut off from its region, in case the address is a load balancer."""
+        if time.monotonic() - self._connected_at >= RECONNECT_AFTER:
+            self.adopt(self.connect())
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         headers = self._credentials.headers()
@@ -123,9 +141,12 @@ def _is_loopback(host: str) -> bool:
 
 
 class Call(threading.Thread, Generic[T]):
-    """Runs the generator `work` in the background, at most three items ahead of the caller."""
+    """Runs the generator `work` in the background, at most three items ahead of the caller.
 
-    def __init__(self, node: Node, work: Callable[[Call[T]], Iterator[T]]) -> None:
+    A `spare` call has a connection of its own.
+    """
+
+    def __init__(self, node: Node, work: Callable[[Call[T]], Iterator[T]], *, spare: bool = False) -> None:
         if _is_forked:
             raise RuntimeError(
                 "this process was forked while a client was open, which gRPC does not support; "
@@ -133,6 +154,7 @@ class Call(threading.Thread, Generic[T]):
             )
         super().__init__(name=f"tidemark {node.address}", daemon=True)
         self.node = node
+        self.flight = node.connect() if spare else node.flight
         self.details = _Details()
         self._work = work
         self._items: queue.Queue[Any] = queue.Queue(2)
