@@ -71,9 +71,9 @@ leave_if_scaled_down() {
 wait_for_other_replicas() {
     local deadline=$((SECONDS + RESTART_WAIT_SECONDS)) findings
     while ((SECONDS < deadline)) && is_running && is_ready; do
-        findings="$(tidemark cluster health --output jsonl 2>/dev/null)" || true
-        [[ $findings == *_UNDER_REPLICATED* ]] || return 0
-        say "postponing the restart, because the region is under-replicated"
+        findings="$(tidemark cluster health --output jsonl 2>/dev/null)" || (($? == 1)) || findings=unknown
+        [[ $findings == unknown || $findings == *_UNDER_REPLICATED* ]] || return 0
+        say "postponing the restart, because the region is under-replicated or its health is unknown"
         sleep "$POLL_SECONDS"
     done
 }
