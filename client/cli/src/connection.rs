@@ -16,18 +16,18 @@ const HEADING: &str = "Connection options";
 #[command(about = None, long_about = None)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Settings {
-    /// Comma-separated addresses (host:port) of any nodes of the region [env: TIDEMARK_ADDRESS]
-    /// [default: 127.0.0.1:7311]
+    /// Comma-separated addresses (host:port) of any nodes of the region, or of its load balancer
+    /// [env: TIDEMARK_ADDRESS] [default: 127.0.0.1:7311]
     #[arg(long, global = true, value_delimiter = ',', help_heading = HEADING)]
     pub(crate) address: Vec<String>,
     /// Comma-separated addresses of a second region, for failover of reads and writes [env: TIDEMARK_REGION_ADDRESSES]
     #[arg(long, global = true, value_delimiter = ',', help_heading = HEADING)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) region_addresses: Vec<String>,
-    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
-    #[arg(long, global = true, help_heading = HEADING)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) load_balanced: bool,
+    /// Has no effect; accepted for existing scripts and profiles
+    #[arg(long, global = true, hide = true)]
+    #[serde(skip_serializing)]
+    load_balanced: bool,
     /// Name of the cluster that the servers must belong to [env: TIDEMARK_CLUSTER]
     #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
     pub(crate) cluster: Option<String>,
@@ -83,7 +83,7 @@ impl Settings {
         Settings {
             address: list(self.address, lower.address),
             region_addresses: list(self.region_addresses, lower.region_addresses),
-            load_balanced: self.load_balanced || lower.load_balanced,
+            load_balanced: false,
             cluster: self.cluster.or(lower.cluster),
             expect_region: list(self.expect_region, lower.expect_region),
             ca: self.ca.or(lower.ca),
@@ -142,7 +142,7 @@ impl Settings {
 
     /// Client options with the credentials and the expected cluster, and no region yet.
     pub(crate) fn options(&self) -> ClientOptionsBuilder {
-        let mut options = ClientOptions::builder().load_balanced(self.load_balanced);
+        let mut options = ClientOptions::builder();
         if let Some(cluster) = &self.cluster {
             options = options.cluster(cluster);
         }
@@ -214,6 +214,7 @@ mod tests {
         default = "prod"
         [profiles.prod]
         address = ["prod:1"]
+        load_balanced = true
         cluster = "prod"
         ca = "/ca.crt"
         cert = "/admin.crt"

@@ -14,9 +14,11 @@ use tidemark_client::{
 
 /// The default for `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for a server's first response. It is short, so that a server that is not running is reported
-/// quickly.
-pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a command waits while every address refuses connections, so that a missing server is reported quickly.
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The client's limits on its timeouts.
+const TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const STARTUP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// Flags that apply to every command.
 #[derive(Clone, Debug, Args)]
@@ -58,6 +60,22 @@ impl Context {
         self.global.timeout.unwrap_or(default)
     }
 
+    /// Waits for a region's first response for `--timeout`, and at most for `limit`. A command whose requests have a
+    /// longer default still reports a silent region after the usual time.
+    pub(crate) fn with_startup(&self, options: ClientOptionsBuilder, limit: Duration) -> ClientOptionsBuilder {
+        let timeout = self.timeout_or(TIMEOUT).min(limit);
+        options
+            .startup_timeout(timeout.clamp(TIMEOUT_MIN, STARTUP_TIMEOUT_MAX))
+            .closed_port_timeout(CLOSED_PORT_TIMEOUT)
+    }
+
+    /// Makes `timeout` the retry deadline.
+    fn with_timeout(&self, options: ClientOptionsBuilder, timeout: Duration) -> ClientOptionsBuilder {
+        self.with_startup(options, timeout)
+            .request_timeout(timeout.clamp(TIMEOUT_MIN, Duration::from_secs(30)))
+            .retry(RetryPolicy::default().deadline(timeout.max(TIMEOUT_MIN)))
+    }
+
     /// Connects with the default timeout, unless `--timeout` overrides it.
     pub(crate) async fn client(&self) -> Result<Client> {
         self.client_with_timeout(self.timeout_or(TIMEOUT)).await
@@ -86,7 +104,7 @@ impl Context {
 
     /// Connects to a peer region alone, at its registered addresses.
     pub(crate) async fn client_of_peer(&self, timeout: Duration, peer: &Peer) -> Result<Client> {
-        Ok(Client::connect(with_timeout(self.peer_options(peer)?, timeout).build()?).await?)
+        Ok(Client::connect(self.with_timeout(self.peer_options(peer)?, timeout).build()?).await?)
     }
 
     /// The certificate with which commands authenticate, if there is one and it is readable.
@@ -110,7 +128,8 @@ impl Context {
     async fn connect(&self, timeout: Duration, connections: usize, regions: Vec<RegionEndpoints>) -> Result<Client> {
         let started = Instant::now();
         let connection = self.connection()?;
-        let mut options = with_timeout(connection.settings.options(), timeout).connections_per_node(connections);
+        let options = connection.settings.options().connections_per_node(connections);
+        let mut options = self.with_timeout(options, timeout);
         for region in regions {
             options = options.endpoints(region);
         }
@@ -140,7 +159,8 @@ impl Context {
         known.extend(peers.into_iter().map(|peer| (peer.name, peer.addresses)));
         // Without TLS, each region may have its own cluster name.
         settings.cluster = settings.cluster.filter(|_| settings.ca.is_some());
-        let mut options = settings.options().retry(RetryPolicy::default().deadline(timeout));
+        let options = settings.options().retry(RetryPolicy::default().deadline(timeout));
+        let mut options = self.with_startup(options, timeout);
         for name in names {
             let (_, addresses) = (known.iter().find(|(known, _)| known == name))
                 .ok_or_else(|| Failure::usage(format!("the addresses of region {name} are unknown")))?;
@@ -199,22 +219,13 @@ impl Context {
     }
 }
 
-/// Makes `timeout` the retry deadline.
-fn with_timeout(options: ClientOptionsBuilder, timeout: Duration) -> ClientOptionsBuilder {
-    let min = Duration::from_millis(10);
-    options
-        .request_timeout(timeout.clamp(min, Duration::from_secs(30)))
-        .startup_timeout(timeout.clamp(min, STARTUP_TIMEOUT))
-        .retry(RetryPolicy::default().deadline(timeout.max(min)))
-}
-
 /// Adds what the settings have to do with a failure to connect.
 fn connect_failure(error: ClientError, connection: &Connection) -> Failure {
     let (reason, settings) = (error.reason(), &connection.settings);
     let failure = Failure::from(error);
     match &connection.profile {
         Some(profile) => failure.at(&format!("profile {profile}")),
-        None if reason == Reason::NodeUnreachable => {
+        None if reason == Reason::NodeUnreachable && settings.address.is_empty() => {
             failure.replace_hint("start a server (tidemarkd --dev) or specify one with --address")
         }
         None if reason == Reason::TlsFailed && settings.ca.is_none() => failure

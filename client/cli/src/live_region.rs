@@ -3,14 +3,17 @@
 //! The command then stays in that region, so that all it reports and changes concerns the one that was named on stderr.
 
 use crate::context::Context;
-use crate::failure::{Failure, Result};
+use crate::failure::{ExitStatus, Failure, Result};
 use crate::stderr::say;
 use futures::future::join_all;
 use std::time::Duration;
 use tidemark_client::{Client, RegionEndpoints, TableInfo};
+use tokio::sync::watch;
 
 /// How long a region that has responded may take to describe its tables. It allows for an election.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a silent region is waited for if another one meets the need.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 /// What a command needs of its region.
 #[derive(Clone, Copy, Debug)]
@@ -46,9 +49,17 @@ enum Objection {
 pub(crate) async fn connect(context: &Context, timeout: Duration, need: Need<'_>) -> Result<Client> {
     let regions = context.regions()?;
     let is_choice = regions.len() > 1;
+    let is_met = watch::Sender::new(false);
     let visit = async |region: &RegionEndpoints| {
-        let client = context.client_of_region(timeout, region.clone()).await?;
+        let client = tokio::select! {
+            biased;
+            client = context.client_of_region(timeout, region.clone()) => client?,
+            failure = passed_over(is_met.subscribe()) => return Err(failure),
+        };
         let seen = survey(&client, Some(need).filter(|_| is_choice)).await;
+        if meets(&seen, need) {
+            is_met.send_replace(true);
+        }
         Ok::<_, Failure>((client, seen))
     };
     let (mut clients, mut seen, mut failures) = (Vec::new(), Vec::new(), Vec::new());
@@ -77,6 +88,22 @@ pub(crate) async fn connect(context: &Context, timeout: Duration, need: Need<'_>
         say(format_args!("using region {}{reasons}", seen[chosen].name));
     }
     Ok(clients.swap_remove(chosen))
+}
+
+/// Resolves when a region that is still silent is no longer waited for.
+async fn passed_over(mut is_met: watch::Receiver<bool>) -> Failure {
+    tokio::time::sleep(PATIENCE).await;
+    // The sender outlives this future, so this cannot fail.
+    let _ = is_met.wait_for(|is_met| *is_met).await;
+    Failure::new(ExitStatus::Unavailable, "it has not responded")
+}
+
+/// Whether the region would do, as far as it can tell itself.
+fn meets(region: &Seen, need: Need<'_>) -> bool {
+    match need {
+        Need::Region(name) => region.name == name,
+        _ => objection(region, &[], need).is_none(),
+    }
 }
 
 async fn survey(client: &Client, need: Option<Need<'_>>) -> Seen {

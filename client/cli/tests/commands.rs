@@ -3,6 +3,7 @@
 use assert_cmd::Command;
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
 
 /// An address with no listener: the port was free a moment ago.
 fn unused_address() -> String {
@@ -192,6 +193,23 @@ fn an_unreachable_region_exits_with_code_3_a_location_and_a_hint() {
         assert!(stderr.starts_with("error: ") && stderr.contains(&address), "{stderr}");
         assert!(stderr.contains("\nwhere: ") && stderr.contains("\nnext:  "), "{stderr}");
     }
+}
+
+#[test]
+fn only_a_refused_connection_ends_a_command_before_its_timeout() {
+    let list = |address: &str, timeout: &str| {
+        let mut command = tidemark(&["table", "list", "--address", address, "--timeout", timeout]);
+        // Existing scripts pass this flag.
+        command.arg("--load-balanced").timeout(Duration::from_secs(120));
+        outcome(&mut command).0
+    };
+    assert_eq!(list("127.0.0.1:1", "10m"), 3);
+    // This listener completes TCP handshakes, but never responds.
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = silent.local_addr().expect("a bound listener has an address");
+    let started = Instant::now();
+    assert_eq!(list(&address.to_string(), "3s"), 3);
+    assert!(started.elapsed() >= Duration::from_secs(3));
 }
 
 #[test]

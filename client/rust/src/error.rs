@@ -299,6 +299,18 @@ impl Failure {
         ) || matches!(self.error.reason(), Reason::TlsFailed | Reason::WrongCluster)
     }
 
+    /// Whether the host refused the TCP connection, so that nothing listens at the address.
+    pub(crate) fn is_port_closed(&self) -> bool {
+        let mut source = StdError::source(&self.error);
+        while let Some(error) = source {
+            if let Some(error) = error.downcast_ref::<std::io::Error>() {
+                return error.kind() == std::io::ErrorKind::ConnectionRefused;
+            }
+            source = error.source();
+        }
+        false
+    }
+
     /// Whether the request may have been applied.
     pub(crate) fn may_have_effect(&self) -> bool {
         match self.delivery {

@@ -11,15 +11,16 @@ use tidemark_proto::Dialer;
 #[cfg(feature = "tls")]
 use tidemark_tls::TlsFiles;
 
-/// A region's name and seed addresses. The client discovers the other nodes from the seeds.
+/// A region's name and seed addresses. The client discovers the other nodes from the seeds, and uses those that it can
+/// reach. One reachable seed is enough, because any node forwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RegionEndpoints {
     /// The servers' `region.name`. Servers of another region reject the client's requests. With `None`, the client
     /// learns the name; see [`ClientOptionsBuilder::unnamed_region`].
     pub name: Option<String>,
-    /// Addresses (`host:port`) of one or more nodes. List several, so that one failed node is not mistaken for a lost
-    /// region.
+    /// Addresses (`host:port`) of a TCP load balancer, or of nodes. List several nodes, so that a failed one is not
+    /// mistaken for a lost region.
     pub addresses: Vec<String>,
 }
 
@@ -104,6 +105,7 @@ pub struct ClientOptions {
     pub(crate) request_timeout: Duration,
     pub(crate) connect_timeout: Duration,
     pub(crate) startup_timeout: Option<Duration>,
+    pub(crate) closed_port_timeout: Option<Duration>,
     pub(crate) probe_timeout: Duration,
     pub(crate) failover_after: Duration,
     pub(crate) failover_stalled_after: Duration,
@@ -111,7 +113,6 @@ pub struct ClientOptions {
     pub(crate) failback_lag: Duration,
     pub(crate) retry: RetryPolicy,
     pub(crate) connections_per_node: usize,
-    pub(crate) load_balanced: bool,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Option<String>,
     #[cfg(feature = "tls")]
@@ -128,6 +129,7 @@ impl ClientOptions {
                 request_timeout: Duration::from_secs(5),
                 connect_timeout: Duration::from_secs(1),
                 startup_timeout: None,
+                closed_port_timeout: None,
                 probe_timeout: Duration::from_millis(750),
                 failover_after: Duration::from_millis(200),
                 failover_stalled_after: Duration::from_secs(4),
@@ -135,7 +137,6 @@ impl ClientOptions {
                 failback_lag: Duration::from_secs(1),
                 retry: RetryPolicy::default(),
                 connections_per_node: 1,
-                load_balanced: false,
                 dialer: Dialer::system(),
                 cluster: None,
                 #[cfg(feature = "tls")]
@@ -249,8 +250,15 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// How long a health probe waits for a node. It must exceed the round-trip time to every region. A frozen region is
-    /// left after two such timeouts. Default: 750 ms; range: 10 ms to 1 min.
+    /// Ends the [startup](Self::startup_timeout) after this time if every address refuses connections, which shows that
+    /// no server is running. Default: the client waits for one to start.
+    pub fn closed_port_timeout(mut self, duration: Duration) -> Self {
+        self.options.closed_port_timeout = Some(duration);
+        self
+    }
+
+    /// How long a health probe waits for a node. It must exceed twice the round-trip time to every region. A frozen
+    /// region is left after two such timeouts. Default: 750 ms; range: 10 ms to 1 min.
     pub fn probe_timeout(mut self, timeout: Duration) -> Self {
         self.options.probe_timeout = timeout;
         self
@@ -310,16 +318,6 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// Sends every request to the configured addresses, never to those that the nodes advertise. Set this if the nodes
-    /// are reachable only through a load balancer or a forwarded port. Default: `false`.
-    ///
-    /// Most requests then take an extra hop to their tablet's leader. The client can have only one region, because
-    /// failover depends on probes of the individual nodes.
-    pub fn load_balanced(mut self, load_balanced: bool) -> Self {
-        self.options.load_balanced = load_balanced;
-        self
-    }
-
     /// Overrides how connections are opened, for example in a simulated network. Default: the operating system's TCP.
     #[cfg(feature = "dialer")]
     pub fn dialer(mut self, dialer: Dialer) -> Self {
@@ -332,11 +330,6 @@ impl ClientOptionsBuilder {
         let o = self.options;
         if o.regions.is_empty() {
             return Err(invalid("at least one region is required"));
-        }
-        if o.load_balanced && o.regions.len() > 1 {
-            return Err(invalid(
-                "a load-balanced client cannot fail over, so it takes only one region",
-            ));
         }
         if let Some(cluster) = &o.cluster {
             check_name("cluster", cluster)?;

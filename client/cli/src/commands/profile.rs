@@ -1,13 +1,14 @@
 //! `tidemark profile`: saves addresses, expected names and the paths of credentials under a name.
 
 use crate::connection::{Settings, variable};
-use crate::context::{Context, STARTUP_TIMEOUT};
+use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::{Printer, print_record};
 use crate::profiles::Profiles;
 use clap::Subcommand;
 use serde_json::Value;
 use std::path::PathBuf;
+use std::time::Duration;
 use tidemark_client::{Client, ErrorKind};
 
 /// The `profile` subcommands.
@@ -126,8 +127,7 @@ async fn set(profiles: &Profiles, name: String, offline: bool, context: &Context
 async fn learn_names(settings: &mut Settings, context: &Context) -> Result<()> {
     let mut clusters = Vec::new();
     for (at, region) in settings.regions().into_iter().enumerate() {
-        let options = settings.options().endpoints(region);
-        let options = options.startup_timeout(context.timeout_or(STARTUP_TIMEOUT));
+        let options = context.with_startup(settings.options().endpoints(region), Duration::MAX);
         match Client::connect(options.build()?).await {
             Ok(client) => {
                 if settings.expect_region.len() == at {
@@ -179,7 +179,6 @@ fn show(profiles: &Profiles, name: &str, context: &Context) -> Result<()> {
         ("profile", name.into()),
         ("address", settings.address.into()),
         ("region_addresses", settings.region_addresses.into()),
-        ("load_balanced", settings.load_balanced.into()),
         ("cluster", settings.cluster.into()),
         ("expect_region", settings.expect_region.into()),
         ("ca", path(settings.ca)),

@@ -193,7 +193,6 @@ pub(super) fn command(table: &str, rows: &Selection, committed: &Range<Timestamp
     while let Some(argument) = given.next() {
         match argument.split_once('=') {
             Some((name, _)) if CONNECTION_OPTIONS.contains(&name) => words.push(argument),
-            None if argument == "--load-balanced" => words.push(argument),
             None if CONNECTION_OPTIONS.contains(&&argument[..]) => {
                 words.extend([argument].into_iter().chain(given.next()))
             }

@@ -114,9 +114,9 @@ pub(crate) struct Connection {
     /// Comma-separated addresses of a second region, for failover
     #[arg(long, env = "TIDEMARK_REGION_ADDRESSES", value_delimiter = ',')]
     region_addresses: Vec<String>,
-    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
-    #[arg(long)]
-    load_balanced: bool,
+    /// Has no effect; accepted for existing scripts
+    #[arg(long = "load-balanced", hide = true)]
+    _load_balanced: bool,
     /// Name of the cluster that the servers must belong to
     #[arg(long, env = "TIDEMARK_CLUSTER", value_name = "NAME")]
     cluster: Option<String>,
@@ -153,7 +153,7 @@ impl Connection {
                 .any(|path| tidemark_tls::is_file_contents(path)),
             "the contents of a key or certificate were given in place of its path; give the file's path"
         );
-        let mut options = ClientOptions::builder().load_balanced(self.load_balanced);
+        let mut options = ClientOptions::builder();
         let mut names = self.expect_region.iter().cloned();
         for addresses in [&self.address, &self.region_addresses] {
             if !addresses.is_empty() {

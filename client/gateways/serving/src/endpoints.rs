@@ -21,9 +21,9 @@ pub struct Endpoints {
     /// Comma-separated addresses of another Tidemark region, for failover; can be repeated
     #[arg(long, global = true, env = "TIDEMARK_REGION_ADDRESSES")]
     region_addresses: Vec<String>,
-    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
-    #[arg(long, global = true)]
-    load_balanced: bool,
+    /// Has no effect; accepted for existing scripts
+    #[arg(long = "load-balanced", global = true, hide = true)]
+    _load_balanced: bool,
     /// Name of the cluster that the servers must belong to
     #[arg(long, global = true, env = "TIDEMARK_CLUSTER", value_name = "NAME")]
     cluster: Option<String>,
@@ -45,7 +45,7 @@ impl Endpoints {
     /// The options of a client, which may have a certificate. Fails if the flags contradict each other.
     pub fn builder(&self, cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<ClientOptionsBuilder> {
         ensure_paths(&[&self.ca, &cert, &key])?;
-        let mut options = ClientOptions::builder().load_balanced(self.load_balanced);
+        let mut options = ClientOptions::builder();
         let mut names = self.expect_region.iter().cloned();
         options = options.endpoints(RegionEndpoints::new(names.next(), &self.address));
         for addresses in self.region_addresses.iter().filter(|list| !list.is_empty()) {

@@ -4,7 +4,7 @@
 //! until the deadline:
 //!   region  := see `placement`; a conditional write stops here if another region may have applied it and kept its ID
 //!   routing := the table's cached view, refreshed if the last failure suggests that it is stale
-//!   node    := the tablet's leader, else a replica, else any node (which forwards and returns a redirect)
+//!   node    := the tablet's leader if it is reachable, else a replica, else any node (which forwards)
 //!   attempt := one RPC with its own timeout, abandoned on failover or when the leader changes
 //!              a write with an unknown outcome then waits until its commit deadline has passed
 //!   decide  := success | retry after backoff | fail | unknown outcome

@@ -1,7 +1,8 @@
-//! The first contact with a region: asks all seeds who they are, and fails if they disagree or refuse the client.
+//! Probes of one address, and the first contact with a region. That asks all seeds who they are, and fails if they
+//! disagree or refuse the client.
 
 use crate::error::{ClientError, Delivery, Failure};
-use crate::rpc::connections::MESSAGE_BYTES_MAX;
+use crate::rpc::connections::Connection;
 use crate::rpc::expectation::Identity;
 use crate::rpc::shared::Shared;
 use futures::StreamExt;
@@ -16,6 +17,15 @@ use tokio::time::Instant;
 /// How long to wait for a seed that is unlikely to contradict the first one. A frozen seed adds this to the startup.
 const AGREEMENT_WAIT: Duration = Duration::from_millis(100);
 
+/// What a probe asks.
+#[derive(Clone, Copy)]
+pub(crate) struct Question<'a> {
+    pub(crate) tables: &'a [String],
+    /// Whether the node should add the reports of the other nodes.
+    pub(crate) is_relayed: bool,
+    pub(crate) deadline: Instant,
+}
+
 /// One node's reaction to a probe.
 pub(crate) struct Probed {
     pub(crate) address: Arc<str>,
@@ -29,6 +39,20 @@ impl Probed {
     fn failure(&self) -> Option<&Failure> {
         let failure = self.outcome.as_ref().err()?;
         (self.identity.is_none() || failure.error.kind() == ErrorKind::Unauthenticated).then_some(failure)
+    }
+
+    /// The number of nodes that the response reports on.
+    fn reports(&self) -> usize {
+        self.outcome.as_ref().map_or(0, |response| 1 + response.others.len())
+    }
+
+    /// Whether another node behind the same address would tell no more.
+    fn is_conclusive(&self, question: Question<'_>) -> bool {
+        match &self.outcome {
+            Ok(_) if !question.is_relayed => true,
+            Ok(response) => !response.nodes.is_empty() && self.reports() > response.nodes.len() / 2,
+            Err(failure) => failure.is_refusal() || matches!(failure.delivery, Delivery::Local | Delivery::Responded),
+        }
     }
 }
 
@@ -91,10 +115,16 @@ impl Shared {
     async fn ask_seeds(&self, region: usize, mut deadline: Instant) -> Vec<Probed> {
         let state = &self.regions[region];
         let is_specific = state.connections.expectation.is_specific();
-        let ask = |seed: &Arc<str>| self.probe_node(region, seed.clone(), &[]);
+        let question = Question {
+            tables: &[],
+            is_relayed: false,
+            deadline,
+        };
+        let ask = |seed: &Arc<str>| self.probe_address(region, seed.clone(), question);
         let mut probes: FuturesUnordered<_> = state.seeds.iter().map(ask).collect();
         let mut answers: Vec<Probed> = Vec::new();
         while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, probes.next()).await {
+            let Some(answer) = answer else { continue };
             let members = answer.outcome.as_ref().map_or(&[][..], |response| &response.nodes);
             let is_accounted_for = |seed: &Arc<str>| {
                 let has_answered = answers.iter().chain([&answer]).any(|other| other.address == *seed);
@@ -112,36 +142,80 @@ impl Shared {
         answers
     }
 
-    /// Probes one node. The caller applies the timeout.
-    pub(crate) async fn probe_node(&self, region: usize, address: Arc<str>, tables: &[String]) -> Probed {
+    /// Probes one address. Returns `None` if it is silent until the deadline.
+    ///
+    /// A load balancer may have given the pooled connection to a node that is dead, frozen or cut off, which says
+    /// nothing about the region. So spare connections repeat the probe, and one that does better joins the pool.
+    pub(crate) async fn probe_address(
+        &self,
+        region: usize,
+        address: Arc<str>,
+        question: Question<'_>,
+    ) -> Option<Probed> {
         let state = &self.regions[region];
-        let mut identity = None;
-        let outcome = async {
-            let (node, headers) = state.connections.node(&address)?;
-            let mut cluster = v1::cluster_client::ClusterClient::new(node.channel(headers))
-                .max_decoding_message_size(MESSAGE_BYTES_MAX);
-            let tables = tables.to_vec();
-            let response = cluster.probe(v1::ProbeRequest { tables }).await;
-            let headers = response
-                .as_ref()
-                .map_or_else(tonic::Status::metadata, |ok| ok.metadata());
-            identity = Identity::from_headers(headers);
-            let outcome = response.map(tonic::Response::into_inner).map_err(Failure::from);
-            match &outcome {
-                Err(failure) if failure.delivery != Delivery::Responded => node.record_failure(failure),
-                _ => node.record_response(),
+        // Once the region is down, no verdict depends on them.
+        let is_down = self.read_failover(|failover, now| failover.is_down(region, now));
+        let mut spares = if is_down { 0 } else { state.spares(&address) };
+        let spares_at = question.deadline.min(Instant::now() + self.options.probe_timeout / 3);
+        let mut probes = FuturesUnordered::new();
+        probes.push(self.probe_over(region, &address, state.connections.node(&address), question));
+        let mut best: Option<Probed> = None;
+        loop {
+            let until = if spares > 0 { spares_at } else { question.deadline };
+            let next = tokio::time::timeout_at(until, probes.next()).await;
+            match next {
+                Ok(Some(probed)) if probed.is_conclusive(question) => return Some(probed),
+                Ok(Some(probed)) => {
+                    if best.as_ref().is_none_or(|best| probed.reports() > best.reports()) {
+                        best = Some(probed);
+                    }
+                }
+                _ if spares > 0 && Instant::now() < question.deadline => {
+                    for _ in 0..std::mem::take(&mut spares) {
+                        probes.push(self.probe_over(region, &address, state.connections.spare(&address), question));
+                    }
+                }
+                _ => return best,
             }
-            outcome
-        };
-        let outcome = outcome.await.map_err(|failure: Failure| Failure {
-            error: failure.error.at(&state.name(), &address),
-            ..failure
-        });
-        Probed {
-            address,
-            identity,
-            outcome,
         }
+    }
+
+    async fn probe_over(
+        &self,
+        region: usize,
+        address: &Arc<str>,
+        connection: Result<Connection, Failure>,
+        question: Question<'_>,
+    ) -> Probed {
+        let state = &self.regions[region];
+        let probed = |identity: Option<Identity>, outcome: Result<v1::ProbeResponse, Failure>| Probed {
+            address: address.clone(),
+            identity,
+            outcome: outcome.map_err(|failure| Failure {
+                error: failure.error.at(&state.name(), address),
+                ..failure
+            }),
+        };
+        let (node, headers) = match connection {
+            Ok(connection) => connection,
+            Err(failure) => return probed(None, Err(failure)),
+        };
+        // The other half of the time is for the network.
+        let wait = question.deadline.saturating_duration_since(Instant::now()) / 2;
+        let request = v1::ProbeRequest {
+            tables: question.tables.to_vec(),
+            wait_ms: if question.is_relayed {
+                wait.as_millis() as u32
+            } else {
+                0
+            },
+        };
+        let (identity, outcome) = node.probe(headers, request).await;
+        let probed = probed(identity, outcome);
+        if probed.outcome.is_ok() && probed.is_conclusive(question) {
+            state.connections.adopt(address, node);
+        }
+        probed
     }
 }
 

@@ -1,4 +1,7 @@
 //! [`RegionState`]: the nodes of one region as the client knows them, and the choice among them.
+//!
+//! Any node forwards any request, so one reachable seed is enough. The addresses that the nodes advertise only save a
+//! hop, and get requests only while they are confirmed. A seed that no node advertises may be a load balancer.
 
 use crate::options::{ClientOptions, RegionEndpoints};
 use crate::rpc::commit_deadline::ServerTime;
@@ -12,13 +15,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
+/// Over how many connections a probe tries to reach a region whose seeds may be load balancers.
+const PROBE_CONNECTIONS: usize = 4;
+
 /// One region's addresses, connections and routing cache.
 #[derive(Debug)]
 pub(crate) struct RegionState {
     pub(crate) seeds: Vec<Arc<str>>,
     pub(crate) connections: Connections,
     /// The addresses of all nodes, according to the latest probe, routing or node list.
-    pub(crate) nodes: Mutex<Vec<Arc<str>>>,
+    nodes: Mutex<Vec<Arc<str>>>,
     /// Requests a probe ahead of schedule, after a failed or slow request.
     pub(crate) probe_trigger: Notify,
     /// Requests a probe immediately, because a request is waiting for one that covers its table.
@@ -26,8 +32,6 @@ pub(crate) struct RegionState {
     pub(super) tables: Mutex<HashMap<String, Arc<TableSlot>>>,
     pub(super) time: Arc<ServerTime>,
     next_node: AtomicUsize,
-    /// Whether only the seeds are reachable.
-    load_balanced: bool,
 }
 
 impl RegionState {
@@ -41,7 +45,6 @@ impl RegionState {
             tables: Mutex::default(),
             time: Arc::default(),
             next_node: AtomicUsize::new(0),
-            load_balanced: options.load_balanced,
         }
     }
 
@@ -53,14 +56,51 @@ impl RegionState {
     /// Remembers the region's nodes, so that the client outlives those that it was configured with.
     pub(crate) fn learn_nodes<'a>(&self, addresses: impl Iterator<Item = &'a str>) {
         let addresses: Vec<Arc<str>> = addresses.filter(|a| !a.is_empty()).map(Arc::from).collect();
-        if !addresses.is_empty() && !self.load_balanced {
+        // Starts to confirm them now, so that they are ready when a seed fails.
+        for address in &addresses {
+            self.is_usable(address);
+        }
+        if !addresses.is_empty() {
             *self.nodes.lock() = addresses;
         }
     }
 
-    /// The seeds and the nodes that the client has learned of.
+    /// Whether requests may go to the address. A seed is trusted until it fails, and any other must be confirmed.
+    pub(super) fn is_usable(&self, address: &Arc<str>) -> bool {
+        (self.seeds.contains(address) && self.connections.is_untried(address)) || self.connections.confirm(address)
+    }
+
+    /// Whether a new connection to the address may lead to another node.
+    pub(crate) fn may_be_balancer(&self, address: &Arc<str>) -> bool {
+        self.seeds.contains(address) && !self.nodes.lock().contains(address)
+    }
+
+    /// How many further connections a probe may open to the address, if the pooled one leads to a bad node.
+    pub(super) fn spares(&self, address: &Arc<str>) -> usize {
+        if self.may_be_balancer(address) {
+            (PROBE_CONNECTIONS / self.seeds.len()).saturating_sub(1)
+        } else {
+            0
+        }
+    }
+
+    /// The seeds, and the nodes that the client has reached at their own addresses. The others are no evidence.
     pub(crate) fn addresses(&self) -> BTreeSet<Arc<str>> {
-        self.seeds.iter().chain(&*self.nodes.lock()).cloned().collect()
+        let mut reached = self.nodes.lock().clone();
+        reached.retain(|node| self.connections.has_responded(node));
+        self.seeds.iter().cloned().chain(reached).collect()
+    }
+
+    /// The addresses that a probe asks about the whole region: none if the client reaches every node, and otherwise the
+    /// load balancers and one node. If all nodes were asked, each would ask all others.
+    pub(crate) fn relays(&self) -> BTreeSet<Arc<str>> {
+        let nodes = self.nodes.lock().clone();
+        let confirmed: Vec<&Arc<str>> = nodes.iter().filter(|node| self.connections.confirm(node)).collect();
+        if !nodes.is_empty() && confirmed.len() == nodes.len() {
+            return BTreeSet::new();
+        }
+        let balancers = self.seeds.iter().filter(|seed| !nodes.contains(seed));
+        balancers.cloned().chain(self.next_of(&confirmed)).collect()
     }
 
     /// Whether most addresses have a wrong certificate or cluster, and the others do not respond.
@@ -72,8 +112,6 @@ impl RegionState {
 
     /// A replica of the tablet, else any node. Recently unreachable nodes are a last resort.
     pub(super) fn any_node(&self, view: Option<&RoutingView>, tablet: Option<usize>) -> Arc<str> {
-        let turn = self.next_node.fetch_add(1, Ordering::Relaxed);
-        let view = view.filter(|_| !self.load_balanced);
         let replicas = view
             .zip(tablet)
             .map_or(&[][..], |(view, at)| &view.tablets[at].replicas);
@@ -81,18 +119,29 @@ impl RegionState {
         // All seeds may have been replaced. Once each has failed, the other known nodes take turns with them.
         let mut seeds = self.seeds.clone();
         if seeds.iter().all(|seed| self.connections.is_failing(seed)) {
-            let learned = self.nodes.lock();
-            seeds.extend(learned.iter().filter(|node| !self.seeds.contains(node)).cloned());
+            let mut learned = self.nodes.lock().clone();
+            learned.retain(|node| !self.seeds.contains(node) && self.is_usable(node));
+            seeds.extend(learned);
         }
+        let is_rested = |address: &Arc<str>| !self.connections.recently_unreachable(address);
         for group in [replicas, nodes, &seeds] {
-            let reachable: Vec<&Arc<str>> = group
-                .iter()
-                .filter(|a| !self.connections.recently_unreachable(a))
-                .collect();
-            if !reachable.is_empty() {
-                return reachable[turn % reachable.len()].clone();
+            let usable: Vec<&Arc<str>> = group.iter().filter(|a| self.is_usable(a) && is_rested(a)).collect();
+            if let Some(address) = self.next_of(&usable) {
+                return address;
             }
         }
-        seeds[turn % seeds.len()].clone()
+        let rested: Vec<&Arc<str>> = seeds.iter().filter(|seed| is_rested(seed)).collect();
+        let all: Vec<&Arc<str>> = seeds.iter().collect();
+        let address = self.next_of(&rested).or_else(|| self.next_of(&all));
+        address.expect("every region has a seed")
+    }
+
+    /// Chooses an address, round-robin.
+    fn next_of(&self, addresses: &[&Arc<str>]) -> Option<Arc<str>> {
+        if addresses.is_empty() {
+            return None;
+        }
+        let turn = self.next_node.fetch_add(1, Ordering::Relaxed);
+        Some(Arc::clone(addresses[turn % addresses.len()]))
     }
 }

@@ -1,6 +1,6 @@
 //! The retry policy: whether to retry a failed attempt, after what backoff, and whether to refresh the routing first.
 
-use crate::error::{ClientError, Delivery, Failure};
+use crate::error::{ClientError, Delivery, Failure, leaves_outcome_unknown};
 use crate::options::RetryPolicy;
 use rand::Rng;
 use std::time::Duration;
@@ -122,6 +122,27 @@ pub(crate) fn suggests_wrong_leader(failure: &Failure) -> bool {
         Delivery::Unsent | Delivery::Lost => true,
         Delivery::Local | Delivery::Responded => {
             matches!(failure.error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable) && failure.leader.is_none()
+        }
+    }
+}
+
+/// Whether the node that received the request may be at fault: it is frozen, cut off from the others, or full.
+pub(crate) fn suggests_bad_node(failure: &Failure) -> bool {
+    let is_region_wide = matches!(
+        failure.error.reason(),
+        Reason::FailedOver | Reason::WritesFenced | Reason::TabletSplit | Reason::RpoExceeded
+    );
+    match failure.delivery {
+        _ if is_region_wide => false,
+        Delivery::Local => false,
+        Delivery::Unsent | Delivery::Lost => true,
+        Delivery::Responded => {
+            let kind = failure.error.kind();
+            leaves_outcome_unknown(kind)
+                || matches!(
+                    kind,
+                    ErrorKind::Unavailable | ErrorKind::NotLeader | ErrorKind::StorageFull
+                )
         }
     }
 }

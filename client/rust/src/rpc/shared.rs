@@ -8,7 +8,9 @@ use crate::rpc::commit_deadline::CommitDeadline;
 use crate::rpc::credentials::Credentials;
 use crate::rpc::placement::TablePolicy;
 use crate::rpc::region::RegionState;
-use crate::rpc::retry::{Idempotency, is_owner_change, suggests_stale_schema, suggests_wrong_leader};
+use crate::rpc::retry::{
+    Idempotency, is_owner_change, suggests_bad_node, suggests_stale_schema, suggests_wrong_leader,
+};
 use crate::rpc::routing::RoutingView;
 use crate::rpc::target::Target;
 use arc_swap::ArcSwapOption;
@@ -202,6 +204,10 @@ impl Shared {
                 None if suggests_wrong_leader(failure) => view.clear_leader(tablet, &target.address),
                 None => {}
             }
+        }
+        // A load balancer chooses a node only for a new connection.
+        if suggests_bad_node(failure) && self.regions[target.region].may_be_balancer(&target.address) {
+            target.node.retire();
         }
         match failure.delivery {
             Delivery::Local => {}
@@ -422,12 +428,12 @@ impl Shared {
         timeout: Duration,
     ) -> std::result::Result<Target, Failure> {
         let leader = match (&view, tablet) {
-            (Some(view), Some(tablet)) if !self.options.load_balanced => view.tablets[tablet].leader(),
+            (Some(view), Some(tablet)) => view.tablets[tablet].leader(),
             _ => None,
         };
         let state = &self.regions[region];
-        // The other nodes may still be able to forward to a leader whose certificate this client rejects.
-        let leader = leader.filter(|leader| !state.connections.recently_refused(leader));
+        // The other nodes may still be able to forward to a leader that this client cannot reach.
+        let leader = leader.filter(|leader| state.is_usable(leader));
         let is_leader = leader.is_some();
         let address = leader.unwrap_or_else(|| state.any_node(view.as_deref(), tablet));
         let (node, headers) = state.connections.node(&address)?;

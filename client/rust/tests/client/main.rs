@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // Fixture functions unwrap too.
 
 mod aggregates;
+mod balancers;
 mod canary;
 mod credentials;
 mod fake;

@@ -575,21 +575,6 @@ async fn client_without_timeouts(region: &FakeRegion) -> Client {
     Client::connect(options.build().unwrap()).await.unwrap()
 }
 
-#[tokio::test]
-async fn a_load_balanced_client_follows_neither_routing_nor_redirects() {
-    let region = FakeRegion::start("east", 3, &["row-2", "row-4"]);
-    let options = tidemark_client::ClientOptions::builder()
-        .region("east", [region.addresses().remove(1)])
-        .load_balanced(true);
-    assert!(options.clone().region("west", ["127.0.0.1:1"]).build().is_err());
-    let table = Client::connect(options.build().unwrap()).await.unwrap().table("t");
-    for n in 0..6 {
-        let row = RowMutation::new(format!("row-{n}")).put("m", "q", Timestamp::from_micros(7), "v");
-        table.mutate_row(row).await.unwrap();
-    }
-    assert_eq!(region.state.lock().writes.keys().collect::<Vec<_>>(), [&1]);
-}
-
 fn one_row_per_tablet(timestamp: i64) -> Vec<RowMutation> {
     let put = |row: char| RowMutation::new(row.to_string()).put("m", "q", Timestamp::from_micros(timestamp), "v");
     ('a'..='f').map(put).collect()

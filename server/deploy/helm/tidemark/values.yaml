@@ -62,7 +62,7 @@ termination:
 settings: {}
 
 peerService:
-  # A Service through which other regions reach this one. It must pass TCP through, without terminating TLS.
+  # A Service through which other regions and their clients reach this one. It must not terminate TLS.
   enabled: false
   type: LoadBalancer
   annotations: {}
@@ -115,7 +115,7 @@ hbase:
   # API token in the key `token` of this Secret.
   insecure: false
   tokenSecretName: ""
-  # More flags, such as [--region-addresses, "west:7311"].
+  # More flags. To fail over, name the other region's peerService: [--region-addresses, "west.example.com:7311"].
   extraArgs: []
   resources:
     requests:
@@ -128,7 +128,7 @@ sql:
   replicas: 2
   # A Secret with tls.crt and tls.key.
   tlsSecretName: ""
-  # More flags, such as [--region-addresses, "west:7311"].
+  # More flags. To fail over, name the other region's peerService: [--region-addresses, "west.example.com:7311"].
   extraArgs: []
   resources:
     requests:

@@ -149,7 +149,7 @@ crate::service!(
             let authorization = Authorization::of(&request);
             let (metadata, _, message) = request.into_parts();
             let may_see = move |table: &str| authorization.may_see(table);
-            let work = |_| async move { Ok(probe::respond(&self.context, &message.tables, may_see)) };
+            let work = |_| async move { Ok(probe::respond(&self.context, message, may_see).await) };
             handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
         }
     }

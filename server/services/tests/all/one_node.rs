@@ -574,7 +574,7 @@ async fn bad_requests_get_clear_errors() {
 
     let probe = async || {
         let tables = ["telemetry", "missing", "telemetry"].map(String::from).into();
-        let response = node.cluster().probe(v1::ProbeRequest { tables }).await;
+        let response = node.cluster().probe(v1::ProbeRequest { tables, wait_ms: 0 }).await;
         let response = response.unwrap().into_inner();
         assert_eq!(response.tables.len(), 1);
         (response.disk_low, response.tables[0].writable.is_empty())

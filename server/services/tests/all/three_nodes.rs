@@ -420,3 +420,27 @@ async fn a_rejected_write_in_a_stream_reports_the_time_and_the_leader() {
     };
     tokio::time::timeout(DEADLINE, reported).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_node_collects_the_probe_reports_of_its_region() {
+    let world = World::start(3).await;
+    world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
+    let follower = world.other(TABLET).await;
+    let probe = async |wait_ms: u32| {
+        let tables = vec!["t".to_owned()];
+        let response = follower.cluster().probe(v1::ProbeRequest { tables, wait_ms }).await;
+        response.unwrap().into_inner()
+    };
+    assert!(probe(0).await.others.is_empty());
+    let leader_is_reported = async {
+        loop {
+            let response = probe(5_000).await;
+            let reports = response.others.iter().chain([&response]);
+            let mut tables = reports.flat_map(|report| &report.tables);
+            if tables.any(|table| table.writable == [TABLET.0]) && !response.others.is_empty() {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(DEADLINE, leader_is_reported).await.unwrap();
+}

@@ -10,7 +10,7 @@ mod security;
 mod transport;
 
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::schema::WriteKind;
 use tidemark_base::{FamilyId, MutationRef, PackedBatch, RowRange, RowRef};
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, Reason};
-use tidemark_proto::{Dialer, v1};
+use tidemark_proto::{Dial, Dialer, v1};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -79,6 +79,9 @@ pub struct State {
     pub faults: VecDeque<Fault>,
     /// A node that accepts requests but never responds, like a host that lost power.
     pub silent: Option<usize>,
+    pub killed: BTreeSet<usize>,
+    /// A node that reaches no other node, and so rejects writes.
+    pub cut_off: Option<usize>,
     /// The requests that the silent node received: "write", "probe", or the table name of a routing request.
     pub ignored: Vec<String>,
     /// Write requests by node.
@@ -192,6 +195,7 @@ impl FakeRegion {
             tokio::net::TcpListener::from_std(listener).unwrap()
         };
         self.addresses[at] = listener.local_addr().unwrap();
+        self.state.lock().killed.remove(&at);
         let node = self.node(at);
         let serving = node.clone().serve(node.accept(TcpIncoming::from(listener)));
         let accepting = runtime.spawn(serving);
@@ -206,9 +210,14 @@ impl FakeRegion {
         }
     }
 
+    /// Connects to one node like [`FakeRegion::in_memory`].
+    pub fn dial(&self, at: usize) -> Arc<dyn Dial> {
+        Arc::new(self.node(at))
+    }
+
     /// Connects to the first node without a socket or another thread, so that a test can pause time.
     pub fn in_memory(&self) -> Dialer {
-        Dialer::through(Arc::new(self.node(0)))
+        Dialer::through(self.dial(0))
     }
 
     /// Simulates dropping and recreating the table: new tablet IDs, new family IDs and no rows.
@@ -226,6 +235,7 @@ impl FakeRegion {
         let Some((runtime, accepting)) = self.nodes[at].take() else {
             return;
         };
+        self.state.lock().killed.insert(at);
         // Close the listener before the connections. Otherwise a client could reconnect to the dying node and send a
         // write that should have found the port closed.
         accepting.abort();
@@ -370,6 +380,9 @@ impl Node {
     fn route(&self, row: &[u8]) -> Result<Option<v1::Redirect>, Status> {
         let state = self.state.lock();
         let tablet = state.tablets.iter().rev().find(|t| t.start[..] <= *row).unwrap();
+        if state.cut_off == Some(self.at) {
+            return Err(rejection("UNAVAILABLE", None));
+        }
         if tablet.leader == self.at {
             return Ok(None);
         }

@@ -52,7 +52,8 @@ async fn a_caller_learns_no_name_of_another_table() {
     let listed: v1::ListTablesResponse = app.call("Tables/ListTables", ()).await.unwrap();
     assert_eq!(Vec::from_iter(listed.tables.iter().map(|table| &table.name)), ["mine"]);
     let tables = vec!["mine".into(), "nothing".into(), "payroll".into()];
-    let probed: v1::ProbeResponse = app.call("Cluster/Probe", v1::ProbeRequest { tables }).await.unwrap();
+    let request = v1::ProbeRequest { tables, wait_ms: 0 };
+    let probed: v1::ProbeResponse = app.call("Cluster/Probe", request).await.unwrap();
     let echo = |name: &str| v1::TableProbe {
         name: name.into(),
         ..v1::TableProbe::default()

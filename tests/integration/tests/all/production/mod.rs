@@ -191,5 +191,5 @@ tidemark --profile east replication verify events --peer west
 tidemark --profile east peer list | grep balancer.example.com
 
 ip route add blackhole 10.0.2.0/24
-tidemark --profile west --address balancer.example.com:7402 --load-balanced scan events | grep -c copied | grep -x 3
+tidemark --profile west --address balancer.example.com:7402 scan events | grep -c copied | grep -x 3
 "#;
