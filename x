@@ -22,6 +22,9 @@ NEXTEST_VERSION=0.9.132
 HELM_VERSION=4.2.0
 # For `./x interop s3`, unless weed is on the PATH.
 SEAWEEDFS_VERSION=4.18
+# For `./x interop pipeline::disaster`. The date pins its dependencies, whose later versions reject Debian 12's Node.js.
+AZURITE_VERSION=3.34.0
+AZURITE_DATE=2025-04-01
 # For bindgen and the compression libraries.
 BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
 # For librdkafka, which tidemark-kafka and therefore every build of the whole workspace compiles.
@@ -584,6 +587,18 @@ install_seaweedfs() {
         die "Debian has no SeaweedFS; install weed or micromamba, and run this again"
 }
 
+install_azurite() {
+    local prefix="$CACHE/azurite-$AZURITE_VERSION"
+    export TIDEMARK_TEST_AZURITE="$prefix/node_modules/.bin/azurite-blob"
+    command -v npm >/dev/null || install_packages nodejs npm
+    if [[ -e $TIDEMARK_TEST_AZURITE ]]; then return; fi
+    say "downloading Azurite $AZURITE_VERSION with npm into $prefix"
+    rm -rf "$prefix" "$prefix.partial"
+    npm install --prefix "$prefix.partial" --before "$AZURITE_DATE" --ignore-scripts --no-audit --no-fund \
+        --loglevel error "azurite@$AZURITE_VERSION" >&2 || die "npm could not download Azurite"
+    mv "$prefix.partial" "$prefix"
+}
+
 # Installs a JDK and Maven unless they are on the PATH. Kafka, Spark and Cassandra all run on Java 17.
 install_java() {
     if ! command -v javac >/dev/null; then
@@ -680,7 +695,15 @@ run_interop() {
             python) needs_python=1 ;;
             spark) needs_python=1 && install_java ;;
             kafka) install_kafka_broker && install_mirror_maker ;;
-            pipeline) needs_python=1 && install_kafka_broker ;;
+            pipeline)
+                install_kafka_broker
+                [[ $name == pipeline::disaster* ]] || needs_python=1
+                if [[ $name == pipeline || $name == pipeline::disaster* ]]; then
+                    packages+=(util-linux mount)
+                    install_mirror_maker
+                    install_azurite
+                fi
+                ;;
             hbase) prepare_hbase ;;
             sql) needs_python=1 && packages+=(postgresql-client) && install_jdbc_driver ;;
             upgrade) ;;

@@ -1,4 +1,4 @@
-//! A TCP proxy between regions. It limits bandwidth, counts bytes and can be cut or redirected.
+//! A TCP proxy between regions. It limits bandwidth, counts bytes, balances, and can be cut or redirected.
 
 use anyhow::Result;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::task::{JoinHandle, JoinSet};
 #[derive(Debug)]
 pub struct Proxy {
     address: String,
-    target: watch::Sender<String>,
+    targets: watch::Sender<Vec<String>>,
     wire: Arc<Wire>,
     task: JoinHandle<()>,
 }
@@ -30,8 +30,13 @@ struct Wire {
 impl Proxy {
     /// Starts forwarding to `target`.
     pub async fn start(target: &str, bytes_per_second: u32) -> Result<Proxy> {
+        Proxy::balance(vec![target.to_owned()], bytes_per_second).await
+    }
+
+    /// Starts forwarding each connection to the next of `targets`, which must not be empty.
+    pub async fn balance(targets: Vec<String>, bytes_per_second: u32) -> Result<Proxy> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (target, targets) = watch::channel(target.to_owned());
+        let targets = watch::Sender::new(targets);
         let wire = Arc::new(Wire {
             bytes_per_second,
             in_use: Mutex::new(()),
@@ -40,8 +45,8 @@ impl Proxy {
         });
         Ok(Proxy {
             address: listener.local_addr()?.to_string(),
-            task: tokio::spawn(serve(listener, targets, wire.clone())),
-            target,
+            task: tokio::spawn(serve(listener, targets.subscribe(), wire.clone())),
+            targets,
             wire,
         })
     }
@@ -53,7 +58,7 @@ impl Proxy {
 
     /// Closes all connections and forwards new ones to `target`.
     pub fn redirect(&self, target: &str) {
-        self.target.send_replace(target.to_owned());
+        self.targets.send_replace(vec![target.to_owned()]);
     }
 
     /// Holds back all bytes towards the target without closing a connection, or lets them pass again.
@@ -73,13 +78,16 @@ impl Drop for Proxy {
     }
 }
 
-async fn serve(listener: TcpListener, mut targets: watch::Receiver<String>, wire: Arc<Wire>) {
+async fn serve(listener: TcpListener, mut targets: watch::Receiver<Vec<String>>, wire: Arc<Wire>) {
     let mut connections = JoinSet::new();
+    let mut turn = 0;
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 let Ok((near, _)) = accepted else { return };
-                connections.spawn(forward(near, targets.borrow().clone(), wire.clone()));
+                let current = targets.borrow().clone();
+                turn = (turn + 1) % current.len();
+                connections.spawn(forward(near, current[turn].clone(), wire.clone()));
             }
             Ok(()) = targets.changed() => connections.abort_all(),
             Some(_) = connections.join_next() => {}

@@ -1,6 +1,8 @@
 //! The whole pipeline: sensor readings pass from Kafka into two regions, and the active one is destroyed while it holds
 //! readings that it has not shipped. Spark and DuckDB must then find every reading in the survivor (INV-85).
 
+mod azurite;
+mod disaster;
 mod sensors;
 
 use crate::kafka::broker::{Broker, Topic};

@@ -6,9 +6,10 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
-use rdkafka::message::OwnedMessage;
+use rdkafka::message::{Message, OwnedMessage};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -128,6 +129,25 @@ impl Broker {
         Ok(mirror
             .stderr(File::create(self.dir.path().join("mirror.log"))?)
             .spawn()?)
+    }
+
+    /// Waits until the translated offsets in MirrorMaker's latest checkpoints add up to more than `minimum`.
+    pub async fn wait_checkpoints(&self, minimum: i64) -> Result<()> {
+        let topic = Topic {
+            name: "east.checkpoints.internal".to_owned(),
+            partitions: 1,
+        };
+        wait_for("recent checkpoints", 3 * TIMEOUT, || async {
+            let mut latest = BTreeMap::new();
+            for checkpoint in self.read(&topic)? {
+                let offset = i64::from_be_bytes(checkpoint.payload().context("no value")?[10..18].try_into()?);
+                latest.insert(checkpoint.key().map(<[u8]>::to_vec), offset);
+            }
+            let sum: i64 = latest.values().sum();
+            ensure!(sum > minimum, "they add up to {sum}");
+            Ok(Some(()))
+        })
+        .await
     }
 
     /// The listener without TLS or authentication.

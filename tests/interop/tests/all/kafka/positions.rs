@@ -3,9 +3,9 @@
 use super::broker::{Broker, Record, Topic};
 use super::ingester::Ingester;
 use super::{Cells, Fixture, START_MS, readings};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use rdkafka::TopicPartitionList;
 use rdkafka::producer::{FutureProducer, Producer};
-use rdkafka::{Message, TopicPartitionList};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::TIMEOUT;
 
@@ -41,18 +41,15 @@ async fn ingest_continues_at_the_checkpoint_of_mirror_maker() -> Result<()> {
         .await?;
 
     let mirror_maker = west.mirror(&east)?;
-    let [mirror, checkpoints] = ["east.readings", "east.checkpoints.internal"].map(|name| Topic {
-        name: name.to_owned(),
+    let mirror = Topic {
+        name: "east.readings".to_owned(),
         partitions: 1,
-    });
-    wait_for("the mirror and a recent checkpoint", 3 * TIMEOUT, || async {
-        ensure!(west.end_offsets(&mirror)? == [20_100], "messages are missing");
-        let last = west.read(&checkpoints)?.pop().context("no checkpoint")?;
-        let offset = i64::from_be_bytes(last.payload().context("no value")?[10..18].try_into()?);
-        ensure!(offset > 19_000, "the checkpoint is at {offset}");
-        Ok(Some(()))
+    };
+    wait_for("the mirror", 3 * TIMEOUT, || async {
+        Ok((west.end_offsets(&mirror)? == [20_100]).then_some(()))
     })
     .await?;
+    west.wait_checkpoints(19_000).await?;
     let arguments = arguments.replace(&east.address(), &west.address());
     drop((mirror_maker, producer, east));
 
