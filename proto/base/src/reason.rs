@@ -252,10 +252,10 @@ pub enum Reason {
     /// The old owner has given up the table, and the new one has not confirmed that yet. The switchover completes when
     /// the regions are in contact. If the old owner is lost, run `tidemark dr failover` in the new one.
     SwitchoverPending,
-    /// The owner still responds, this region's copy is incomplete, or another region may have been promoted. Follow the
-    /// error's advice, or accept the loss with `--force`.
+    /// The owner still runs, the witness cannot be reached, this region's copy is incomplete, or another region may
+    /// have been promoted. Follow the error's advice, or accept the loss with `--force`.
     FailoverUnsafe,
-    /// The witness cannot be reached, has lost its objects, or does not create objects atomically. Check its URL, and
+    /// The witness cannot be reached, has lost its objects, or does not change objects atomically. Check its URL, and
     /// the credentials in the environment of every node.
     WitnessUnusable,
     /// The table keeps no history, or none of the requested time. Choose a later time, or use a backup. To keep history

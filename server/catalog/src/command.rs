@@ -9,7 +9,7 @@ use crate::access::AccessChange;
 use crate::families::spec::{FamilyChange, FamilySpec};
 use crate::families::{MaxRpoChange, TableFamilies};
 use crate::ownership::OwnershipChange;
-use crate::protection::TermChange;
+use crate::protection::ProtectionChange;
 use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::recovery::Recovery;
 use crate::request_id::RequestId;
@@ -321,12 +321,12 @@ pub enum Command {
         change: OwnershipChange,
     },
     /// Takes a step in a table's automatic failover.
-    ChangeTerm {
+    ChangeProtection {
         /// The table.
         #[serde(with = "serde_adapter")]
         table: TableId,
         /// The step.
-        change: TermChange,
+        change: ProtectionChange,
     },
     /// Changes a node's record.
     ChangeNode {
@@ -396,7 +396,7 @@ impl Command {
             Command::JoinRound { .. } => "join_round",
             Command::AdvanceRound { .. } => "advance_round",
             Command::ChangeOwnership { .. } => "change_ownership",
-            Command::ChangeTerm { .. } => "change_term",
+            Command::ChangeProtection { .. } => "change_protection",
             Command::ChangeNode { .. } => "change_node",
             Command::ChangeTablet { .. } => "change_tablet",
             Command::ChangeAccess(_) => "change_access",

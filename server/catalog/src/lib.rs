@@ -85,7 +85,9 @@ pub use operation::change_node::check_may_leave;
 pub use operation::register_node::check_address;
 pub use ownership::{Failback, Ownership, OwnershipChange, Promotion, Switchover};
 pub use placement::{Candidate, place, replica_count};
-pub use protection::{FailoverReport, Protection, Term, TermChange, TermId, TermPhase, Witness};
+pub use protection::{
+    Claim, FailoverReport, MAX_RPO_MS_DEFAULT, Phase, Protection, ProtectionChange, Witness, WitnessRecord,
+};
 pub use record::{LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;

@@ -32,7 +32,7 @@ pub struct Ownership {
     /// The witness for automatic failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub witness: Option<Witness>,
-    /// Increases with each change of `witness`, in any region. The greater one wins a merge.
+    /// Increases with each change of `witness`. The greater one wins a merge.
     #[serde(default, skip_serializing_if = "is_default")]
     pub witness_version: u64,
     /// The latest failovers, oldest first.
@@ -141,7 +141,7 @@ pub enum OwnershipChange {
         /// The expected [`Ownership::epoch`].
         epoch: u32,
     },
-    /// Sets or removes the witness, in any region.
+    /// Sets or removes the witness. The owner must be this region.
     SetWitness(Option<Witness>),
     /// Sets [`Promotion::settled`]. No effect on another promotion.
     Settle {
@@ -235,7 +235,7 @@ impl Ownership {
         }
     }
 
-    /// An equal value gets a new version too, because it must beat an earlier change that has not arrived yet.
+    /// The version follows the clock, so that it beats a change by a former owner that has not arrived yet.
     pub(crate) fn with_witness(&self, witness: Option<Witness>, now_ms: u64) -> Result<Ownership> {
         witness.iter().try_for_each(Witness::check)?;
         let witness_version = self.witness_version.saturating_add(1).max(now_ms);

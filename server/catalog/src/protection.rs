@@ -1,18 +1,16 @@
-//! The records of automatic failover: a table's witness, its current term, and the reports of failovers (R27, ADR 75).
+//! The records of automatic failover: a table's witness, this region's phase, and the record in the witness (R27).
 //!
 //! ```text
-//! owner     Opening ──> Offered ──> Open ──> Yielding ──> Yielded       the last two only in a drill
-//!              │           └─────────┴──────────┴────────────┴──> Closing ──> Closed
-//!              └─────────────────────────────────────────────────────────────> Closed
-//! standby                Armed ──> Claiming ──> promoted, in the next epoch
-//!                          └──────────┴───────────────────────────────────────> Closed, which releases the owner
+//! owner     Forced ──> Idle <──> Bounded <──> Yielding ──> Yielded        the last two only in a drill
+//! standby              Idle <──> Suspecting <──> Claiming ──> promoted, in the next epoch
 //! ```
-//! The serde attributes define the stored format; see the `codec` module before changing a name.
+//! An owner claims too, to get past the claim of a standby that has died. The serde attributes define the stored
+//! format; see the `codec` module before changing a name.
 
+use crate::ownership::Ownership;
 use crate::record::TableRecord;
-use crate::serde_adapter;
+use crate::serde_adapter::is_default;
 use serde::{Deserialize, Serialize};
-use std::ops::RangeInclusive;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::LeaseRule;
 use tidemark_base::{CopyUse, Error, Reason, RegionId, Result};
@@ -21,8 +19,8 @@ use tidemark_base::{CopyUse, Error, Reason, RegionId, Result};
 pub(crate) const REPORTS_MAX: usize = 20;
 /// The length of a URL or a cause.
 pub(crate) const TEXT_BYTES_MAX: usize = 1_024;
-/// From 1 second to 1 hour.
-const LAG_MS: RangeInclusive<u64> = 1_000..=3_600_000;
+/// What a failover may lose if the table has no `max-rpo`, in milliseconds.
+pub const MAX_RPO_MS_DEFAULT: u64 = 30_000;
 
 /// Where two regions break ties. It travels with the ownership.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -33,8 +31,6 @@ pub struct Witness {
     pub store_id: String,
     /// The names of the regions, ascending. While one owns the table, the other is its standby.
     pub regions: [String; 2],
-    /// A standby that lacks older writes than this, in milliseconds, is not promoted.
-    pub lag_max_ms: u64,
 }
 
 impl Witness {
@@ -44,15 +40,22 @@ impl Witness {
         Some(&self.regions[1 - at])
     }
 
+    /// The same store for these two regions.
+    pub fn between(&self, one: &str, other: &str) -> Witness {
+        let mut regions = [one.to_owned(), other.to_owned()];
+        regions.sort();
+        Witness {
+            regions,
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn check(&self) -> Result<()> {
         self.regions.iter().try_for_each(|name| check_name("region", name))?;
-        let problem = if !LAG_MS.contains(&self.lag_max_ms) {
-            "max-lag must be between 1 second and 1 hour"
-        } else if self.url.len().max(self.store_id.len()) > TEXT_BYTES_MAX {
-            "the URL of the witness, or its marker object, exceeds 1,024 bytes"
-        } else {
+        if self.url.len().max(self.store_id.len()) <= TEXT_BYTES_MAX {
             return Ok(());
-        };
+        }
+        let problem = "the URL of the witness, or its marker object, exceeds 1,024 bytes";
         Err(Error::invalid(Reason::RequestInvalid, problem).action("see: tidemark dr witness --help"))
     }
 }
@@ -76,80 +79,124 @@ pub struct FailoverReport {
     pub complete_through_ms: u64,
     /// The old owner had stopped and shipped all its writes, for a drill.
     pub drill: bool,
+    /// The old owner still committed, but too slowly.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub slow: bool,
 }
 
-/// Identifies a term. A later term of a table has a greater ID, also after the owner was rebuilt.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TermId {
-    /// The ownership epoch. The term ends with it.
-    pub epoch: u32,
-    /// See [`crate::LinkRecord::token`].
-    pub token: u64,
-    /// The owner's table revision that opened the term.
-    pub revision: u64,
+/// A table's object in the witness. It changes only by compare-and-swap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WitnessRecord {
+    /// The owner, its epoch and its witness. Regions merge it like the response of a peer.
+    pub ownership: Ownership,
+    /// The standby lacks at most `max-rpo` of the acknowledged writes (INV-115).
+    pub protected: bool,
+    /// The owner's [`Protection::serial`] when it last set `protected`.
+    pub serial: u64,
+    /// Random, and new with each write of the owner. A claim keeps it.
+    pub renewal: u64,
+    /// The time of that write, in milliseconds since the Unix epoch. Only advice depends on it.
+    pub renewed_ms: u64,
+    /// While there is one, the record gives no lease.
+    pub claim: Option<Claim>,
+    /// The greatest epoch that a claim has announced. A later claim outbids it, in case that region was promoted.
+    pub claimed_epoch: u32,
 }
 
-/// One region's part in a term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A region's announcement in the witness that it takes over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The region's name.
+    pub region: String,
+    /// Its [`Protection::serial`] in [`Phase::Claiming`].
+    pub serial: u64,
+}
+
+/// One region's part in a table's automatic failover.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TermPhase {
-    /// The owner's tablets are learning that they need a lease.
-    Opening,
-    /// They all have, and the standby has what they wrote before.
-    Offered,
-    /// The standby has accepted the term.
-    Open,
+pub enum Phase {
+    /// An owner writes under a lease, whatever the lag. A standby grants leases.
+    #[default]
+    Idle,
+    /// The owner's tablets also stop at `max-rpo`, so the witness may call the table protected.
+    Bounded,
     /// The owner is fenced for a drill.
     Yielding,
     /// It has shipped everything, and reports that it cannot write.
     Yielded,
-    /// The owner waits for the witness, or for the standby's release.
-    Closing,
-    /// The standby takes over if the owner fails.
-    Armed,
-    /// The standby grants no more leases.
-    Claiming,
-    /// No failover can happen in this term.
-    Closed,
+    /// An operator has promoted this region without the witness. It needs no lease until it can get one.
+    Forced,
+    /// The standby sees no progress of the owner, which must now show it in the witness.
+    Suspecting,
+    /// The region grants no lease, and is promoted once all leases have ended.
+    Claiming {
+        /// An operator has asked for it, and has accepted the loss.
+        manual: bool,
+    },
 }
 
-/// A period in which the standby may take over by itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Term {
-    /// Its ID.
-    pub id: TermId,
-    /// This region's part in it.
-    pub phase: TermPhase,
-    /// The standby's region ID.
-    #[serde(with = "serde_adapter")]
-    pub standby: RegionId,
-    /// The witness when it opened. A change of the table's witness does not affect it.
-    pub witness: Witness,
+impl Phase {
+    /// True for [`Phase::Claiming`].
+    pub fn is_claiming(self) -> bool {
+        matches!(self, Phase::Claiming { .. })
+    }
 }
 
-/// A region's own state of a table's automatic failover.
+/// A region's own state of a table's automatic failover. Read it through [`TableRecord::protection_now`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protection {
-    /// The latest term. Ask [`TableRecord::term`] instead.
-    pub term: Option<Term>,
+    /// The ownership epoch to which the phase and the cause belong.
+    pub epoch: u32,
+    /// Likewise, the [`Ownership::witness_version`].
+    pub witness_version: u64,
+    /// Increases with each change of the phase, and is the condition of the next one.
+    pub serial: u64,
+    /// The phase.
+    pub phase: Phase,
     /// What this region knows to stand in the way; empty if nothing does.
     pub cause: String,
+    /// In the owner: its former witness, until the standby can no longer take over through that one.
+    pub retiring: Option<Witness>,
 }
 
 /// A change of a table's [`Protection`]. One whose condition does not hold has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TermChange {
-    /// In the owner: starts the next term, if the table still has this revision.
-    Open(u64),
-    /// In the standby: takes the owner's term, as `Armed` or as `Closed`.
-    Follow(Term),
-    /// Moves this term to a next phase, with a cause.
-    Advance(TermId, TermPhase, String),
-    /// In the standby, if it claims this term: takes over. Apply fills in the report's epoch, regions and time.
-    Promote(TermId, FailoverReport),
+pub enum ProtectionChange {
+    /// Enters a phase. [`Phase::Forced`] also promotes the region.
+    Enter {
+        /// The expected [`Ownership::epoch`].
+        epoch: u32,
+        /// The expected [`Protection::serial`].
+        serial: u64,
+        /// The next serial is also greater than this.
+        above: u64,
+        /// The new phase.
+        phase: Phase,
+        /// The new cause.
+        cause: String,
+    },
+    /// Takes over, if the region still claims the table with this serial. The report names the least epoch; apply fills
+    /// in its regions and its time.
+    Promote(u64, FailoverReport),
+    /// Clears [`Protection::retiring`], if the table has this [`Ownership::witness_version`].
+    Retire(u64),
     /// Sets [`Protection::cause`].
     Explain(String),
+}
+
+impl Protection {
+    /// The change from this state to `phase`.
+    pub fn enter(&self, phase: Phase, cause: impl Into<String>) -> ProtectionChange {
+        ProtectionChange::Enter {
+            epoch: self.epoch,
+            serial: self.serial,
+            above: 0,
+            phase,
+            cause: cause.into(),
+        }
+    }
 }
 
 impl TableRecord {
@@ -158,32 +205,63 @@ impl TableRecord {
         self.ownership.as_ref()?.witness.as_ref()
     }
 
-    /// The latest term of the current epoch.
-    pub fn term(&self) -> Option<&Term> {
-        let epoch = self.ownership.as_ref()?.epoch;
-        self.protection.term.as_ref().filter(|term| term.id.epoch == epoch)
+    /// The witness through which a standby could take over.
+    pub fn witness_in_force(&self) -> Option<&Witness> {
+        self.protection.retiring.as_ref().or(self.witness())
     }
 
-    /// The same, unless it has closed. Nothing but a [`TermChange`] or a new epoch ends it (INV-114).
-    pub fn open_term(&self) -> Option<&Term> {
-        self.term().filter(|term| term.phase != TermPhase::Closed)
+    /// The table's `max-rpo` or the default, in milliseconds.
+    pub fn rpo_limit_ms(&self) -> u64 {
+        self.max_rpo.map_or(MAX_RPO_MS_DEFAULT, |limit| limit.ms)
+    }
+
+    /// This region's phase. A new epoch ends every phase, and a new witness ends a claim.
+    pub fn phase(&self) -> Phase {
+        let stored = &self.protection;
+        match &self.ownership {
+            Some(ours) if ours.epoch != stored.epoch => Phase::Idle,
+            Some(ours) if ours.witness_version != stored.witness_version && stored.phase.is_claiming() => Phase::Idle,
+            _ => stored.phase,
+        }
+    }
+
+    /// The state for the current epoch and witness.
+    pub fn protection_now(&self) -> Protection {
+        let mut now = self.protection.clone();
+        if let Some(ours) = &self.ownership
+            && (ours.epoch, ours.witness_version) != (now.epoch, now.witness_version)
+        {
+            now.epoch = ours.epoch;
+            now.witness_version = ours.witness_version;
+            now.phase = self.phase();
+            now.cause = "the owner or the witness has just changed".to_owned();
+        }
+        now
     }
 
     pub(crate) fn lease_rule(&self, here: RegionId) -> Option<LeaseRule> {
-        let term = self.open_term().filter(|term| term.standby != here)?;
+        let ours = self.ownership.as_ref().filter(|ours| ours.owner == here)?;
+        let standby = self.witness_in_force()?.partner(&ours.owner_name)?;
+        let lag_max_ms = match self.phase() {
+            Phase::Forced => return None,
+            Phase::Idle => 0,
+            _ => self.rpo_limit_ms(),
+        };
         Some(LeaseRule {
-            standby: term.standby,
-            lag_max_ms: term.witness.lag_max_ms,
+            standby: self.links.get(standby).map_or(here, |link| link.peer),
+            lag_max_ms,
         })
     }
 
     pub(crate) fn is_yielding(&self) -> bool {
-        self.term()
-            .is_some_and(|term| matches!(term.phase, TermPhase::Yielding | TermPhase::Yielded))
+        matches!(self.phase(), Phase::Yielding | Phase::Yielded)
     }
 
     /// What in this record rules out automatic failover. `here` is its region.
     pub fn failover_obstacle(&self, (id, here): (RegionId, &str)) -> Option<String> {
+        if self.protection.retiring.is_some() {
+            return Some("neither the former witness nor the standby has confirmed the change of witness".to_owned());
+        }
         let Some((ours, witness)) = self.ownership.as_ref().zip(self.witness()) else {
             return Some("the table has no witness".to_owned());
         };
@@ -196,8 +274,6 @@ impl TableRecord {
         };
         let state = self.state(id);
         Some(match self.links.get(peer) {
-            _ if self.open_term().is_some_and(|term| term.witness != *witness) => "the witness has changed".to_owned(),
-            _ if ours.switchover.is_some() => "a switchover is in progress".to_owned(),
             None => format!("{here} has no link with {peer}"),
             Some(link) if !link.is_intact() => format!("the link of {here} with {peer} needs a resync"),
             Some(link) if link.is_bootstrapping(self) => format!("{here} and {peer} are copying the table"),
@@ -210,21 +286,15 @@ impl TableRecord {
     /// `Ok` if the table would fail over by itself as far as the region `here` knows, and otherwise why not. `None` if
     /// it has no witness, or if `here` is neither its owner nor one of the witness's regions.
     pub fn check_protected(&self, here: (RegionId, &str)) -> Option<std::result::Result<(), String>> {
-        let phase = self.term().map(|term| term.phase);
-        let has_part = self.witness().is_some_and(|witness| {
-            self.owner()
-                .is_some_and(|ours| ours.owner == here.0 || witness.partner(here.1).is_some())
-        });
-        let stored = Some(self.protection.cause.clone()).filter(|cause| !cause.is_empty());
-        (has_part || self.open_term().is_some()).then(|| match (self.failover_obstacle(here).or(stored), phase) {
-            (Some(cause), Some(TermPhase::Closing)) => Err(format!(
-                "{cause}; writes need the standby's lease until the witness or the standby agrees"
-            )),
-            (Some(cause), _) => Err(cause),
-            (None, Some(TermPhase::Open | TermPhase::Armed)) => Ok(()),
-            (None, _) => {
-                Err("the owner waits until the standby has been healthy and up to date for a while".to_owned())
-            }
+        let (ours, witness) = (self.owner()?, self.witness_in_force()?);
+        if ours.owner != here.0 && witness.partner(here.1).is_none() {
+            return None;
+        }
+        let cause = self.protection_now().cause;
+        Some(match self.failover_obstacle(here) {
+            Some(obstacle) => Err(obstacle),
+            None if cause.is_empty() => Ok(()),
+            None => Err(cause),
         })
     }
 }

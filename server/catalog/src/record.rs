@@ -302,11 +302,11 @@ impl TableRecord {
             .action(format!("follow it: tidemark replication status {}", self.name)))
     }
 
-    /// The ownership in force. A complete active-active table without links has none: this region takes all its writes.
-    /// A standby remains one without links, because its primary may still be taking writes. A promoted region remains
-    /// the owner until the failback.
+    /// The ownership in force. A complete active-active table without links and without a witness has none: this region
+    /// takes all its writes. A standby remains one without links, because the owner may still be taking writes. A
+    /// promoted region remains the owner until the failback.
     pub fn owner(&self) -> Option<&Ownership> {
-        let is_alone = self.links.is_empty() && self.gaps.is_empty() && self.open_term().is_none();
+        let is_alone = self.links.is_empty() && self.gaps.is_empty() && self.witness_in_force().is_none();
         let applies = |ours: &&Ownership| {
             let is_promoted = ours.failback.is_pending() && ours.promotion.is_some_and(|own| own.epoch == ours.epoch);
             ours.mode == ReplicationMode::ActivePassive || is_promoted || !is_alone

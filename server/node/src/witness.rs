@@ -6,11 +6,13 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion};
+use std::fs::{File, TryLockError};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_control::health::unwritable_tables;
-use tidemark_replication::WitnessStore;
+use tidemark_replication::{WitnessObject, WitnessStore};
 use tidemark_runtime::{CancellationToken, next_tick};
 use tidemark_services::ServiceContext;
 use tokio::sync::Semaphore;
@@ -19,12 +21,14 @@ use url::Url;
 /// The requests to one store at a time. Those to a directory that hangs keep a thread each.
 const REQUESTS_MAX: usize = 64;
 /// A larger object was not written by Tidemark.
-const OBJECT_BYTES_MAX: u64 = 1_024;
+const OBJECT_BYTES_MAX: u64 = 16 << 10;
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Location {
     objects: Arc<dyn ObjectStore>,
     root: Path,
+    /// The same as `objects`, if the witness is a directory.
+    directory: Option<LocalFileSystem>,
     requests: Arc<Semaphore>,
 }
 
@@ -71,6 +75,7 @@ pub(crate) fn open(url: &str) -> Result<Arc<dyn WitnessStore>, String> {
     };
     Ok(Arc::new(Location {
         objects,
+        directory: (parsed.scheme() == "file").then(LocalFileSystem::new),
         root: Path::from_url_path(parsed.path()).map_err(|_| invalid())?,
         requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
     }))
@@ -110,28 +115,70 @@ impl Location {
 
 #[async_trait]
 impl WitnessStore for Location {
-    async fn get(&self, name: &str) -> Result<Option<String>, String> {
+    async fn get(&self, name: &str) -> Result<Option<WitnessObject>, String> {
+        let is_directory = self.directory.is_some();
         let get = |objects: Arc<dyn ObjectStore>, path| async move {
-            match objects.get(&path).await {
-                Ok(found) if found.meta.size > OBJECT_BYTES_MAX => Ok(None),
-                Ok(found) => Ok(Some(String::from_utf8_lossy(&found.bytes().await?).into_owned())),
-                Err(Error::NotFound { .. }) => Ok(None),
-                Err(error) => Err(error),
-            }
+            let found = match objects.get(&path).await {
+                Ok(found) if found.meta.size <= OBJECT_BYTES_MAX => found,
+                Ok(_) | Err(Error::NotFound { .. }) => return Ok(None),
+                Err(error) => return Err(error),
+            };
+            // Google Cloud Storage takes the version as the condition, and the others take the ETag.
+            let tags = [&found.meta.e_tag, &found.meta.version].map(|tag| tag.clone().unwrap_or_default());
+            let content = String::from_utf8_lossy(&found.bytes().await?).into_owned();
+            // The ETag of a file can repeat, because it comes from the inode, the time and the size.
+            let version = if is_directory { content.clone() } else { tags.join("\n") };
+            Ok(Some(WitnessObject { content, version }))
         };
         self.request(name, get).await
     }
 
-    async fn create(&self, name: &str, content: &str) -> Result<bool, String> {
-        let content = content.to_owned();
-        let create = |objects: Arc<dyn ObjectStore>, path| async move {
-            match objects.put_opts(&path, content.into(), PutMode::Create.into()).await {
+    async fn put(&self, name: &str, content: &str, version: Option<&str>) -> Result<bool, String> {
+        let (content, version) = (content.to_owned(), version.map(str::to_owned));
+        let directory = self.directory.clone();
+        let put = |objects: Arc<dyn ObjectStore>, path: Path| async move {
+            let mut lock = None;
+            let mode = match (version, directory) {
+                (None, _) => PutMode::Create,
+                (Some(version), None) => {
+                    let mut tags = version.split('\n').map(|tag| (!tag.is_empty()).then(|| tag.to_owned()));
+                    PutMode::Update(UpdateVersion {
+                        e_tag: tags.next().flatten(),
+                        version: tags.next().flatten(),
+                    })
+                }
+                (Some(version), Some(directory)) => {
+                    lock = try_lock(directory.path_to_filesystem(&path)?).await?;
+                    if lock.is_none() || objects.get(&path).await?.bytes().await? != version {
+                        return Ok(false);
+                    }
+                    PutMode::Overwrite
+                }
+            };
+            let result = objects.put_opts(&path, content.into(), mode.into()).await;
+            drop(lock);
+            match result {
                 Ok(_) => Ok(true),
-                Err(Error::AlreadyExists { .. }) => Ok(false),
+                Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
                 Err(error) => Err(error),
             }
         };
-        self.request(name, create).await
+        self.request(name, put).await
+    }
+}
+
+/// Locks the file beside `object`, because a directory has no conditional put. `None` if another writer holds it.
+async fn try_lock(object: PathBuf) -> Result<Option<File>, Error> {
+    let failed = |source: std::io::Error| Error::Generic {
+        store: "directory",
+        source: source.into(),
+    };
+    let created = tokio::fs::File::create(object.with_extension("lock")).await;
+    let file = created.map_err(failed)?.into_std().await;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(failed(error)),
     }
 }
 
@@ -154,12 +201,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_directory_keeps_the_first_content() {
+    async fn a_directory_replaces_only_the_version_that_was_read() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&format!("file://{}/a b/", dir.path().display())).unwrap();
         assert_eq!(store.get("t/1").await, Ok(None));
-        assert_eq!(store.create("t/1", "east").await, Ok(true));
-        assert_eq!(store.create("t/1", "west").await, Ok(false));
+        assert_eq!(store.put("t/1", "none", None).await, Ok(true));
+        assert_eq!(store.put("t/1", "west", None).await, Ok(false));
+        let version = store.get("t/1").await.unwrap().unwrap().version;
+        assert_eq!(store.put("t/1", "east", Some(&version)).await, Ok(true));
+        assert_eq!(store.put("t/1", "west", Some(&version)).await, Ok(false));
         assert_eq!(std::fs::read_to_string(dir.path().join("a b/t/1")).unwrap(), "east");
     }
 

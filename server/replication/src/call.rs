@@ -55,8 +55,8 @@ replies! {
     PeerReply::Switched => wire::SwitchoverOutcome,
     PeerReply::Ownership => Bytes,
     PeerReply::Facts => wire::RegionFacts,
+    PeerReply::Leases => wire::RegionLeases,
 
-    PeerReply::Terms => wire::RegionTerms,
     TabletReply::Done => (),
     TabletReply::Sync => wire::TabletSync,
     TabletReply::Filter => wire::FilterResponse,
@@ -83,8 +83,9 @@ pub fn table_of(call: &PeerCall) -> Option<&str> {
         | PeerCall::CheckTarget(request)
         | PeerCall::AwaitCatchUp(request)
         | PeerCall::Switchover(request)
-        | PeerCall::SetMode(request) => Some(&request.table),
-        PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) | PeerCall::PollTerms(()) => None,
+        | PeerCall::SetMode(request)
+        | PeerCall::SetWitness(request) => Some(&request.table),
+        PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) | PeerCall::PollLeases(()) => None,
     }
 }
 

@@ -86,4 +86,4 @@ pub use status::report::{
 };
 pub use status::watermark::Watermark;
 pub use witness::lease::Admitted;
-pub use witness::store::{OpenWitness, WitnessStore};
+pub use witness::store::{OpenWitness, WitnessObject, WitnessStore};

@@ -346,13 +346,14 @@ impl Replicator {
             PeerCall::FinishCopy(scope) => inner.copy_target.on_finish(from, &scope).await.map(Done),
             PeerCall::CopyProgress(request) => self.on_copy_progress(from, &request).await.map(Progress),
             PeerCall::DrStatus(request) => self.on_dr_status(from, &request).await.map(Facts),
-            PeerCall::PollTerms(()) => inner.protector.on_poll(from).await.map(PeerReply::Terms),
+            PeerCall::PollLeases(()) => inner.protector.on_poll(from).await.map(PeerReply::Leases),
             PeerCall::Verify(request) => inner.verifier.on_call(from, request).await,
             PeerCall::SyncOwner(request) => Box::pin(owners.on_sync_owner(from, &request)).await.map(Member),
             PeerCall::CheckTarget(request) => Box::pin(owners.on_check_target(from, &request)).await.map(Member),
             PeerCall::AwaitCatchUp(request) => Box::pin(owners.on_await_catch_up(from, &request)).await.map(Done),
             PeerCall::Switchover(request) => Box::pin(owners.on_switchover(from, &request)).await.map(Switched),
             PeerCall::SetMode(request) => Box::pin(owners.on_set_mode(from, &request)).await.map(Ownership),
+            PeerCall::SetWitness(request) => Box::pin(owners.on_set_witness(from, &request)).await.map(Done),
             PeerCall::Heartbeat(request) => inner
                 .receiver
                 .on_heartbeat(from, &admin.grants, &request)

@@ -134,17 +134,19 @@ pub enum Mutant {
     GrantWhileClaiming,
     /// A standby takes over without waiting for its leases to end (INV-113).
     ClaimSkipsWait,
-    /// An owner that cannot reach the witness closes the term all the same (INV-114).
-    TermClosedAlone,
-    /// An object that exists in the witness is taken for the region's own retry (INV-114).
-    WitnessNotRead,
-    /// The release of an earlier term closes the current one (INV-114).
-    ReleaseNamesNoTerm,
-    /// A standby accepts a term again that it has released (INV-114).
-    ReleasedTermArmed,
-    /// A standby is promoted although it has released its claim (INV-114).
-    PromotionIgnoresRelease,
-    /// A term stays open, and writes go on, however far the standby lags (INV-115).
+    /// A region takes over from an unprotected owner without waiting for its long lease (INV-113).
+    LongLeaseNotAwaited,
+    /// A record with a claim still gives the owner a lease (INV-113).
+    LeaseIgnoresClaim,
+    /// The owner's renewal overwrites a claim (INV-114).
+    ClaimOverwritten,
+    /// A standby is promoted although it has withdrawn its claim (INV-114).
+    PromotionIgnoresWithdrawal,
+    /// A standby takes over an unprotected table by itself (INV-115).
+    UnprotectedClaimed,
+    /// A delayed write calls a table protected whose tablets may ignore the lag again (INV-115).
+    StaleProtectionStored,
+    /// A table stays protected, and writes go on, however far the standby lags (INV-115).
     StandbyLagIgnored,
     /// The history window is subtracted from the purge horizon whatever its epoch (INV-116).
     WindowIgnoresEpochs,

@@ -218,12 +218,13 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         Mutant::LeaseCheckedOnce
         | Mutant::LeaseFromResponse
         | Mutant::GrantWhileClaiming
-        | Mutant::ReleaseNamesNoTerm
         | Mutant::ClaimSkipsWait
-        | Mutant::TermClosedAlone
-        | Mutant::WitnessNotRead
-        | Mutant::ReleasedTermArmed
-        | Mutant::PromotionIgnoresRelease
+        | Mutant::LongLeaseNotAwaited
+        | Mutant::LeaseIgnoresClaim
+        | Mutant::ClaimOverwritten
+        | Mutant::PromotionIgnoresWithdrawal
+        | Mutant::UnprotectedClaimed
+        | Mutant::StaleProtectionStored
         | Mutant::StandbyLagIgnored
         | Mutant::WindowIgnoresEpochs
         | Mutant::WindowStartIgnored
@@ -596,21 +597,24 @@ fn epoch_tests(mutant: Mutant) -> Vec<Evidence> {
 /// Mutants in automatic failover, and in reads as of a time.
 fn witness_and_history_tests(mutant: Mutant) -> Vec<Evidence> {
     const LEASE: &str = "witness::lease::tests::a_lease_lasts_from_its_request_on_either_clock";
-    const DECIDE: &str = "witness::decide::tests::only_its_own_release_closes_a_term";
-    const STORE: &str = "witness::store::tests::a_term_has_one_winner";
-    const RELEASE: &str = "operation::tests::ownership::a_released_term_is_never_taken_over";
+    const WAITS: &str = "witness::decide::tests::a_claim_waits_for_every_lease";
+    const CLAIMS: &str = "witness::decide::tests::a_standby_claims_only_what_it_may_take_over";
+    const EDITS: &str = "witness::record::tests::a_claim_ends_the_owners_writes_and_leases";
+    const STALE: &str = "witness::record::tests::protection_does_not_follow_its_own_end";
+    const WITHDRAWAL: &str = "operation::tests::ownership::a_withdrawn_claim_promotes_nobody";
     const WINDOW: &str = "apply::window::tests::the_horizon_follows_the_window_across_epochs";
     vec![match mutant {
         Mutant::LeaseFromResponse => rules(REPLICATION, LEASE, &["the lease outlasts the standby's wait"]),
-        Mutant::GrantWhileClaiming => rules(REPLICATION, DECIDE, &["a lease was granted after the claim"]),
-        Mutant::ReleaseNamesNoTerm => rules(REPLICATION, DECIDE, &["an old release has closed the term"]),
-        Mutant::WitnessNotRead => rules(REPLICATION, STORE, &["two winners"]),
-        Mutant::ReleasedTermArmed => rules(CATALOG, RELEASE, &["a released term was armed again"]),
-        Mutant::PromotionIgnoresRelease => rules(CATALOG, RELEASE, &["promoted after its release"]),
+        Mutant::GrantWhileClaiming => rules(REPLICATION, WAITS, &["a lease was granted after the claim"]),
+        Mutant::ClaimSkipsWait => rules(REPLICATION, WAITS, &["promoted during a short lease"]),
+        Mutant::LongLeaseNotAwaited => rules(REPLICATION, WAITS, &["promoted during a long lease"]),
+        Mutant::UnprotectedClaimed => rules(REPLICATION, CLAIMS, &["an unprotected table was claimed"]),
+        Mutant::LeaseIgnoresClaim => rules(REPLICATION, EDITS, &["a claimed record gave a lease"]),
+        Mutant::ClaimOverwritten => rules(REPLICATION, EDITS, &["the owner has overwritten a claim"]),
+        Mutant::StaleProtectionStored => rules(REPLICATION, STALE, &["protected after its end"]),
+        Mutant::PromotionIgnoresWithdrawal => rules(CATALOG, WITHDRAWAL, &["promoted after its withdrawal"]),
         Mutant::WindowIgnoresEpochs => rules(TABLET, WINDOW, &["an entry in the window may be purged"]),
         Mutant::LeaseCheckedOnce => scenario("owner-stalled", &["INV-113"]),
-        Mutant::ClaimSkipsWait => scenario("owner-isolated", &["INV-113"]),
-        Mutant::TermClosedAlone => scenario("owner-isolated", &["INV-113", "INV-114"]),
         Mutant::StandbyLagIgnored => scenario("standby-lagging", &["INV-115"]),
         Mutant::WindowStartIgnored => scenario("owner-killed", &["INV-116"]),
         Mutant::AsOfIgnoresPeers => scenario("link-cut-one-way", &["INV-116"]),

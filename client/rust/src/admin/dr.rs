@@ -14,6 +14,8 @@ use tidemark_proto::v1;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest catch-up timeout that extends a request's deadline.
 const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+/// How long a failover may wait for the old owner's lease.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The result of [`Admin::switchover`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ pub struct SwitchoverOutcome {
 pub struct FailoverOptions {
     /// Report what may be missing, and change nothing.
     pub dry_run: bool,
-    /// Proceed although the owner responds or this region's copy is incomplete.
+    /// Proceed although the owner still runs, the witness cannot be reached, or this region's copy is incomplete.
     pub force: bool,
 }
 
@@ -82,12 +84,6 @@ impl Witness {
     /// The region that takes over. The default is the table's only region besides its owner.
     pub fn standby(mut self, region: impl Into<String>) -> Witness {
         self.0.standby = region.into();
-        self
-    }
-
-    /// A standby that lacks older writes is not promoted. From 1 second to 1 hour; the default is 30 s.
-    pub fn max_lag(mut self, lag: Duration) -> Witness {
-        self.0.max_lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX).max(1);
         self
     }
 }
@@ -149,22 +145,28 @@ impl Admin {
     /// Makes this handle's region the table's owner without the old owner's consent. Writes that the old owner has not
     /// shipped are missing until it returns. An unpinned handle uses the first region; see [`Admin::in_region`].
     ///
+    /// With a witness, it first waits until the old owner's lease has ended: about 4 s, or up to 70 s if the table is
+    /// unprotected.
+    ///
     /// # Errors
-    /// [`Reason::FailoverUnsafe`] if the owner responds or the region's copy is incomplete, unless
-    /// [`FailoverOptions::force`] is set.
+    /// [`Reason::FailoverUnsafe`] if the owner still runs, the witness cannot be reached or the region's copy is
+    /// incomplete, unless [`FailoverOptions::force`] is set.
     pub async fn failover(&self, table: &str, options: FailoverOptions) -> Result<FailoverOutcome> {
         let request = v1::FailoverRequest {
             table: table.to_owned(),
             dry_run: options.dry_run,
             force: options.force,
         };
-        let idempotency = if options.dry_run {
-            Idempotency::ReadOnly
+        let (idempotency, longer) = if options.dry_run {
+            (Idempotency::ReadOnly, Duration::ZERO)
         } else {
-            Idempotency::Idempotent
+            (Idempotency::Idempotent, LEASE_TIMEOUT)
         };
         let promote = |t: Target, r| async move { Ok(t.dr().failover(t.request(r)).await?.into_inner()) };
-        let response = self.pinned().execute(idempotency, request, promote).await?;
+        let response = self
+            .pinned()
+            .execute_longer(longer, idempotency, request, promote)
+            .await?;
         Ok(FailoverOutcome {
             from: response.from,
             ownership: required(response.ownership)?.into(),
@@ -199,8 +201,8 @@ impl Admin {
         self.set_failback(table, epoch, (true, true)).await
     }
 
-    /// Turns a table's automatic failover on, or off with `None`. It takes effect a few seconds later, which
-    /// [`Admin::dr_status`] shows.
+    /// Turns a table's automatic failover on, or off with `None`. The owner must respond. It takes effect a few
+    /// seconds later, which [`Admin::dr_status`] shows. Tables that are replicated later inherit the witness.
     ///
     /// # Errors
     /// [`Reason::WitnessUnusable`] if the server cannot reach the location, or if its puts are not atomic.

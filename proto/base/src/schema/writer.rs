@@ -50,12 +50,12 @@ pub struct Writer {
     pub promoted: u32,
 }
 
-/// What an owner's restricted writes need while a standby may take over by itself (R27).
+/// What an owner's restricted writes need while the table has a witness (R27).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRule {
     /// The region that grants the lease.
     pub standby: RegionId,
-    /// The age of the oldest write that it may lack, in milliseconds.
+    /// The age of the oldest write that it may lack, in milliseconds; 0 while the table is unprotected.
     pub lag_max_ms: u64,
 }
 

@@ -269,6 +269,7 @@ impl SharedRecord for PeerRecord {}
 impl SharedRecord for crate::Protection {}
 impl SharedRecord for RoundPlan {}
 impl SharedRecord for TableRecord {}
+impl SharedRecord for crate::WitnessRecord {}
 
 /// Checks `v` before the other fields, so that a newer format is reported as such and not as malformed.
 fn from_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {

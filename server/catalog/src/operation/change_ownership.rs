@@ -3,6 +3,7 @@
 use crate::command::CommandOutput;
 use crate::families::stamp::Stamp;
 use crate::ownership::{Ownership, OwnershipChange, Promotion, Switchover};
+use crate::protection::Witness;
 use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result, TableId};
@@ -24,14 +25,6 @@ pub(super) fn change(
     change: &OwnershipChange,
     now: Stamp,
 ) -> Result<Outcome> {
-    // INV-114: the next epoch needs no lease, but the standby could still take over from this one.
-    if matches!(
-        change,
-        OwnershipChange::BeginSwitchover { .. } | OwnershipChange::SetMode { .. }
-    ) && table.open_term().is_some()
-    {
-        return Err(conflict(table, "its automatic failover has not been suspended yet"));
-    }
     let next = match &table.ownership {
         Some(ours) => changed(table, ours, here, change, now.ms)?,
         None if matches!(change, OwnershipChange::Merge(_)) => return Ok(Outcome::unchanged(CommandOutput::Done)),
@@ -48,6 +41,9 @@ pub(super) fn change(
     if matches!(change, OwnershipChange::Failover { .. }) {
         table.accept_gaps();
     }
+    if matches!(change, OwnershipChange::SetWitness(_)) && table.witness() != next.witness.as_ref() {
+        table.protection.retiring = table.witness_in_force().cloned();
+    }
     let (changed, output) = (store(table, next), CommandOutput::Done);
     Ok(Outcome { changed, output })
 }
@@ -56,6 +52,9 @@ pub(super) fn change(
 pub(super) fn store(table: &mut TableRecord, ownership: Ownership) -> bool {
     let differs = table.ownership.as_ref() != Some(&ownership);
     if differs {
+        if table.ownership.as_ref().is_some_and(|old| old.owner != ownership.owner) {
+            table.protection.retiring = None;
+        }
         table.ownership = Some(ownership);
         table.revision += 1;
     }
@@ -87,6 +86,11 @@ fn changed(
         OwnershipChange::Merge(theirs) => theirs.check().map(|()| ours.merge(theirs)),
         OwnershipChange::BeginSwitchover { epoch, to, timeout_ms } => {
             expect(*epoch, true)?;
+            // INV-113: the standby could take over while a region that it does not fence owns the table.
+            let is_third = table.witness().is_some_and(|witness| witness.partner(to).is_none());
+            if is_third || table.protection.retiring.is_some() {
+                return Err(conflict(table, &format!("its witness is not ready for {to} yet")));
+            }
             match (&ours.switchover, usable_link(to)) {
                 (Some(running), _) if running.to == *to => Ok(ours.clone()),
                 (Some(running), _) => Err(busy(running)),
@@ -126,7 +130,10 @@ fn changed(
             expect(*epoch, false)?;
             promote(ours, here, now_ms)
         }
-        OwnershipChange::SetWitness(witness) => ours.with_witness(witness.clone(), now_ms),
+        OwnershipChange::SetWitness(witness) => {
+            expect(ours.epoch, true)?;
+            set_witness(table, ours, witness.as_ref(), now_ms)
+        }
         OwnershipChange::Settle { epoch } => {
             let settle = |own: Promotion| Promotion {
                 settled: own.settled || own.epoch == *epoch,
@@ -140,10 +147,26 @@ fn changed(
     }
 }
 
+/// One change at a time, so that the owner knows every witness in which the standby could claim the table.
+fn set_witness(table: &TableRecord, ours: &Ownership, witness: Option<&Witness>, now_ms: u64) -> Result<Ownership> {
+    if ours.witness.as_ref() == witness {
+        return Ok(ours.clone());
+    }
+    if table.protection.retiring.is_some() || table.phase().is_claiming() || ours.switchover.is_some() {
+        return Err(conflict(table, "another change of its witness or owner is in progress"));
+    }
+    ours.with_witness(witness.cloned(), now_ms)
+}
+
 /// The state after a failover to `here`.
 pub(super) fn promote(ours: &Ownership, here: (RegionId, &str), at_ms: u64) -> Result<Ownership> {
     let unseen = if ours.owner == here.0 { UNSEEN_FAILOVERS_MAX } else { 0 };
-    let mut next = (0..=unseen).try_fold(ours.clone(), |ours, _| take_over(&ours, here))?;
+    let next = (0..=unseen).try_fold(ours.clone(), |ours, _| take_over(&ours, here))?;
+    Ok(mark_promoted(next, at_ms))
+}
+
+/// Records that a failover has created the current epoch.
+pub(super) fn mark_promoted(mut next: Ownership, at_ms: u64) -> Ownership {
     let epoch = next.epoch;
     if next.mode == ReplicationMode::ActivePassive {
         next.late_below = epoch;
@@ -153,7 +176,7 @@ pub(super) fn promote(ours: &Ownership, here: (RegionId, &str), at_ms: u64) -> R
         at_ms,
         settled: false,
     });
-    Ok(next)
+    next
 }
 
 /// The state in which `here` owns the table, with whatever data it has.

@@ -150,7 +150,7 @@ impl CatalogState {
             }
             Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),
             Command::ChangeOwnership { table, change } => super::change_ownership::apply(self, *table, change, now),
-            Command::ChangeTerm { table, change } => super::change_term::apply(self, *table, change, now),
+            Command::ChangeProtection { table, change } => super::change_protection::apply(self, *table, change, now),
             Command::ChangeNode { node, change } => super::change_node::apply(self, *node, *change),
             Command::ChangeTablet {
                 tablet,

@@ -41,6 +41,7 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str, request: Reques
             next.former_owners.clear();
             next.witness = None;
             store(table, next);
+            table.protection = Default::default();
         }
     }
     view.peers.clear();

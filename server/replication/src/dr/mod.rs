@@ -5,7 +5,7 @@
 //! | `learn` | takes ownership from the responses of peers |
 //! | `peer` | the calls between regions |
 //! | `switchover`, `catch_up` | the planned change of owner, and its recovery after a crash |
-//! | `mode` | the change of mode |
+//! | `mode`, `set_witness` | the changes of mode and of witness, which run in the owner |
 //! | `owner_check` | keeps a restarted or thawed owner from writing before it has asked its peers |
 //! | `settle` | finds out when no former owner can contradict a promoted region any more |
 //! | `status` | whether a failover is safe |
@@ -18,6 +18,7 @@ pub(crate) mod learn;
 mod mode;
 mod owner_check;
 pub(crate) mod peer;
+mod set_witness;
 mod settle;
 pub(crate) mod status;
 mod switchover;
@@ -32,7 +33,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
-use tidemark_catalog::{CatalogView, Command, Ownership, OwnershipChange, TableRecord, TermChange, TermPhase};
+use tidemark_catalog::{CatalogView, Command, Ownership, OwnershipChange, ProtectionChange, TableRecord};
 use tidemark_runtime::{CancellationToken, Tasks};
 
 /// How long a region waits to hear of newer epochs. A dead peer must not delay it for longer.
@@ -95,28 +96,9 @@ impl Owners {
         self.admin.catalog.execute(command).await.map(|_| ())
     }
 
-    pub(crate) async fn change_term(&self, table: TableId, change: TermChange) -> Result<()> {
-        let command = Command::ChangeTerm { table, change };
+    pub(crate) async fn change_protection(&self, table: TableId, change: ProtectionChange) -> Result<()> {
+        let command = Command::ChangeProtection { table, change };
         self.admin.catalog.execute(command).await.map(|_| ())
-    }
-
-    /// Suspends automatic failover for a planned change. The next term opens a few seconds later at the earliest.
-    pub(crate) async fn close_term(&self, table: TableId) -> Result<()> {
-        let close = || async {
-            let view = self.admin.catalog.view();
-            let Some(term) = view.table_by_id(table).and_then(TableRecord::open_term) else {
-                return Ok(());
-            };
-            if term.phase != TermPhase::Closing {
-                let cause = "the owner, the mode or the link is being changed".to_owned();
-                self.change_term(table, TermChange::Advance(term.id, TermPhase::Closing, cause))
-                    .await?;
-            }
-            let message = "neither the witness nor the standby has agreed to suspend automatic failover";
-            let action = "restore one of them; or, if the standby is down: tidemark dr failover TABLE --force";
-            Err(Error::unavailable(Reason::WitnessUnusable, message, RETRY_DELAY).action(action))
-        };
-        self.retry(PUSH_TIMEOUT, close).await
     }
 
     /// Returns once the table's tablets in this region have its current ownership.
@@ -170,7 +152,7 @@ fn is_transient(error: &Error) -> bool {
 }
 
 /// The error of a command that another change of the ownership prevents.
-fn conflict(table: &str, message: String) -> Error {
+pub(crate) fn conflict(table: &str, message: String) -> Error {
     Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message)
         .object(format!("table {table}"))
         .action(format!("check its state: tidemark dr status {table}"))

@@ -57,7 +57,6 @@ impl Owners {
             for state in self.sync_all(record, epoch).await? {
                 check_epoch(&state, table, epoch)?;
             }
-            self.close_term(record.id).await?;
             self.change(record.id, OwnershipChange::SetMode { epoch, mode }).await?;
             tracing::info!(table, %mode, "changed the replication mode");
         }

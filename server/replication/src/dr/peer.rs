@@ -40,7 +40,11 @@ fn catch_up_timeout(request: &OwnerRequest) -> Duration {
 
 impl Owners {
     /// Checks the caller and its link, and fetches its epoch. Returns the view that was checked, and the table's ID.
-    async fn admit(&self, from: &RegionIdentity, request: &OwnerRequest) -> Result<(Arc<CatalogView>, TableId)> {
+    pub(super) async fn admit(
+        &self,
+        from: &RegionIdentity,
+        request: &OwnerRequest,
+    ) -> Result<(Arc<CatalogView>, TableId)> {
         let (catalog, table) = (&self.admin.catalog, &request.table[..]);
         catalog.read_barrier().await?;
         let view = catalog.view();

@@ -148,7 +148,7 @@ impl Owners {
                 self.await_former_owners(table, ours, to, timeout),
             )
             .await?;
-            self.close_term(table.id).await
+            self.pair_with(table, to).await
         };
         ready.await.map_err(|error| aborted(name, "did not start", &error))?;
         *fenced_at = Some(self.admin.clock.monotonic());

@@ -50,8 +50,39 @@ impl Replicator {
     ///
     /// Errors: NOT_FOUND, FAILED_PRECONDITION (NOT_REPLICATED).
     pub async fn dr_status(&self, tables: &[String]) -> Result<Vec<TableDrStatus>> {
-        let verdicts = self.verdicts(tables).await?;
-        Ok(verdicts.into_iter().map(|verdict| verdict.status).collect())
+        let view = self.inner.catalog.view();
+        let records = select(&view, tables)?;
+        let consulted = join_all(records.iter().map(|record| self.inner.protector.consult(record)));
+        let (verdicts, consulted) = tokio::join!(self.verdicts(tables), consulted);
+        let mut verdicts = verdicts?;
+        let latest = self.inner.catalog.view();
+        let epoch_in = |view: &CatalogView, table: &str| Some(view.table(table)?.owner()?.epoch);
+        if records
+            .iter()
+            .any(|record| epoch_in(&view, &record.name) != epoch_in(&latest, &record.name))
+        {
+            // The witness may have named another owner.
+            verdicts = self.verdicts(tables).await?;
+        }
+        let of_witness: BTreeMap<&String, _> = records.iter().map(|record| &record.name).zip(consulted).collect();
+        let mut statuses: Vec<TableDrStatus> = verdicts.into_iter().map(|verdict| verdict.status).collect();
+        for status in &mut statuses {
+            let (Some(protection), Some(Some(verdict))) = (&mut status.protection, of_witness.get(&status.table))
+            else {
+                continue;
+            };
+            protection.verdict = verdict.describe();
+            protection.owner_renews = verdict.owner_renews();
+            let ours = latest.table(&status.table).and_then(TableRecord::owner);
+            if protection.protected && !ours.is_some_and(|ours| verdict.is_protected(ours)) {
+                protection.protected = false;
+                protection.cause = match verdict.error() {
+                    Some(error) => format!("{} cannot use the witness: {error}", view.region_name),
+                    None => "the witness does not call the table protected".to_owned(),
+                };
+            }
+        }
+        Ok(statuses)
     }
 
     /// Surveys the regions, and does so again if an owner lacks a leader, to tell an election from a lost quorum.
@@ -96,7 +127,6 @@ impl Replicator {
                 table: &record.name,
                 ownership: record.owner().ok_or_else(|| not_replicated(&record.name))?,
                 max_rpo_ms: record.max_rpo.as_ref().map(|limit| limit.ms),
-                lag_warn_ms: self.inner.settings.lag_warn_ms,
                 elapsed_ms,
                 earlier_outage: earlier.get(&record.name),
                 responses,

@@ -16,10 +16,17 @@ impl Replicator {
     /// Like [`Replicator::enable`]. The options are set before the copies start.
     pub async fn enable_with(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
         self.check_address()?;
+        // A witness that an operator has removed from a linked table stays off.
+        let inherits = self.inner.catalog.view().table(table).is_none_or(|record| {
+            record.links.is_empty() || record.ownership.as_ref().is_none_or(|ours| ours.witness_version == 0)
+        });
         let enabled = self.inner.admin.enable(table, peer, options).await?;
         self.inner.monitor.refresh(table).await;
         if let Some(mode) = options.mode {
             Box::pin(self.enable_mode(table, mode)).await?;
+        }
+        if inherits {
+            Box::pin(self.inherit_witness(table, peer)).await?;
         }
         Ok(enabled)
     }
@@ -58,14 +65,12 @@ impl Replicator {
         if !local_only {
             self.check_address()?;
         }
-        // Otherwise the command could succeed, and leave the writes waiting for a lease.
+        // The witness stays if the peer is not asked, because that region could still take over.
         let view = self.inner.catalog.view();
-        if let Ok(record) = view.table_or_error(table)
-            && let Some((term, link)) = record.open_term().zip(record.links.get(peer))
-            && term.standby == link.peer
-            && self.check_address().is_ok()
-        {
-            self.inner.owners.close_term(record.id).await?;
+        let witness = view.table(table).and_then(|record| record.witness_in_force());
+        let partner = witness.and_then(|witness| witness.partner(&view.region_name));
+        if !local_only && partner.is_some_and(|partner| partner == peer) {
+            Box::pin(self.inner.owners.set_witness(table, None)).await?;
         }
         self.inner.admin.disable(table, peer, local_only).await
     }

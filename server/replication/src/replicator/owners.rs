@@ -4,10 +4,11 @@ use super::Replicator;
 use crate::dr::status::Assessment;
 use crate::dr::{SwitchoverOutcome, owned};
 use crate::witness::lease::Admitted;
+use crate::witness::manual::Verdict;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, TableId, WriteKind};
-use tidemark_catalog::{CatalogView, FailoverReport, Ownership, OwnershipChange, TableRecord, TermPhase};
+use tidemark_catalog::{CatalogView, FailoverReport, Ownership, OwnershipChange, Phase, TableRecord};
 use tidemark_proto::v1::Candidate;
 use tidemark_tablet::Tablet;
 
@@ -28,28 +29,35 @@ pub struct FailoverOutcome {
 
 impl Replicator {
     /// Makes this region the table's owner without the owner's consent (R21). No effect with `dry_run`, or if it is
-    /// known to be the owner and its copy is usable. It waits a few seconds at most for peers that do not respond.
+    /// known to be the owner and its copy is usable. It waits a few seconds at most for peers that do not respond, and
+    /// with a witness until the owner's leases have ended.
     ///
-    /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OPERATION_OUTDATED, NOT_REPLICATED.
+    /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OPERATION_OUTDATED, NOT_REPLICATED,
+    /// WITNESS_UNUSABLE.
     pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
         self.check_address()?;
         let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
-        let assessed_epoch = owned(&catalog.view(), table)?.1.epoch;
-        let both = futures::future::try_join(owners.refresh(table), self.assess_failover(table));
-        let (responded, mut assessment) = both.await?;
+        let before = catalog.view();
+        let (record, assessed) = owned(&before, table)?;
+        let consulted = async { Ok(self.inner.protector.consult_again(record).await) };
+        let all = futures::future::try_join3(owners.refresh(table), self.assess_failover(table), consulted);
+        let (responded, mut assessment, mut verdict) = all.await?;
         let view = catalog.view();
         let (record, ours) = owned(&view, table)?;
-        if ours.epoch != assessed_epoch {
+        if (ours.epoch, ours.witness_version) != (assessed.epoch, assessed.witness_version) {
             assessment = self.assess_failover(table).await?;
+            verdict = self.inner.protector.consult_again(record).await;
         }
-        if record.term().is_some_and(|term| term.phase == TermPhase::Closing) {
-            self.inner.protector.leases.check_standby_lapsed(record.id)?;
-        }
-        let doubt = doubt(&view, record, &responded, owners.started_ms);
+        let doubt = doubt(&view, record, &responded, verdict.as_ref(), owners.started_ms);
         let is_needed =
             ours.owner != view.region || !record.state(view.region).allows(CopyUse::Read) || doubt.is_some();
+        let mut risks = objections(&view, record, ours, &assessment);
+        risks.extend(doubt);
+        if let Some(verdict) = &verdict {
+            risks.extend(witness_objection(&view, record, &assessment, verdict)?);
+        }
         let mut notes = Vec::new();
-        for (risk, advice) in objections(&view, record, ours, &assessment).into_iter().chain(doubt) {
+        for (risk, advice) in risks {
             if !force {
                 let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
                 let action = format!("{advice}; or accept the risk with --force");
@@ -57,25 +65,12 @@ impl Replicator {
             }
             notes.push(format!("{risk}; {advice}"));
         }
-        if ours.owner != view.region && !record.links.contains_key(&ours.owner_name) {
-            notes.push(format!(
-                "this region has no link with {}, which may never learn of the failover: both regions may then take \
-                 writes, and these are not replicated",
-                ours.owner_name
-            ));
-        }
-        if is_needed && record.max_rpo.is_some_and(|limit| limit.throttle) {
-            notes.push(format!(
-                "max-rpo changes from throttle to alert, or the lag of the lost region would stop all writes; to \
-                 change it back later: tidemark dr failback {table}"
-            ));
+        if is_needed {
+            notes.extend(side_effects(&view, record, ours, verdict.as_ref()));
         }
         if is_needed && !dry_run {
-            owners
-                .change(record.id, OwnershipChange::Failover { epoch: ours.epoch })
+            self.promote(&view, (record, ours), verdict.as_ref(), &assessment.candidate)
                 .await?;
-            self.report_failover(record.id, &ours.owner_name, &assessment.candidate)
-                .await;
         }
         if !dry_run && let Err(error) = owners.push(record.id).await {
             notes.push(format!("some tablets take no writes yet: {error}"));
@@ -89,6 +84,29 @@ impl Replicator {
             owner_reachable: assessment.owner_reachable,
             notes,
         })
+    }
+
+    /// A claim in the witness leaves its own report.
+    async fn promote(
+        &self,
+        view: &CatalogView,
+        (table, ours): (&TableRecord, &Ownership),
+        verdict: Option<&Verdict>,
+        candidate: &Candidate,
+    ) -> Result<()> {
+        let inner = &self.inner;
+        if let Some(verdict) = verdict {
+            let bypass = verdict.error().is_some() || is_third(view, table);
+            inner.protector.fail_over(&table.name, ours.epoch, bypass).await?;
+            if !bypass {
+                return Ok(());
+            }
+        } else {
+            let change = OwnershipChange::Failover { epoch: ours.epoch };
+            inner.owners.change(table.id, change).await?;
+        }
+        self.report_failover(table.id, &ours.owner_name, candidate).await;
+        Ok(())
     }
 
     /// The failover has happened, so a report that cannot be stored is only logged.
@@ -198,17 +216,25 @@ fn doubt(
     view: &CatalogView,
     table: &TableRecord,
     responded: &BTreeSet<String>,
+    verdict: Option<&Verdict>,
     started_ms: u64,
 ) -> Option<(String, String)> {
     let ours = table.owner().filter(|ours| ours.owner == view.region)?;
     let (here, name) = (&view.region_name, &table.name);
-    if let Some(term) = table.term().filter(|term| term.phase == TermPhase::Closing) {
-        let standby = term.witness.partner(here)?;
-        let risk = format!("neither {standby} nor the witness confirms that {here} still owns table {name}");
-        return Some((
-            risk,
-            format!("restore one of them, or make sure that {standby} is down"),
-        ));
+    if let Some((verdict, witness)) = verdict.zip(table.witness_in_force()) {
+        let standby = witness.partner(here)?;
+        if let Some(claimant) = verdict.claimant().filter(|claimant| claimant != here) {
+            let risk = format!("{claimant} is taking over table {name} through the witness");
+            return Some((risk, format!("wait, and then see: tidemark dr status {name}")));
+        }
+        let has_no_lease = verdict.error().is_some() && !responded.contains(standby) && table.phase() != Phase::Forced;
+        return has_no_lease.then(|| {
+            let risk = format!("neither {standby} nor the witness confirms that {here} still owns table {name}");
+            (
+                risk,
+                format!("restore one of them, or make sure that {standby} is down"),
+            )
+        });
     }
     let silent = table.links.keys().find(|peer| !responded.contains(*peer))?;
     ours.contested().is_none_or(|own| own.at_ms < started_ms).then(|| {
@@ -251,4 +277,76 @@ fn objections(
         objections.push((format!("{owner}, the owner of table {table}, still responds"), advice));
     }
     objections
+}
+
+/// True if the table has a witness for two other regions.
+fn is_third(view: &CatalogView, table: &TableRecord) -> bool {
+    let witness = table.witness_in_force();
+    witness.is_some_and(|witness| witness.partner(&view.region_name).is_none())
+}
+
+/// What the witness has against a failover to this region, with the alternative. Fails if `--force` would give the
+/// table two owners although the witness can be reached.
+fn witness_objection(
+    view: &CatalogView,
+    table: &TableRecord,
+    assessment: &Assessment,
+    verdict: &Verdict,
+) -> Result<Option<(String, String)>> {
+    let (name, (_, ours)) = (&table.name, owned(view, &table.name)?);
+    let owner = &ours.owner_name;
+    if ours.owner == view.region {
+        return Ok(None);
+    }
+    if let Some(error) = verdict.error() {
+        let risk = format!("the witness cannot stop {owner}, so both regions may take writes to table {name}: {error}");
+        return Ok(Some((
+            risk,
+            format!("restore the witness, or make sure that {owner} is down"),
+        )));
+    }
+    if is_third(view, table) {
+        let standby = table.witness_in_force().and_then(|witness| witness.partner(owner));
+        let standby = standby.map_or("", String::as_str);
+        let risk = format!("the witness of table {name} is for {owner} and {standby}, and cannot stop both");
+        let advice = format!("run in region {standby}: tidemark dr failover {name}");
+        if verdict.is_in_use() {
+            let action = format!("{advice}; if both are lost, repeat this command with --force in a minute");
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
+            return Err(error.object(format!("table {name}")).action(action));
+        }
+        return Ok(Some((risk, advice)));
+    }
+    Ok((verdict.owner_renews() && !assessment.owner_reachable).then(|| {
+        let risk = format!("{owner} still renews its lease on table {name} at the witness, so it takes writes");
+        (
+            risk,
+            format!("restore the link; see: tidemark replication status {name}"),
+        )
+    }))
+}
+
+/// What else a failover does, for the operator.
+fn side_effects(view: &CatalogView, table: &TableRecord, ours: &Ownership, verdict: Option<&Verdict>) -> Vec<String> {
+    let (name, owner, mut notes) = (&table.name, &ours.owner_name, Vec::new());
+    let is_fenced = verdict.filter(|verdict| verdict.error().is_none() && !is_third(view, table));
+    match is_fenced {
+        _ if ours.owner == view.region => {}
+        Some(verdict) if verdict.is_protected(ours) => {}
+        Some(_) => notes.push(format!(
+            "the loss may exceed max-rpo; the failover waits until the lease of {owner} has ended, for up to 70 s"
+        )),
+        None if table.links.contains_key(owner) => {}
+        None => notes.push(format!(
+            "this region has no link with {owner}, which may never learn of the failover: both regions may then take \
+             writes, and these are not replicated"
+        )),
+    }
+    if table.max_rpo.is_some_and(|limit| limit.throttle) {
+        notes.push(format!(
+            "max-rpo changes from throttle to alert, or the lag of the lost region would stop all writes; to change \
+             it back later: tidemark dr failback {name}"
+        ));
+    }
+    notes
 }

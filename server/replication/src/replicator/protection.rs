@@ -3,21 +3,20 @@
 use super::{Inner, Replicator};
 use crate::dr::owned;
 use crate::dr::status::report::link_facts;
+use crate::witness::Progress;
 use crate::witness::driver::Driver;
 use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
-use tidemark_catalog::{OwnershipChange, TermChange, TermPhase, Witness};
+use tidemark_catalog::{Impairment, Phase, Witness};
 use tidemark_proto::v1::SetWitnessRequest;
 use tidemark_runtime::Tasks;
 
-const LAG_MAX_MS_DEFAULT: u64 = 30_000;
-
 impl Replicator {
-    /// Tests a witness and gives it to a table, or removes the table's witness. The other regions follow on contact.
+    /// Tests a witness and gives it to a table, or removes the table's witness. The owner must respond.
     ///
-    /// Errors: WITNESS_UNUSABLE, NOT_REPLICATED, REQUEST_INVALID.
+    /// Errors: WITNESS_UNUSABLE, NOT_REPLICATED, PEER_UNREACHABLE, REQUEST_INVALID.
     pub async fn set_witness(&self, request: &SetWitnessRequest) -> Result<()> {
         self.check_address()?;
         let (inner, table) = (&self.inner, &request.table);
@@ -25,7 +24,7 @@ impl Replicator {
         let view = inner.catalog.view();
         let (record, ours) = owned(&view, table)?;
         if request.url.is_empty() {
-            return inner.owners.change(record.id, OwnershipChange::SetWitness(None)).await;
+            return inner.owners.set_witness(table, None).await;
         }
         let regions = record.links.keys().chain([&view.region_name]).map(String::as_str);
         let others: Vec<&str> = regions.filter(|region| *region != ours.owner_name).collect();
@@ -42,65 +41,82 @@ impl Replicator {
                 return Err(Error::invalid(Reason::RequestInvalid, message).action("name it with --standby"));
             }
         };
-        let mut regions = [ours.owner_name.clone(), standby.to_owned()];
-        regions.sort();
-        let witness = Witness {
-            store_id: inner
-                .protector
-                .stores
-                .set_up(&request.url, inner.admin.rng_source.next_u64())
-                .await?,
+        let random = inner.admin.rng_source.next_u64();
+        let store = Witness {
             url: request.url.clone(),
-            regions,
-            lag_max_ms: Some(request.max_lag_ms)
-                .filter(|ms| *ms > 0)
-                .unwrap_or(LAG_MAX_MS_DEFAULT),
+            store_id: inner.protector.stores.set_up(&request.url, random).await?,
+            regions: Default::default(),
         };
-        inner
-            .owners
-            .change(record.id, OwnershipChange::SetWitness(Some(witness)))
-            .await
+        let witness = store.between(&ours.owner_name, standby);
+        inner.owners.set_witness(table, Some(witness)).await
+    }
+
+    /// Gives a table without a witness the one that this region and `peer` have most recently been given.
+    pub(super) async fn inherit_witness(&self, table: &str, peer: &str) -> Result<()> {
+        let view = self.inner.catalog.view();
+        let (record, ours) = owned(&view, table)?;
+        let pair = [&view.region_name[..], peer];
+        let others = view.tables.values().filter_map(|other| {
+            let theirs = other.owner()?;
+            let witness = theirs.witness.as_ref()?;
+            let is_of_pair = pair.iter().all(|region| witness.partner(region).is_some());
+            is_of_pair.then_some((theirs.witness_version, witness))
+        });
+        match others.max() {
+            Some((_, witness)) if record.witness().is_none() && witness.partner(&ours.owner_name).is_some() => {
+                let inherited = self.inner.owners.set_witness(table, Some(witness.clone())).await;
+                inherited.map_err(|error| {
+                    let message = format!("the table is replicated, but has no witness: {}", error.message());
+                    Error::new(error.kind(), error.reason(), message)
+                        .action(format!("tidemark dr witness {table} --at {}", witness.url))
+                })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// For a drill: makes this region, the owner of a protected table, ship everything and act as if it had failed.
     pub async fn yield_table(&self, table: &str) -> Result<()> {
         let view = self.inner.catalog.view();
         let record = view.table_or_error(table)?;
-        let may_yield = |phase| matches!(phase, TermPhase::Open | TermPhase::Yielding | TermPhase::Yielded);
-        let term = record.term().filter(|term| may_yield(term.phase)).ok_or_else(|| {
-            let message = format!("table {table} is not protected by automatic failover now");
-            Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message)
-                .action(format!("see: tidemark dr status {table}"))
-        })?;
-        let change = TermChange::Advance(term.id, TermPhase::Yielding, "a drill is in progress".to_owned());
-        self.inner.owners.change_term(record.id, change).await
+        match record.phase() {
+            Phase::Yielding | Phase::Yielded => Ok(()),
+            Phase::Bounded => {
+                let change = record.protection_now().enter(Phase::Yielding, "a drill is in progress");
+                self.inner.owners.change_protection(record.id, change).await
+            }
+            _ => {
+                let message = format!("table {table} is not protected by automatic failover now");
+                Err(
+                    Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message)
+                        .action(format!("see: tidemark dr status {table}")),
+                )
+            }
+        }
     }
 
     /// Records which tables this region cannot write, as far as this node sees, and why. A standby takes them over.
-    pub fn set_unwritable(&self, tables: BTreeMap<TableId, String>) {
+    pub fn set_unwritable(&self, tables: BTreeMap<TableId, Impairment>) {
         *self.inner.protector.unwritable.lock() = tables;
     }
 
-    /// The time before which this region has all writes of `peer`.
-    async fn complete_through_ms(&self, table: &str, peer: &str) -> Option<u64> {
+    async fn progress(&self, table: &str, peer: &str) -> Option<Progress> {
         let started_ms = self.inner.clock.now_ms();
         let links = self.status(Some(table), false).await.ok()?;
         let link = links.iter().find(|link| link.peer == peer)?;
-        Some(link_facts("", link, started_ms).complete_through_ms)
+        Some(Progress {
+            durable_ms: u64::try_from(link.complete_through_micros / 1_000).unwrap_or(0),
+            complete_through_ms: link_facts("", link, started_ms).complete_through_ms,
+        })
     }
 }
 
-/// Starts the task that renews leases and moves terms on.
+/// Starts the task that renews leases and takes over.
 pub(super) fn spawn(inner: &Arc<Inner>, tasks: &Tasks) {
     let (protector, weak, stop) = (inner.protector.clone(), Arc::downgrade(inner), inner.stop.clone());
     let watermark = move |table: String, peer: String| {
         let weak = weak.clone();
-        async move {
-            Replicator { inner: weak.upgrade()? }
-                .complete_through_ms(&table, &peer)
-                .await
-        }
-        .boxed()
+        async move { Replicator { inner: weak.upgrade()? }.progress(&table, &peer).await }.boxed()
     };
     tasks.spawn("automatic-failover", async move {
         stop.run_until_cancelled(Driver::new(&protector, &watermark).run())

@@ -1,10 +1,10 @@
 //! This node's leases, and the checks of a write before it is proposed and after it has committed.
 //!
 //! INV-113: a restricted write is acknowledged only if, after its commit, the tablet needs no lease or the node has
-//! one. It was therefore committed before any automatic promotion. The rule comes from the tablet's own schema, because
-//! the node's view of the catalog may be old.
+//! one. It was therefore committed before any promotion through the witness. The rule comes from the tablet's own
+//! schema, because the node's view of the catalog may be old.
 
-use super::LEASE;
+use super::{LONG_LEASE, SHORT_LEASE};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, TableId, TableSc
 use tidemark_runtime::{SharedClock, mutant};
 use tidemark_tablet::Tablet;
 
-/// How long a committed write waits for the next lease or the end of the term. Either saves the client a doubt.
+/// How long a committed write waits for the next lease, which saves the client a doubt.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// A standby takes over for 30 s after its last contact, and its request to the witness then takes up to 5 s.
-const STANDBY_LAPSE: Duration = Duration::from_secs(40);
+/// Protection ends this long before the tablets would stop, or at half of a short `max-rpo`.
+const LAG_MARGIN: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A reading of both clocks. The monotonic clock may stand still while a machine is suspended.
@@ -24,6 +24,25 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct Reading {
     pub(super) monotonic: Duration,
     wall_ms: u64,
+}
+
+impl Reading {
+    fn since(self, earlier: Reading) -> Duration {
+        let on_wall = Duration::from_millis(self.wall_ms.saturating_sub(earlier.wall_ms));
+        self.monotonic.saturating_sub(earlier.monotonic).max(on_wall)
+    }
+}
+
+/// The times from which a node's leases on a table count.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Held {
+    epoch: u32,
+    /// The request that the standby has last granted.
+    granted: Option<Reading>,
+    /// The latest read of a record without a claim.
+    pub(super) read: Option<Reading>,
+    /// A read that preceded the latest renewal of an unprotected record. Only this lease is long.
+    pub(super) renewed: Option<Reading>,
 }
 
 /// A write that may be proposed. Pass it to [`crate::Replicator::check_committed`].
@@ -38,15 +57,12 @@ pub struct Admitted {
 /// The leases of one node.
 pub(crate) struct Leases {
     clock: SharedClock,
-    started: Duration,
-    /// The standby and the epoch of each table's latest lease, and when it was requested.
-    tables: RwLock<BTreeMap<TableId, (RegionId, u32, Reading)>>,
+    tables: RwLock<BTreeMap<TableId, Held>>,
 }
 
 impl Leases {
     pub(super) fn new(clock: SharedClock) -> Leases {
         Leases {
-            started: clock.monotonic(),
             clock,
             tables: RwLock::default(),
         }
@@ -59,32 +75,37 @@ impl Leases {
         }
     }
 
-    pub(super) fn renew(&self, table: TableId, standby: RegionId, epoch: u32, requested: Reading) {
+    /// Changes the leases of `epoch`, and forgets those of any other.
+    pub(super) fn update(&self, table: TableId, epoch: u32, change: impl FnOnce(&mut Held)) {
+        let mut tables = self.tables.write();
+        let held = tables.entry(table).or_default();
+        if held.epoch != epoch {
+            *held = Held {
+                epoch,
+                ..Held::default()
+            };
+        }
+        change(held);
+    }
+
+    pub(super) fn grant(&self, table: TableId, epoch: u32, requested: Reading) {
         let from = mutant!(LeaseFromResponse => self.now(), else requested);
-        self.tables.write().insert(table, (standby, epoch, from));
+        self.update(table, epoch, |held| held.granted = Some(from));
     }
 
     pub(super) fn retain(&self, is_kept: impl Fn(&TableId) -> bool) {
         self.tables.write().retain(|table, _| is_kept(table));
     }
 
-    /// Fails with `FAILOVER_UNSAFE` while a standby that is only frozen could wake up and take over. An operator must
-    /// not let the owner continue without the witness until then.
-    pub(crate) fn check_standby_lapsed(&self, table: TableId) -> Result<()> {
-        let heard = self
-            .tables
-            .read()
-            .get(&table)
-            .map_or(self.started, |(.., from)| from.monotonic);
-        let Some(left) = (heard + STANDBY_LAPSE).checked_sub(self.clock.monotonic()) else {
-            return Ok(());
-        };
-        let message = "the standby could still return and take over, and both regions would then take writes";
-        let action = format!(
-            "restore the link or the witness, or repeat the command in {} s",
-            left.as_secs() + 1
-        );
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, message).action(action))
+    /// True while more than half of a long lease is left.
+    pub(super) fn has_time(&self, table: TableId, epoch: u32) -> bool {
+        let held = self.held(table, epoch);
+        held.renewed.is_some_and(|from| self.now().since(from) < LONG_LEASE / 2)
+    }
+
+    fn held(&self, table: TableId, epoch: u32) -> Held {
+        let held = self.tables.read().get(&table).copied();
+        held.filter(|held| held.epoch == epoch).unwrap_or_default()
     }
 
     /// Fails with `WRITES_FENCED` if writes of this kind need a lease under `schema`, and this node has none.
@@ -92,18 +113,18 @@ impl Leases {
         let Some((rule, epoch)) = schema.lease.zip(restricted_epoch(schema, kind)) else {
             return Ok(());
         };
-        let lease = self.tables.read().get(&table).copied();
-        let is_valid = lease.is_some_and(|(standby, granted_in, from)| {
-            let now = self.now();
-            let on_wall = Duration::from_millis(now.wall_ms.saturating_sub(from.wall_ms));
-            (standby, granted_in) == (rule.standby, epoch)
-                && now.monotonic.saturating_sub(from.monotonic).max(on_wall) < LEASE
-        });
-        if is_valid {
+        let (held, now) = (self.held(table, epoch), self.now());
+        let lasts = |from: Option<Reading>, length| from.is_some_and(|from| now.since(from) < length);
+        // A tablet that bounds the lag may be protected, and a claim then waits only for short leases.
+        let is_unbounded = rule.lag_max_ms == 0;
+        if lasts(held.granted, SHORT_LEASE)
+            || lasts(held.read, SHORT_LEASE)
+            || (is_unbounded && lasts(held.renewed, LONG_LEASE))
+        {
             Ok(())
         } else {
             Err(fenced(
-                "this node has no lease from the standby, which may be taking over",
+                "this node has no lease from the standby or the witness, so the standby may be taking over",
             ))
         }
     }
@@ -114,13 +135,13 @@ impl Leases {
         };
         self.check(tablet.descriptor().table, &schema, kind)?;
         let epoch = restricted_epoch(&schema, kind);
-        // INV-115. The term normally closes before this, so that writes go on.
-        if epoch
-            .and(schema.lease)
-            .is_some_and(|rule| lags(tablet, &schema, rule, LEASE))
+        // INV-115. Protection normally ends before this, so that writes go on. A table that throttles checks itself.
+        if let Some(rule) = epoch.and(schema.lease)
+            && schema.throttle_rpo_ms.is_none()
+            && lags(tablet, &schema, rule, Duration::ZERO)
         {
             return Err(fenced(
-                "the standby lags by more than max-lag, and could still take over",
+                "the standby lags by more than max-rpo, and the witness has not been told yet",
             ));
         }
         Ok(Admitted { kind, epoch })
@@ -148,10 +169,21 @@ impl Leases {
     }
 }
 
-/// True if the standby lacks a write that exceeds the rule's age by more than `margin`, or gets none at all.
-pub(super) fn lags(tablet: &Tablet, schema: &TableSchema, rule: LeaseRule, margin: Duration) -> bool {
-    let is_late = || tablet.exposure(schema, &[rule.standby]) > Duration::from_millis(rule.lag_max_ms) + margin;
-    !mutant!(StandbyLagIgnored) && tablet.is_leader() && (schema.link(rule.standby).is_none() || is_late())
+/// True if this node leads a tablet that will soon stop unless the protection ends. One that throttles should stop.
+pub(super) fn nears_limit(tablet: &Tablet) -> bool {
+    let Some(schema) = tablet.schema() else { return false };
+    let Some(rule) = schema.lease else { return false };
+    let margin = LAG_MARGIN.min(Duration::from_millis(rule.lag_max_ms / 2));
+    schema.throttle_rpo_ms.is_none() && lags(tablet, &schema, rule, margin)
+}
+
+/// True if the rule bounds the lag, and the standby gets no writes or is within `margin` of that bound.
+fn lags(tablet: &Tablet, schema: &TableSchema, rule: LeaseRule, margin: Duration) -> bool {
+    if rule.lag_max_ms == 0 || !tablet.is_leader() || mutant!(StandbyLagIgnored) {
+        return false;
+    }
+    schema.link(rule.standby).is_none()
+        || tablet.exposure(schema, &[rule.standby]) + margin > Duration::from_millis(rule.lag_max_ms)
 }
 
 fn restricted_epoch(schema: &TableSchema, kind: WriteKind) -> Option<u32> {
@@ -168,7 +200,7 @@ fn fenced(cause: &str) -> Error {
         format!("{cause}; nothing was written"),
         RETRY_DELAY,
     )
-    .action("retry; if the standby and the witness are both lost: tidemark dr failover TABLE --force")
+    .action("retry; if it lasts, see who owns the table: tidemark dr status")
 }
 
 #[cfg(test)]
@@ -198,27 +230,30 @@ mod tests {
         });
         let clock = Arc::new(ManualClock::new(1_000_000));
         let leases = Leases::new(clock.clone());
-        let holds = || leases.check(table, &schema, WriteKind::Conditional).is_ok();
-        assert!(!holds() && leases.check(table, &schema, WriteKind::Plain).is_ok());
-        for (standby, epoch) in [(RegionId(3), 7), (west, 6)] {
-            leases.renew(table, standby, epoch, leases.now());
-            assert!(!holds());
-        }
+        let holds = |schema: &TableSchema| leases.check(table, schema, WriteKind::Conditional).is_ok();
+        assert!(!holds(&schema) && leases.check(table, &schema, WriteKind::Plain).is_ok());
+        leases.grant(table, 6, leases.now());
+        assert!(!holds(&schema));
 
         let requested = leases.now();
-        clock.advance(LEASE / 2);
-        leases.renew(table, west, 7, requested);
-        assert!(holds());
-        clock.advance(LEASE / 2);
-        assert!(!holds(), "the lease outlasts the standby's wait");
+        clock.advance(SHORT_LEASE / 2);
+        leases.grant(table, 7, requested);
+        assert!(holds(&schema));
+        clock.advance(SHORT_LEASE / 2);
+        assert!(!holds(&schema), "the lease outlasts the standby's wait");
 
-        leases.renew(table, west, 7, leases.now());
-        clock.set_micros(60_000_000);
-        assert!(!holds(), "the lease outlasts a suspension");
+        leases.update(table, 7, |held| held.renewed = Some(requested));
+        assert!(!holds(&schema), "a protected tablet has used a long lease");
+        schema.lease = Some(LeaseRule {
+            standby: west,
+            lag_max_ms: 0,
+        });
+        assert!(holds(&schema));
+        clock.advance(LONG_LEASE);
+        assert!(!holds(&schema));
 
-        clock.advance(STANDBY_LAPSE);
-        assert!(leases.check_standby_lapsed(table).is_err());
-        clock.advance(LEASE);
-        assert!(leases.check_standby_lapsed(table).is_ok());
+        leases.grant(table, 7, leases.now());
+        clock.set_micros(600_000_000);
+        assert!(!holds(&schema), "the lease outlasts a suspension");
     }
 }

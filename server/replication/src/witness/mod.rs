@@ -1,28 +1,36 @@
-//! Automatic failover: the standby grants the owner a lease, and object storage breaks ties (R27, ADR 75).
+//! Automatic failover: the owner always holds a lease, from its standby or from the witness (R27, ADR 80).
 //!
 //! ```text
-//! time     owner, if it lives                        standby
-//! 0        sends the last poll that is answered      sends the last poll that is answered
-//! 2 s      Closing: creates the term's object        Claiming: grants no more leases
-//! 3 s      its lease ends; it needs none if it won
-//! 5.3 s                                              creates the same object, and is promoted if it won
+//! time      owner, if it lives                   standby
+//! 0         gets the last lease of the standby   hears the owner for the last time
+//! 0.75 s    reads and renews the record          reads the record
+//! 1.5 s                                          Suspecting
+//! 3.5 s                                          Claiming, if the record stands still: grants no lease, stores a claim
+//! 6.8 s                                          every lease has ended: promoted
 //! ```
-//! The regions only poll each other's catalog state. No request changes anything, so a copy of a region at other
-//! addresses has no influence (INV-45). Safety needs no timing but the lease's; the head start only picks the winner.
+//! The regions only poll each other's catalog state. No poll changes anything, so a copy of a region at other addresses
+//! has no influence (INV-45). Safety needs no timing but that of the leases; the other times only pick the winner.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `lease` | the checks of the write path |
+//! | `record` | the changes of the record in the witness; pure |
 //! | `decide` | the next step of a table; pure |
-//! | `driver` | the loop that polls, keeps the timers and starts the steps |
+//! | `driver`, `tracked` | the loop that polls, keeps the timers and starts the steps |
 //! | `steps` | executes a step |
+//! | `manual` | the part of `dr failover` and `dr status` that concerns the witness |
 //! | `store` | the objects in the witness |
 
 mod decide;
 pub(crate) mod driver;
 pub(crate) mod lease;
+pub(crate) mod manual;
+mod record;
 mod steps;
 pub(crate) mod store;
+mod tracked;
+
+pub(crate) use steps::Progress;
 
 use crate::dr::Owners;
 use crate::peer_check::check_peer;
@@ -34,17 +42,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use store::{OpenWitness, Stores};
 use tidemark_base::{Result, TableId};
-use tidemark_catalog::{SharedRecord, TableRecord};
-use tidemark_proto::replication::{RegionTerms, TableTerm};
+use tidemark_catalog::{Impairment, SharedRecord, TableRecord};
+use tidemark_proto::replication::{RegionLeases, TableLease};
 use tidemark_runtime::SharedClock;
 
-/// How long a lease lasts, from the sending of the poll.
-const LEASE: Duration = Duration::from_secs(3);
-/// How long a standby waits after its claim. The rates of two clocks may differ by a tenth.
-const CLAIM_WAIT: Duration = Duration::from_millis(3_300);
-/// After this long without a good response, an owner closes the term and a standby claims it. It allows for a poll that
-/// times out at a frozen node, or for an election.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// How long a response of the standby or a read of the witness lets a node write, from the sending of the request.
+const SHORT_LEASE: Duration = Duration::from_secs(3);
+/// How long a renewal lets a node write to an unprotected table. It covers short outages of the witness.
+const LONG_LEASE: Duration = Duration::from_secs(60);
+/// How long a claim waits for these leases. The rates of two clocks may differ by a tenth.
+const SHORT_WAIT: Duration = Duration::from_millis(3_300);
+const LONG_WAIT: Duration = Duration::from_secs(66);
+/// After this long without a good response of the other region, a node turns to the witness.
+const DOUBT_AFTER: Duration = Duration::from_millis(750);
 
 /// This node's part in the automatic failover of all tables.
 pub(crate) struct Protector {
@@ -52,7 +62,7 @@ pub(crate) struct Protector {
     pub(crate) leases: Leases,
     pub(crate) stores: Stores,
     /// See [`crate::Replicator::set_unwritable`].
-    pub(crate) unwritable: Mutex<BTreeMap<TableId, String>>,
+    pub(crate) unwritable: Mutex<BTreeMap<TableId, Impairment>>,
 }
 
 impl Protector {
@@ -65,8 +75,8 @@ impl Protector {
         })
     }
 
-    /// Serves [`crate::PeerCall::PollTerms`]. A node that is cut off from its region's majority fails.
-    pub(crate) async fn on_poll(&self, from: &RegionIdentity) -> Result<RegionTerms> {
+    /// Serves [`crate::PeerCall::PollLeases`]. A node that is cut off from its region's majority fails.
+    pub(crate) async fn on_poll(&self, from: &RegionIdentity) -> Result<RegionLeases> {
         let admin = &self.owners.admin;
         // INV-113: a stale view could grant a lease after the claim.
         admin.catalog.read_barrier().await?;
@@ -76,15 +86,17 @@ impl Protector {
             let ours = table.ownership.as_ref().filter(|ours| ours.witness_version > 0)?;
             let is_shared =
                 table.known_regions().any(|name| *name == from.name) && admin.grants.allow(&from.name, &table.name);
-            is_shared.then(|| TableTerm {
+            let impairment = unwritable.get(&table.id);
+            is_shared.then(|| TableLease {
                 table: table.name.clone(),
                 history: table.history.clone(),
                 epoch: ours.epoch,
-                protection: table.protection.to_json(),
-                unwritable: unwritable.get(&table.id).cloned().unwrap_or_default(),
+                protection: table.protection_now().to_json(),
+                unwritable: impairment.map_or("", Impairment::cause).to_owned(),
+                slow: matches!(impairment, Some(Impairment::Slow(_))),
             })
         };
-        Ok(RegionTerms {
+        Ok(RegionLeases {
             tables: view.tables.values().filter_map(state).collect(),
         })
     }

@@ -1,10 +1,10 @@
-//! The objects in a witness. Each is created once, and never changed or deleted.
+//! The objects in a witness.
 //!
 //! ```text
-//! tidemark-witness                     the marker: a random ID of the store
-//! HISTORY/EPOCH-TOKEN-REVISION         a term that was contested or closed: the winner's cluster ID
-//! checks/ID-N                          the races of a set-up
-//! checks/REGION-MINUTE                 shows that the region can still create objects
+//! tidemark-witness            the marker: a random ID of the store
+//! HISTORY/owner               a table's `WitnessRecord`, as JSON
+//! HISTORY/standby-REGION      how far that region's copy has come: epoch, link token and watermark
+//! checks/ID-N                 the races of a set-up
 //! ```
 //! The marker is the oldest object. A store that has expired or lost objects, or another store behind the same URL,
 //! lacks it and decides nothing.
@@ -16,13 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
-use tidemark_catalog::{Term, TermId, Witness};
-use tidemark_runtime::mutant;
+use tidemark_catalog::{SharedRecord, Witness, WitnessRecord};
 
 const MARKER: &str = "tidemark-witness";
-/// The timeout of a probe or a decision.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// A request that takes this long is sent a second time, because an owner has only about 3 s to win.
+/// The timeout of a read, or of a change with its read.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// A read that takes this long is sent a second time, because a lease lasts only 3 s.
 const HEDGE_AFTER: Duration = Duration::from_secs(1);
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(20);
 const RACES: usize = 3;
@@ -30,19 +29,29 @@ const RACERS: usize = 4;
 /// How many stores stay open.
 const STORES_MAX: usize = 64;
 
+/// An object in a witness.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WitnessObject {
+    /// Its content.
+    pub content: String,
+    /// What the store takes as the condition of a put. It changes whenever the content does.
+    pub version: String,
+}
+
 /// A location in object storage. Errors are messages for the operator.
 #[async_trait]
 pub trait WitnessStore: Send + Sync {
-    /// The content of an object; `None` if there is none.
-    async fn get(&self, name: &str) -> std::result::Result<Option<String>, String>;
-    /// Creates an object atomically and durably. Returns false if it exists. After an error it may still appear.
-    async fn create(&self, name: &str, content: &str) -> std::result::Result<bool, String>;
+    /// An object, after every put that has completed; `None` if there is none.
+    async fn get(&self, name: &str) -> std::result::Result<Option<WitnessObject>, String>;
+    /// Replaces this version of an object, or creates the object if no version is given, atomically and durably.
+    /// Returns false if the condition does not hold. After an error the put may still take effect.
+    async fn put(&self, name: &str, content: &str, version: Option<&str>) -> std::result::Result<bool, String>;
 }
 
 /// Opens the store at a URL, without a request. Its error must not repeat the URL, which may contain a secret.
 pub type OpenWitness = Arc<dyn Fn(&str) -> std::result::Result<Arc<dyn WitnessStore>, String> + Send + Sync>;
 
-type Outcome<T> = std::result::Result<T, String>;
+pub(super) type Outcome<T> = std::result::Result<T, String>;
 
 /// The open stores, by URL.
 pub(crate) struct Stores {
@@ -71,57 +80,98 @@ impl Stores {
         Ok(store)
     }
 
-    /// Tests that a store creates objects atomically, and returns its ID. A new store gets `random` as its ID.
+    /// Tests that a store creates and replaces objects atomically, and returns its ID. A new store gets `random`.
     pub(crate) async fn set_up(&self, url: &str, random: u64) -> Result<String> {
         let id = format!("{random:016x}");
         let tested = within(SET_UP_TIMEOUT, async {
             let store = self.store(url)?;
-            for number in 0..RACES {
-                race(&*store, &format!("checks/{id}-{number}")).await?;
-            }
-            first_content(&*store, MARKER, &id).await
+            let races = (0..RACES).map(|number| race_twice(&*store, format!("checks/{id}-{number}")));
+            join_all(races).await.into_iter().collect::<Outcome<()>>()?;
+            // Whatever the error, the marker may be that of an earlier attempt.
+            let created = store.put(MARKER, &id, None).await;
+            let marker = store.get(MARKER).await?.map(|marker| marker.content);
+            marker.ok_or_else(|| created.err().unwrap_or_else(|| NOT_READABLE.to_owned()))
         });
         tested.await.map_err(unusable)
     }
 
-    /// Checks that the store is the witness. With the name of a `check`, also that it creates that object only once.
-    /// A store that is full still refuses to create an existing object in the usual way, so that alone proves nothing.
-    pub(super) async fn probe(&self, witness: &Witness, check: Option<String>) -> Outcome<()> {
+    /// Reads a table's record.
+    pub(super) async fn record(&self, witness: &Witness, history: &str) -> Outcome<Option<WitnessRecord>> {
+        let name = &record_name(history);
+        let attempt = |delay| async move {
+            tokio::time::sleep(delay).await;
+            self.get(witness, name).await
+        };
+        let hedged = async {
+            tokio::select! {
+                biased;
+                found = attempt(Duration::ZERO) => found,
+                found = attempt(HEDGE_AFTER) => found,
+            }
+        };
+        let found = within(TIMEOUT, hedged).await?;
+        found.map(|object| record_of(&object.content)).transpose()
+    }
+
+    /// Replaces a table's record with what `change` makes of it, unless another write comes first.
+    pub(super) async fn change_record(
+        &self,
+        witness: &Witness,
+        history: &str,
+        change: impl FnOnce(Option<&WitnessRecord>) -> Option<WitnessRecord>,
+    ) -> Outcome<()> {
+        let change = |content: Option<&str>| {
+            let next = change(content.map(record_of).transpose()?.as_ref());
+            Ok(next.map(|next| String::from_utf8_lossy(&next.to_json()).into_owned()))
+        };
+        self.change(witness, &record_name(history), change).await
+    }
+
+    /// Raises the mark of a standby to at least `mark`, and returns the earlier one. It always writes, to show that the
+    /// region could store a claim.
+    pub(super) async fn raise_mark(&self, witness: &Witness, of: (&str, &str), mark: [u64; 3]) -> Outcome<[u64; 3]> {
+        let mut earlier = [0; 3];
+        let change = |content: Option<&str>| {
+            for (part, word) in earlier.iter_mut().zip(content.unwrap_or_default().split_whitespace()) {
+                *part = word.parse().unwrap_or(0);
+            }
+            let [epoch, token, watermark] = earlier.max(mark);
+            Ok(Some(format!("{epoch} {token} {watermark}")))
+        };
+        let (history, region) = of;
+        self.change(witness, &format!("{history}/standby-{region}"), change)
+            .await?;
+        Ok(earlier)
+    }
+
+    async fn change(
+        &self,
+        witness: &Witness,
+        name: &str,
+        change: impl FnOnce(Option<&str>) -> Outcome<Option<String>>,
+    ) -> Outcome<()> {
         within(TIMEOUT, async {
-            let store = self.identified(witness).await?;
-            if let Some(name) = check.map(|check| format!("checks/{check}"))
-                && store.create(&name, "").await?
-                && store.create(&name, "").await?
-            {
-                return Err(NOT_ATOMIC.to_owned());
+            let current = self.get(witness, name).await?;
+            if let Some(next) = change(current.as_ref().map(|object| &object.content[..]))? {
+                let version = current.as_ref().map(|object| &object.version[..]);
+                self.store(&witness.url)?.put(name, &next, version).await?;
             }
             Ok(())
         })
         .await
     }
 
-    /// Returns whether the cluster `here` has won the term. At most one cluster ever does (INV-114).
-    pub(super) async fn contend(&self, history: &str, term: &Term, here: &str) -> Result<bool> {
-        let TermId { epoch, token, revision } = term.id;
-        let name = &format!("{history}/{epoch}-{token}-{revision}");
-        let attempt = |delay| async move {
-            tokio::time::sleep(delay).await;
-            first_content(&*self.identified(&term.witness).await?, name, here).await
-        };
-        let hedged = async {
-            tokio::select! {
-                biased;
-                winner = attempt(Duration::ZERO) => winner,
-                winner = attempt(HEDGE_AFTER) => winner,
-            }
-        };
-        Ok(within(TIMEOUT, hedged).await.map_err(unusable)? == here)
-    }
-
-    async fn identified(&self, witness: &Witness) -> Outcome<Arc<dyn WitnessStore>> {
+    /// The absence of an object counts only in a store that has the marker.
+    async fn get(&self, witness: &Witness, name: &str) -> Outcome<Option<WitnessObject>> {
         let store = self.store(&witness.url)?;
-        if store.get(MARKER).await?.as_ref() == Some(&witness.store_id) {
-            return Ok(store);
+        let found = store.get(name).await?;
+        if found.is_some()
+            || store
+                .get(MARKER)
+                .await?
+                .is_some_and(|marker| marker.content == witness.store_id)
+        {
+            return Ok(found);
         }
         Err(format!(
             "its object {MARKER} is missing or has changed, so it is another store or has lost objects"
@@ -129,38 +179,51 @@ impl Stores {
     }
 }
 
-const NOT_ATOMIC: &str = "it does not create objects atomically: two conditional puts of one object succeeded";
+const NOT_ATOMIC: &str = "it does not change objects atomically: two conditional puts of one version succeeded";
+const NOT_READABLE: &str = "an object that exists cannot be read";
 
-/// Creates an object unless it exists, and returns its content.
-async fn first_content(store: &dyn WitnessStore, name: &str, content: &str) -> Outcome<String> {
-    let created = store.create(name, content).await;
-    if created == Ok(true) || (created.is_ok() && mutant!(WitnessNotRead)) {
-        return Ok(content.to_owned());
-    }
-    // Whatever the error, the object may be that of an earlier attempt.
-    let missing = || {
-        created
-            .err()
-            .unwrap_or_else(|| "an object that exists cannot be read yet".to_owned())
-    };
-    store.get(name).await?.ok_or_else(missing)
+fn record_name(history: &str) -> String {
+    format!("{history}/owner")
 }
 
-/// Has several writers create one object at once, and another one afterwards.
-async fn race(store: &dyn WitnessStore, name: &str) -> Outcome<()> {
-    let contents: Vec<String> = (0..=RACERS).map(|racer| racer.to_string()).collect();
-    let mut results = join_all(contents[..RACERS].iter().map(|content| store.create(name, content))).await;
+fn record_of(content: &str) -> Outcome<WitnessRecord> {
+    let invalid = |error: Error| format!("the table's record in it is not valid: {}", error.message());
+    let record = WitnessRecord::from_json(content.as_bytes()).map_err(invalid)?;
+    record.ownership.check().map_err(invalid)?;
+    Ok(record)
+}
+
+/// Races the creation of an object, and then its replacement.
+async fn race_twice(store: &dyn WitnessStore, name: String) -> Outcome<()> {
+    let created = race(store, &name, None).await?;
+    // Google Cloud Storage takes one write of an object per second.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    race(store, &name, Some(&created)).await.map(drop)
+}
+
+/// Has several writers replace one version at once, and another one afterwards. Returns the object.
+async fn race(store: &dyn WitnessStore, name: &str, from: Option<&WitnessObject>) -> Outcome<WitnessObject> {
+    let (prefix, version) = from.map_or(("", None), |from| (&from.content[..], Some(&from.version[..])));
+    let contents: Vec<String> = (0..=RACERS).map(|racer| format!("{prefix}{racer}")).collect();
+    let mut results = join_all(
+        contents[..RACERS]
+            .iter()
+            .map(|content| store.put(name, content, version)),
+    )
+    .await;
     // Losers of the race may get any error, but the last writer must get an answer.
-    results.push(Ok(store.create(name, &contents[RACERS]).await?));
-    let stored = store.get(name).await?.ok_or("an object that exists cannot be read")?;
+    results.push(Ok(store.put(name, &contents[RACERS], version).await?));
+    let stored = store.get(name).await?.ok_or(NOT_READABLE)?;
     let is_overwritten = contents
         .iter()
         .zip(results)
-        .any(|(content, result)| result == Ok(true) && *content != stored);
+        .any(|(content, result)| result == Ok(true) && *content != stored.content);
     if is_overwritten {
         Err(NOT_ATOMIC.to_owned())
+    } else if !contents.contains(&stored.content) {
+        Err("it has refused a conditional put, or a read returns old data".to_owned())
     } else {
-        Ok(())
+        Ok(stored)
     }
 }
 
@@ -169,95 +232,92 @@ async fn within<T>(timeout: Duration, work: impl Future<Output = Outcome<T>>) ->
     outcome.unwrap_or_else(|_| Err(format!("it did not respond within {timeout:?}")))
 }
 
-fn unusable(cause: String) -> Error {
+pub(super) fn unusable(cause: String) -> Error {
     Error::new(
         ErrorKind::FailedPrecondition,
         Reason::WitnessUnusable,
         format!("the witness cannot be used: {cause}"),
     )
-    .action("check the URL, the credentials in the nodes' environment, and that the store supports conditional puts")
+    .action(
+        "check the URL, the credentials in the nodes' environment, and that the store supports conditional puts and \
+         is not immutable",
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::witness::decide::tests::term;
-    use tidemark_catalog::TermPhase;
+    use crate::witness::record::tests::{owned_by_east, protected};
 
-    #[derive(Clone, Copy, Default, PartialEq)]
+    #[derive(Clone, Copy, PartialEq)]
     enum Flaw {
-        #[default]
         None,
         IgnoresCondition,
+        IgnoresVersion,
         ChecksBeforeWriting,
-        LosesResponses,
-        Full,
+        Immutable,
     }
 
-    #[derive(Default)]
-    struct Fake(Mutex<BTreeMap<String, String>>, Mutex<Flaw>);
+    struct Fake(Mutex<BTreeMap<String, String>>, Flaw);
 
     #[async_trait]
     impl WitnessStore for Fake {
-        async fn get(&self, name: &str) -> Outcome<Option<String>> {
-            Ok(self.0.lock().get(name).cloned())
+        async fn get(&self, name: &str) -> Outcome<Option<WitnessObject>> {
+            Ok(self.0.lock().get(name).map(|content| WitnessObject {
+                content: content.clone(),
+                version: content.clone(),
+            }))
         }
 
-        async fn create(&self, name: &str, content: &str) -> Outcome<bool> {
-            let flaw = *self.1.lock();
-            let is_new = flaw == Flaw::IgnoresCondition || !self.0.lock().contains_key(name);
-            if flaw == Flaw::Full && is_new {
-                return Err("no space".to_owned());
-            }
-            if flaw == Flaw::ChecksBeforeWriting {
+        async fn put(&self, name: &str, content: &str, version: Option<&str>) -> Outcome<bool> {
+            let holds = match self.1 {
+                Flaw::IgnoresCondition => true,
+                Flaw::IgnoresVersion if version.is_some() => true,
+                Flaw::Immutable if version.is_some() => false,
+                _ => self.0.lock().get(name).map(String::as_str) == version,
+            };
+            if self.1 == Flaw::ChecksBeforeWriting {
                 tokio::task::yield_now().await;
             }
-            self.0
-                .lock()
-                .extend(is_new.then(|| (name.to_owned(), content.to_owned())));
-            if flaw == Flaw::LosesResponses {
-                Err("reset".to_owned())
-            } else {
-                Ok(is_new)
+            if holds {
+                self.0.lock().insert(name.to_owned(), content.to_owned());
             }
+            Ok(holds)
         }
     }
 
     fn stores(flaw: Flaw) -> (Arc<Fake>, Stores) {
-        let fake = Arc::new(Fake(Mutex::default(), Mutex::new(flaw)));
+        let fake = Arc::new(Fake(Mutex::default(), flaw));
         (fake.clone(), Stores::new(Arc::new(move |_| Ok(fake.clone()))))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_without_atomic_creation_is_rejected() {
-        for flaw in [Flaw::IgnoresCondition, Flaw::ChecksBeforeWriting] {
+    async fn a_store_without_compare_and_swap_is_rejected() {
+        for flaw in [Flaw::IgnoresCondition, Flaw::IgnoresVersion, Flaw::ChecksBeforeWriting] {
             let error = stores(flaw).1.set_up("url", 1).await.unwrap_err();
             assert!(error.message().contains(NOT_ATOMIC), "{error}");
         }
+        assert!(stores(Flaw::Immutable).1.set_up("url", 1).await.is_err());
     }
 
-    /// INV-114.
     #[tokio::test(start_paused = true)]
-    async fn a_term_has_one_winner() {
-        let ((fake, stores), mut term) = (stores(Flaw::None), term(1, TermPhase::Closing));
-        term.witness.store_id = stores.set_up("url", 1).await.unwrap();
-        for flaw in [Flaw::LosesResponses, Flaw::None] {
-            *fake.1.lock() = flaw;
-            assert!(stores.contend("h", &term, "east").await.unwrap());
-            assert!(!stores.contend("h", &term, "west").await.unwrap(), "two winners");
+    async fn a_store_that_has_lost_its_objects_decides_nothing() {
+        let (fake, stores) = stores(Flaw::None);
+        let witness = Witness {
+            url: "url".to_owned(),
+            store_id: stores.set_up("url", 1).await.unwrap(),
+            regions: ["east", "west"].map(str::to_owned),
+        };
+        assert_eq!(stores.set_up("url", 2).await.unwrap(), witness.store_id);
+        assert_eq!(stores.record(&witness, "h").await, Ok(None));
+        let record = Some(protected(&owned_by_east()));
+        stores.change_record(&witness, "h", |_| record.clone()).await.unwrap();
+        assert_eq!(stores.record(&witness, "h").await, Ok(record));
+        for (mark, earlier) in [([1, 2, 9], [0; 3]), ([1, 2, 3], [1, 2, 9]), ([2, 0, 0], [1, 2, 9])] {
+            assert_eq!(stores.raise_mark(&witness, ("h", "west"), mark).await, Ok(earlier));
         }
-        assert_eq!(stores.set_up("url", 2).await.unwrap(), term.witness.store_id);
-        for flaw in [Flaw::Full, Flaw::IgnoresCondition, Flaw::None] {
-            *fake.1.lock() = flaw;
-            assert_eq!(
-                stores.probe(&term.witness, Some("east-1".to_owned())).await.is_ok(),
-                flaw == Flaw::None
-            );
-        }
+
         fake.0.lock().clear();
-        assert!(
-            stores.contend("h", &term, "west").await.is_err(),
-            "an emptied store has decided"
-        );
+        assert!(stores.record(&witness, "h").await.is_err());
     }
 }

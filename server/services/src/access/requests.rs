@@ -151,7 +151,6 @@ inspect! { m;
         "table": m.table,
         "enabled": !m.url.is_empty(),
         "standby": m.standby,
-        "max_lag_ms": m.max_lag_ms,
     })),
     // The handler checks each of its tables.
     v1::DrStatusRequest => cluster(),
@@ -224,6 +223,7 @@ fn call(request: &region::CallRequest) -> Result<Subject<'_>> {
         PeerCall::JoinRound(_) => "JoinRound",
         PeerCall::Switchover(_) => "Switchover",
         PeerCall::SetMode(_) => "SetMode",
+        PeerCall::SetWitness(_) => "SetWitness",
         _ => return Ok(subject),
     };
     Ok(subject.action(json!({"call": name})))

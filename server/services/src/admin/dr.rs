@@ -73,14 +73,9 @@ crate::service!(
                     notes: outcome.notes,
                 })
             };
-            handle(
-                &self.context,
-                "DisasterRecovery.Failover",
-                &metadata,
-                ADMIN_TIMEOUT,
-                work,
-            )
-            .await
+            // A long lease outlasts the timeout of other administrative requests.
+            let limit = full_scan_timeout(&metadata);
+            handle(&self.context, "DisasterRecovery.Failover", &metadata, limit, work).await
         }
 
         async fn set_mode(&self, request: Request<v1::SetModeRequest>) -> RpcResult<v1::SetModeResponse> {

@@ -460,7 +460,7 @@ impl PeerLink for RegionLink {
     }
 
     async fn call_on_lane(&self, lane: usize, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
-        let lane = if matches!(call, PeerCall::PollTerms(())) {
+        let lane = if matches!(call, PeerCall::PollLeases(())) {
             LEASE_LANE
         } else {
             lane % LANES

@@ -239,7 +239,10 @@ crate::service!(
                     self.context.admission.check_disk()?;
                 }
                 // These change the catalog themselves, and a switchover that was rolled back must not start again.
-                let is_command = matches!(call, PeerCall::Switchover(_) | PeerCall::SetMode(_));
+                let is_command = matches!(
+                    call,
+                    PeerCall::Switchover(_) | PeerCall::SetMode(_) | PeerCall::SetWitness(_)
+                );
                 let revision = self.context.catalog.view().revision;
                 let attempt = || self.context.replicator.on_call(from.clone(), call.clone());
                 let reply = match attempt().await {

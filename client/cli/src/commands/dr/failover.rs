@@ -24,9 +24,9 @@ Examples:
   tidemark --profile west dr failover --all
   tidemark --address west-1:7311 dr failover --all --to west --yes",
     after_help = "\
-The command shows the region that it promotes and what may be missing there, and asks. The old owner takes writes \
-until it hears of the failover, so stop it or its clients if it still runs. If it is reachable, use `tidemark dr \
-switchover`, which loses nothing."
+The command shows the region that it promotes and what may be missing there, and asks. With a witness, it waits until \
+the old owner's lease has ended. Without one, the old owner takes writes until it hears of the failover, so stop it or \
+its clients if it still runs. If it is reachable, use `tidemark dr switchover`, which loses nothing."
 )]
 pub(crate) struct Failover {
     #[command(flatten)]
@@ -37,7 +37,7 @@ pub(crate) struct Failover {
     /// Show what may be missing, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Proceed although the owner responds, this region's copy is incomplete, or a peer may have been promoted
+    /// Proceed although the owner still runs, the witness cannot be reached, or this region's copy is incomplete
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation

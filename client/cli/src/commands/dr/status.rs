@@ -85,9 +85,24 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
         }
     }
     // The verdict comes before a printing error, because a closed pipe exits with code 0.
-    verdict(&status.tables, &status.region)
+    cut_off(&status.tables)
+        .or_else(|| verdict(&status.tables, &status.region))
         .or_else(|| unprotected(&status.tables))
         .map_or(printed, Err)
+}
+
+/// Says so if every owner that does not respond still renews its lease, because no failover is needed then.
+fn cut_off(tables: &[TableDrStatus]) -> Option<Failure> {
+    let silent: Vec<&TableDrStatus> = tables.iter().filter(|table| !table.owner_reachable).collect();
+    let owner = Ownership::of(silent.first()?).owner;
+    silent.iter().copied().all(owner_renews).then(|| {
+        let message = format!("{owner} does not respond, but still renews its lease at the witness and takes writes");
+        Failure::new(ExitStatus::Rejected, message).hint("only the link has failed; see: tidemark replication status")
+    })
+}
+
+fn owner_renews(table: &TableDrStatus) -> bool {
+    table.protection.as_ref().is_some_and(|state| state.owner_renews)
 }
 
 fn unprotected(tables: &[TableDrStatus]) -> Option<Failure> {
@@ -95,10 +110,7 @@ fn unprotected(tables: &[TableDrStatus]) -> Option<Failure> {
         .iter()
         .filter(|table| table.protection.as_ref().is_some_and(|state| !state.protected));
     let names: Vec<&str> = unprotected.map(|table| table.table.as_str()).collect();
-    let message = format!(
-        "a failover is safe, but would need an operator for: {}",
-        names.join(", ")
-    );
+    let message = format!("automatic failover is not ready for: {}", names.join(", "));
     (!names.is_empty()).then(|| Failure::new(ExitStatus::Rejected, message))
 }
 
@@ -145,7 +157,9 @@ fn print_failovers(tables: &[TableDrStatus], format: OutputFormat) -> Result<()>
 /// Says what a failover would lose, unless every table is safe. `here` is the region that has responded.
 fn verdict(tables: &[TableDrStatus], here: &str) -> Option<Failure> {
     let at_risk: Vec<&TableDrStatus> = tables.iter().filter(|table| !table.is_safe()).collect();
-    let lost = at_risk.iter().filter(|table| !table.owner_reachable);
+    let lost = at_risk
+        .iter()
+        .filter(|table| !table.owner_reachable && !owner_renews(table));
     let losses = lost.filter_map(|table| {
         let (owner, name) = (Ownership::of(table).owner, &table.table);
         let candidate = table.candidates.iter().find(|candidate| candidate.region == here)?;
@@ -186,6 +200,8 @@ fn print(tables: &[TableDrStatus], format: OutputFormat) -> Result<()> {
     for table in tables {
         let unprotected = table.protection.iter().filter(|state| !state.protected);
         notes.extend(unprotected.map(|state| format!("{}: not protected: {}", table.table, state.cause)));
+        let verdicts = table.protection.iter().filter(|state| !state.verdict.is_empty());
+        notes.extend(verdicts.map(|state| format!("{}: witness: {}", table.table, state.verdict)));
         let none = table.candidates.is_empty().then_some(None);
         for candidate in table.candidates.iter().map(Some).chain(none) {
             let problems = candidate.map_or_else(|| vec![no_candidate(table)], |c| c.problems.clone());
@@ -226,7 +242,7 @@ fn record(table: &TableDrStatus, candidate: Option<&Candidate>) -> Record {
             protection.is_some_and(|state| state.protected && is_standby(state)),
         )
         .with("witness", protection.map(|state| state.witness.as_str()))
-        .with("max_lag_ms", protection.map(|state| state.max_lag_ms))
+        .with("witness_verdict", protection.map(|state| state.verdict.as_str()))
         .with(
             "unprotected_cause",
             protection

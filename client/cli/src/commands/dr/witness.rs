@@ -5,7 +5,6 @@ use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::live_region::{self, Need};
 use crate::output::Printer;
-use crate::syntax::time::duration_arg;
 use clap::Args;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,13 +20,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[command(
     before_help = "\
 Examples:
-  tidemark dr witness telemetry --at s3://tidemark-witness/production
-  tidemark dr witness --all --standby west --at az://witness/production --max-lag 10s
+  tidemark dr witness --all --at az://witness/production
+  tidemark dr witness telemetry --standby west --at s3://tidemark-witness/production
   tidemark dr witness telemetry --off",
     after_help = "\
-The standby takes over about 6 s after the owner has failed, without the writes that were not shipped. Put the \
-witness in a third region. The nodes use it, with the credentials in their own environment. If the standby and the \
-witness are lost together, writes stop. --all does not include tables that are replicated later."
+The standby takes over a few seconds after the owner has failed, unless it would lose more than the table's max-rpo \
+(default: 30 s). Put the witness in a third region. The nodes use it, with the credentials in their own environment. \
+If the standby and the witness are both lost, writes stop. Tables that are replicated later inherit the witness."
 )]
 pub(crate) struct SetWitness {
     #[command(flatten)]
@@ -38,11 +37,8 @@ pub(crate) struct SetWitness {
     /// The region that takes over [default: the table's only other region]
     #[arg(long, value_name = "REGION")]
     standby: Option<String>,
-    /// A standby that lacks older writes is not promoted; 1s to 1h
-    #[arg(long, value_name = "DURATION", value_parser = duration_arg, default_value = "30s")]
-    max_lag: Duration,
     /// Turn automatic failover off
-    #[arg(long, conflicts_with_all = ["at", "standby", "max_lag"])]
+    #[arg(long, conflicts_with_all = ["at", "standby"])]
     off: bool,
 }
 
@@ -61,11 +57,9 @@ pub(super) async fn run(set: SetWitness, context: &Context) -> Result<()> {
         .await?
         .admin();
     let tables = set.tables.resolve(&admin, |_| true).await?;
-    let witness = set.at.map(|url| {
-        Witness::at(url)
-            .standby(set.standby.unwrap_or_default())
-            .max_lag(set.max_lag)
-    });
+    let witness = set
+        .at
+        .map(|url| Witness::at(url).standby(set.standby.unwrap_or_default()));
     let (mut changed, mut failures) = (Vec::new(), Vec::new());
     for table in &tables {
         match admin.set_witness(table, witness.clone()).await {

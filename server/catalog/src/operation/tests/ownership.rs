@@ -2,7 +2,8 @@
 
 use super::rounds::{copy, join, with_west};
 use super::*;
-use crate::{MaxRpo, MemberRole, Ownership, OwnershipChange, RoundPlan, RoundStep};
+use crate::{FailoverReport, MaxRpo, MemberRole, Ownership, OwnershipChange, Phase, ProtectionChange};
+use crate::{RoundPlan, RoundStep, Witness};
 use proptest::prelude::*;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
 use tidemark_base::{CopyState, ReplicationMode, WriteKind};
@@ -292,58 +293,81 @@ fn only_the_switchover_of_a_drill_is_recorded() {
     }
 }
 
-/// INV-114: the owner writes without a lease once the standby has released the term.
+impl Fixture {
+    fn with_witness(owner: (RegionId, &str)) -> Fixture {
+        let witness = Witness {
+            url: "s3://witness".into(),
+            store_id: "id".into(),
+            regions: ["east".into(), "west".into()],
+        };
+        let ownership = first(ActivePassive, owner).with_witness(Some(witness), 1);
+        let mut fixture = Fixture::copying(ownership.unwrap());
+        fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
+        fixture
+    }
+
+    fn protect(&mut self, change: ProtectionChange) {
+        let table = TableId(1);
+        self.run(Command::ChangeProtection { table, change }).unwrap();
+    }
+
+    /// Returns the serial of the phase.
+    fn enter(&mut self, phase: Phase) -> u64 {
+        let change = self.table("t").protection_now().enter(phase, "");
+        self.protect(change);
+        self.table("t").protection.serial
+    }
+
+    fn lag_max_ms(&self) -> Option<u64> {
+        Some(self.state.view.schema(TableId(1)).unwrap().lease?.lag_max_ms)
+    }
+}
+
+/// INV-114: the standby grants leases again once it has withdrawn its claim.
 #[test]
-fn a_released_term_is_never_taken_over() {
-    use crate::TermPhase::{Armed, Claiming, Closed};
-    use crate::{FailoverReport, Term, TermChange, TermId, Witness};
-    let mut fixture = Fixture::copying(first(ActivePassive, WEST));
-    fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
-    let witness = Witness {
-        url: "s3://witness".into(),
-        store_id: "id".into(),
-        regions: ["east".into(), "west".into()],
-        lag_max_ms: 1_000,
+fn a_withdrawn_claim_promotes_nobody() {
+    let mut fixture = Fixture::with_witness(WEST);
+    let claiming = Phase::Claiming { manual: false };
+    let withdrawn = fixture.enter(claiming);
+    fixture.enter(Phase::Idle);
+    let current = fixture.enter(claiming);
+    fixture.protect(ProtectionChange::Promote(withdrawn, FailoverReport::default()));
+    assert!(!fixture.allows(WriteKind::Plain), "promoted after its withdrawal");
+
+    let rival = 20 << 16 | 2;
+    let report = FailoverReport {
+        epoch: fixture.ownership().epoch_of_claim(EAST, rival).unwrap(),
+        ..FailoverReport::default()
     };
-    fixture
-        .run(change(OwnershipChange::SetWitness(Some(witness.clone()))))
-        .unwrap();
-    let epoch = fixture.ownership().epoch;
-    let id = |revision| TermId {
-        epoch,
-        token: 1,
-        revision,
-    };
-    let arm = |n| {
-        TermChange::Follow(Term {
-            id: id(n),
-            phase: Armed,
-            standby: EAST.0,
-            witness: witness.clone(),
-        })
-    };
-    let enter = |n, phase| TermChange::Advance(id(n), phase, String::new());
-    let promote = |n| TermChange::Promote(id(n), FailoverReport::default());
-    let mut owns_after = |changes: &[TermChange]| {
-        for change in changes.iter().cloned() {
-            fixture
-                .run(Command::ChangeTerm {
-                    table: TableId(1),
-                    change,
-                })
-                .unwrap();
-        }
-        fixture.allows(WriteKind::Plain)
-    };
-    assert!(
-        !owns_after(&[arm(1), enter(1, Claiming), enter(1, Closed), promote(1)]),
-        "promoted after its release"
-    );
-    assert!(
-        !owns_after(&[arm(1), enter(1, Claiming), promote(1)]),
-        "a released term was armed again"
-    );
-    assert!(!owns_after(&[arm(2), enter(2, Claiming), enter(1, Closed), promote(1)]));
-    assert!(owns_after(&[promote(2), promote(2)]));
-    assert_eq!(fixture.ownership().reports.len(), 1);
+    for _ in 0..2 {
+        fixture.protect(ProtectionChange::Promote(current, report.clone()));
+    }
+    let ours = fixture.ownership();
+    assert!(fixture.allows(WriteKind::Plain) && ours.epoch > rival);
+    assert_eq!((ours.epoch, ours.late_below), (report.epoch, report.epoch));
+    assert_eq!((ours.reports.len(), fixture.lag_max_ms()), (1, Some(0)));
+}
+
+/// INV-113.
+#[test]
+fn an_owner_needs_a_lease_until_its_witness_has_retired() {
+    let mut fixture = Fixture::with_witness(EAST);
+    let witness = fixture.ownership().witness;
+    assert_eq!(fixture.lag_max_ms(), Some(0));
+    fixture.enter(Phase::Bounded);
+    fixture.run(change(OwnershipChange::SetWitness(None))).unwrap();
+    assert_eq!(fixture.lag_max_ms(), Some(crate::MAX_RPO_MS_DEFAULT));
+    assert!(fixture.run(change(OwnershipChange::SetWitness(witness))).is_err());
+    fixture.protect(ProtectionChange::Retire(fixture.ownership().witness_version));
+    assert_eq!(fixture.lag_max_ms(), None);
+}
+
+#[test]
+fn a_standby_cannot_remove_the_witness_but_can_be_forced() {
+    let mut fixture = Fixture::with_witness(WEST);
+    assert!(fixture.run(change(OwnershipChange::SetWitness(None))).is_err());
+    fixture.enter(Phase::Forced);
+    assert!(fixture.allows(WriteKind::Plain) && fixture.lag_max_ms().is_none());
+    fixture.enter(Phase::Idle);
+    assert_eq!(fixture.lag_max_ms(), Some(0));
 }

@@ -10,7 +10,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::ReplicationMode;
-use tidemark_catalog::{FailoverReport, Ownership};
+use tidemark_catalog::{FailoverReport, MAX_RPO_MS_DEFAULT, Ownership};
 use tidemark_proto::replication::{LinkFacts, Outage, TableFacts};
 use tidemark_proto::v1::{self, Candidate, TableDrStatus};
 
@@ -42,8 +42,6 @@ pub(crate) struct Survey<'a> {
     pub(crate) table: &'a str,
     pub(crate) ownership: &'a Ownership,
     pub(crate) max_rpo_ms: Option<u64>,
-    /// The limit of a table without a `max-rpo`.
-    pub(crate) lag_warn_ms: u64,
     /// How long the survey took. Without the owner, the RPO has grown by as much.
     pub(crate) elapsed_ms: u64,
     /// The owner's outage in an earlier survey, longer ago than an election takes.
@@ -100,9 +98,9 @@ impl Survey<'_> {
         Some(v1::Protection {
             witness: witness.url.clone(),
             standby,
-            max_lag_ms: witness.lag_max_ms,
             protected: cause.is_none(),
             cause: cause.unwrap_or_default(),
+            ..v1::Protection::default()
         })
     }
 
@@ -242,7 +240,7 @@ impl Survey<'_> {
 
     /// A region that would lose much less of the lost owner's writes than `region`, and could take over.
     pub(crate) fn better_than(&self, region: &str) -> Option<&str> {
-        let ahead = self.ahead_of(region, self.owner(), self.max_rpo_ms.unwrap_or(self.lag_warn_ms));
+        let ahead = self.ahead_of(region, self.owner(), self.max_rpo_ms.unwrap_or(MAX_RPO_MS_DEFAULT));
         ahead.filter(|other| {
             !self.is_owner_reachable() && self.facts(other).is_some_and(|facts| facts.problems.is_empty())
         })
@@ -273,7 +271,7 @@ impl Survey<'_> {
             // What a lost region has not shipped will not come by waiting.
             let margin_ms = self
                 .facts(writer)
-                .map_or(0, |_| self.max_rpo_ms.unwrap_or(self.lag_warn_ms));
+                .map_or(0, |_| self.max_rpo_ms.unwrap_or(MAX_RPO_MS_DEFAULT));
             problems.extend(
                 self.ahead_of(region, writer, margin_ms)
                     .map(|holder| lacks(writer, holder)),
@@ -286,7 +284,7 @@ impl Survey<'_> {
         let (table, owner) = (self.table, self.owner());
         let (limit_ms, name) = match self.max_rpo_ms {
             Some(ms) => (ms, "the table's max-rpo"),
-            None => (self.lag_warn_ms, "the limit without a max-rpo"),
+            None => (MAX_RPO_MS_DEFAULT, "the limit without a max-rpo"),
         };
         let problem = match rpo_ms {
             None => format!("it is unknown which writes of {owner} are missing in {region}"),

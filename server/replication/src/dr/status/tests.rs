@@ -46,7 +46,6 @@ fn decide_again(
         table: "t",
         ownership: &ownership,
         max_rpo_ms,
-        lag_warn_ms: 10_000,
         elapsed_ms: 50,
         earlier_outage,
         responses: responses.iter().cloned().collect(),
@@ -97,7 +96,7 @@ fn the_rpo_must_be_known_and_within_the_limit() {
         (to_east.rpo_ms, to_east.rpo_exact) = (rpo_ms, rpo_exact);
         west(&owner, &facts("west", &[to_east]), max_rpo_ms).safe
     };
-    assert!(is_safe(10_000, true, None) && !is_safe(10_001, true, None));
+    assert!(is_safe(30_000, true, None) && !is_safe(30_001, true, None));
     assert!(is_safe(20_000, true, Some(20_000)) && !is_safe(300, true, Some(299)));
     assert!(!is_safe(1, false, None));
 }

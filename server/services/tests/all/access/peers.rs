@@ -188,7 +188,7 @@ async fn no_call_or_copy_reaches_another_table() {
         match region::CallRequest::decode(&request[..]).unwrap_or_default().peer_call {
             None
             | Some(
-                PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) | PeerCall::PollTerms(()),
+                PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) | PeerCall::PollLeases(()),
             ) => {}
             named => {
                 let denial = call(named.clone()).await;
@@ -197,7 +197,7 @@ async fn no_call_or_copy_reaches_another_table() {
             }
         }
     }
-    assert_eq!(denied, 12);
+    assert_eq!(denied, 13);
     assert_eq!(call(None).await.reason(), Reason::Unsupported);
 
     // The header names the granted table, and the scope, which counts, another.

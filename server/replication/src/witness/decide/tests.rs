@@ -1,0 +1,238 @@
+//! Tests of the decisions. East owns the table.
+
+use super::*;
+use crate::witness::record::tests::{EAST, WEST, edited, owned_by_east, protected};
+
+const LONG_AGO: Duration = Duration::from_secs(600);
+const CLAIMING: Phase = Phase::Claiming { manual: false };
+
+struct Table {
+    ours: Ownership,
+    state: Protection,
+    record: WitnessRecord,
+}
+
+impl Table {
+    fn protected(phase: Phase) -> Table {
+        let ours = owned_by_east();
+        let state = Protection {
+            epoch: ours.epoch,
+            serial: 1,
+            phase,
+            ..Protection::default()
+        };
+        let record = protected(&ours);
+        Table { ours, state, record }
+    }
+
+    fn edit(&mut self, edit: Edit, by: (RegionId, &str)) {
+        self.record = edited(Some(&self.record), edit, (by, self.state.serial), &self.ours).unwrap();
+    }
+
+    fn claim(&mut self, by: (RegionId, &str)) {
+        let replaces = self.record.claim.clone();
+        self.edit(
+            Edit::Claim {
+                renewal: None,
+                replaces,
+            },
+            by,
+        );
+    }
+
+    /// The inputs of a region that has long heard nothing of the other, and has long seen the same record.
+    fn alone_in(&self, here: (RegionId, &'static str)) -> Inputs<'_> {
+        self.seen_in(here, LONG_AGO, LONG_AGO)
+    }
+
+    fn seen_in(&self, here: (RegionId, &'static str), still: Duration, claim_age: Duration) -> Inputs<'_> {
+        Inputs {
+            here,
+            peer_name: if here == EAST { WEST.1 } else { EAST.1 },
+            is_leader: true,
+            ours: &self.ours,
+            state: &self.state,
+            phase_age: LONG_AGO,
+            obstacle: None,
+            impairment: None,
+            has_swung: false,
+            lags: false,
+            peer: None,
+            silence: LONG_AGO,
+            sighting: Some(Sighting {
+                record: Some(&self.record),
+                still,
+                claim_age,
+                renewed_in_silence: false,
+            }),
+            witness_error: None,
+            has_kept_writes: Some(true),
+            is_mark_due: false,
+        }
+    }
+}
+
+fn peer(phase: Phase) -> PeerState {
+    PeerState {
+        agrees: true,
+        state: Protection {
+            phase,
+            ..Protection::default()
+        },
+        impairment: None,
+    }
+}
+
+fn in_contact<'a>(inputs: Inputs<'a>, peer: &'a PeerState) -> Inputs<'a> {
+    Inputs {
+        peer: Some(peer),
+        silence: Duration::ZERO,
+        ..inputs
+    }
+}
+
+fn next_phase(inputs: &Inputs<'_>) -> Option<Phase> {
+    match inputs.step()? {
+        Step::Commit(ProtectionChange::Enter { phase, .. }) => Some(phase),
+        _ => None,
+    }
+}
+
+fn promotes(inputs: &Inputs<'_>) -> bool {
+    matches!(inputs.step(), Some(Step::Promote(_)))
+}
+
+/// INV-113.
+#[test]
+fn a_claim_waits_for_every_lease() {
+    assert!(peer(Phase::Suspecting).grants() && !PeerState::default().grants());
+    assert!(!peer(CLAIMING).grants(), "a lease was granted after the claim");
+
+    let mut table = Table::protected(Phase::Claiming { manual: true });
+    assert!(!promotes(&table.alone_in(WEST)), "promoted without a claim");
+    table.claim(WEST);
+    assert!(promotes(&table.seen_in(WEST, SHORT_WAIT, SHORT_WAIT)));
+    let after_reads = table.seen_in(WEST, LONG_AGO, SHORT_WAIT / 2);
+    let after_grants = Inputs {
+        phase_age: SHORT_WAIT / 2,
+        ..table.alone_in(WEST)
+    };
+    assert!(
+        !promotes(&after_reads) && !promotes(&after_grants),
+        "promoted during a short lease"
+    );
+    table.record.protected = false;
+    assert!(
+        !promotes(&table.seen_in(WEST, LONG_WAIT / 2, LONG_WAIT / 2)),
+        "promoted during a long lease"
+    );
+    assert!(promotes(&table.seen_in(WEST, LONG_WAIT, SHORT_WAIT)));
+}
+
+/// INV-115.
+#[test]
+fn a_standby_claims_only_what_it_may_take_over() {
+    let mut table = Table::protected(Phase::Suspecting);
+    let (down, slow) = (Impairment::Down("down".into()), Impairment::Slow("slow".into()));
+    let claims = |change: &dyn Fn(&mut Inputs<'_>)| {
+        let mut inputs = table.alone_in(WEST);
+        change(&mut inputs);
+        next_phase(&inputs) == Some(CLAIMING)
+    };
+    assert!(claims(&|_| ()), "there is no deadline for a takeover");
+    assert!(!claims(&|inputs| inputs.has_kept_writes = Some(false)));
+    assert!(!claims(&|inputs| inputs.has_kept_writes = None));
+    assert!(!claims(&|inputs| inputs.obstacle = Some("incomplete".into())));
+    assert!(!claims(&|inputs| inputs.witness_error = Some("timed out")));
+    assert_eq!(next_phase(&table.seen_in(WEST, Duration::ZERO, LONG_AGO)), None);
+    for (impairment, phase) in [(&down, None), (&slow, Some(CLAIMING))] {
+        let inputs = Inputs {
+            impairment: Some(impairment),
+            ..table.alone_in(WEST)
+        };
+        assert_eq!(next_phase(&inputs), phase);
+    }
+
+    table.edit(Edit::Unprotect, EAST);
+    let inputs = table.alone_in(WEST);
+    assert_eq!(inputs.step(), None, "an unprotected table was claimed");
+    assert!(inputs.cause().unwrap().contains("more than max-rpo"));
+}
+
+#[test]
+fn a_standby_withdraws_its_claim_when_the_owner_is_back() {
+    let (mut table, owner) = (Table::protected(CLAIMING), peer(Phase::Bounded));
+    table.claim(WEST);
+    assert!(promotes(&table.alone_in(WEST)));
+    assert_eq!(
+        next_phase(&in_contact(table.alone_in(WEST), &owner)),
+        Some(Phase::Suspecting)
+    );
+    table.state.phase = Phase::Idle;
+    for (serial, withdraws) in [(0, false), (3, true)] {
+        table.state.serial = serial;
+        let step = in_contact(table.alone_in(WEST), &owner).step();
+        assert_eq!(matches!(step, Some(Step::Write(Edit::Withdraw(_)))), withdraws);
+    }
+}
+
+#[test]
+fn an_owner_gets_past_the_claim_of_a_dead_standby() {
+    let mut table = Table::protected(Phase::Bounded);
+    table.claim(WEST);
+    assert_eq!(table.seen_in(EAST, LONG_AGO, SHORT_WAIT * 2).step(), None);
+    assert_eq!(next_phase(&table.alone_in(EAST)), Some(CLAIMING));
+    table.state.phase = CLAIMING;
+    table.claim(EAST);
+    assert!(promotes(&table.alone_in(EAST)));
+}
+
+/// INV-115.
+#[test]
+fn protection_ends_in_the_witness_and_begins_in_the_tablets() {
+    let (mut table, standby) = (Table::protected(Phase::Bounded), peer(Phase::Idle));
+    let lagging = |table: &Table| {
+        let inputs = Inputs {
+            is_leader: false,
+            lags: true,
+            ..table.alone_in(EAST)
+        };
+        (inputs.step(), next_phase(&inputs))
+    };
+    assert_eq!(lagging(&table).0, Some(Step::Write(Edit::Unprotect)));
+    table.edit(Edit::Unprotect, EAST);
+    assert_eq!(lagging(&table).1, Some(Phase::Idle));
+
+    let drained = |table: &Table| match in_contact(table.seen_in(EAST, Duration::ZERO, LONG_AGO), &standby).step() {
+        Some(Step::Drain(next)) => *next,
+        other => panic!("{other:?}"),
+    };
+    table.state.phase = Phase::Idle;
+    table.state.serial = 2;
+    assert!(matches!(drained(&table), Step::Commit(_)));
+    table.state.phase = Phase::Bounded;
+    table.state.serial = 3;
+    assert_eq!(drained(&table), Step::Write(Edit::Protect));
+}
+
+#[test]
+fn only_an_owner_that_gives_way_lets_the_record_stand_still() {
+    let table = Table::protected(Phase::Bounded);
+    let (down, slow) = (Impairment::Down("down".into()), Impairment::Slow("slow".into()));
+    let renews = |owner: Option<&Impairment>, standby: Option<&Impairment>, has_swung| {
+        let standby = PeerState {
+            impairment: standby.cloned(),
+            ..peer(Phase::Suspecting)
+        };
+        let inputs = Inputs {
+            impairment: owner,
+            has_swung,
+            ..in_contact(table.seen_in(EAST, Duration::from_secs(1), LONG_AGO), &standby)
+        };
+        matches!(inputs.step(), Some(Step::Write(Edit::Renew(_))))
+    };
+    assert!(renews(None, None, false));
+    assert!(!renews(Some(&down), Some(&slow), true) && !renews(Some(&slow), None, false));
+    assert!(renews(Some(&slow), Some(&slow), false), "both regions are slow");
+    assert!(renews(Some(&slow), None, true), "the load has followed the table");
+}
