@@ -137,14 +137,17 @@ impl<'a> Regions<'a> {
         self.peers.borrow().get(region).cloned()
     }
 
-    /// The region as it describes itself.
+    /// The region as it describes itself. If it is configured under other addresses than its nodes advertise, such as
+    /// that of a load balancer, those are the ones that work from outside.
     pub(super) async fn describe(&self, region: &str) -> Result<Peer> {
         let status = self.admin(region).await?.cluster_status(false).await?;
-        Ok(Peer::new(
-            status.region,
-            status.region_id,
-            status.nodes.into_iter().map(|node| node.address),
-        ))
+        let advertised: Vec<String> = status.nodes.into_iter().map(|node| node.address).collect();
+        let configured = self.configured.borrow();
+        let outside = configured.iter().find(|known| {
+            known.name.as_deref() == Some(region) && known.addresses.iter().all(|one| !advertised.contains(one))
+        });
+        let addresses = outside.map_or(advertised, |known| known.addresses.clone());
+        Ok(Peer::new(status.region, status.region_id, addresses))
     }
 
     /// Gives a redeployed region what it needs to replicate the table with `peer`. A registration that exists stays.
