@@ -8,7 +8,7 @@ use crate::witness::driver::Driver;
 use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_base::{Error, ErrorKind, Hlc, Reason, Result, TableId};
 use tidemark_catalog::{Impairment, Phase, Witness};
 use tidemark_proto::v1::SetWitnessRequest;
 use tidemark_runtime::Tasks;
@@ -102,11 +102,22 @@ impl Replicator {
 
     async fn progress(&self, table: &str, peer: &str) -> Option<Progress> {
         let started_ms = self.inner.clock.now_ms();
-        let links = self.status(Some(table), false).await.ok()?;
-        let link = links.iter().find(|link| link.peer == peer)?;
+        let (links, reports) = tokio::join!(self.status(Some(table), false), self.inner.reports());
+        let link = links.ok()?.into_iter().find(|link| link.peer == peer)?;
+        // Not the link's watermark: that also uses what the nodes remember, so it goes back when they restart.
+        let mut stored: BTreeMap<u64, u64> = BTreeMap::new();
+        for tablet in reports.iter().flat_map(|report| &report.incoming) {
+            if tablet.peer == peer {
+                let hlc = stored.entry(tablet.tablet).or_default();
+                *hlc = tablet.complete_hlc.max(*hlc);
+            }
+        }
+        let view = self.inner.catalog.view();
+        let tablets = view.tablets_of(view.table(table)?.id);
+        let least = tablets.map(|tablet| stored.get(&tablet.id.0).copied().unwrap_or(0)).min()?;
         Some(Progress {
-            durable_ms: u64::try_from(link.complete_through_micros / 1_000).unwrap_or(0),
-            complete_through_ms: link_facts("", link, started_ms).complete_through_ms,
+            durable_ms: Hlc(least).ms(),
+            complete_through_ms: link_facts("", &link, started_ms).complete_through_ms,
         })
     }
 }
