@@ -175,7 +175,10 @@ impl Runner {
     fn to_cover(&self) -> (Vec<&'static str>, Vec<&'static str>) {
         match &self.args.scenario[..] {
             [only] if only == RANDOM => (kinds().collect(), marks().collect()),
-            [only] if only == RANDOM_WITNESS => (protected::NAMES.to_vec(), protected::MARKS.to_vec()),
+            [only] if only == RANDOM_WITNESS => {
+                let marks = protected::MARKS.into_iter().chain([protected::LONG_LEASE_AWAITED]);
+                (protected::faults(), marks.collect())
+            }
             _ => (Vec::new(), Vec::new()),
         }
     }

@@ -5,14 +5,14 @@
 //! r0 to r5         puts, corrections and deletes of all kinds; read as of random times
 //! ```
 
+use super::TABLE;
 use super::ledger::{Cells, Ledger, PEER_AWAITED, PREFIX, TOO_OLD, UNDONE};
-use super::{LAG_MAX, TABLE};
 use crate::audit::{connect_all, register_peers, until_done};
 use crate::site::REGIONS;
-use crate::workload::{ADMIN_HOST, connect_single_attempt};
+use crate::workload::{ADMIN_HOST, connect_patient, connect_single_attempt};
 use crate::{failover, rng, time};
 use futures::TryStreamExt;
-use futures::future::try_join;
+use futures::future::{try_join, try_join3};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::cell::RefCell;
@@ -20,8 +20,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tidemark_base::{Reason, ReplicationMode, RowRange};
 use tidemark_client::{
-    ClientError, Family, Filter, LinkOptions, Row, RowMutation, Rule, ScanRequest, Table, TableChange, TableSpec,
-    Timestamp, TimestampRange, Undo, Witness,
+    ClientError, FailoverOptions, Family, Filter, LinkOptions, Row, RowMutation, Rule, ScanRequest, Table, TableChange,
+    TableSpec, Timestamp, TimestampRange, Undo, Witness,
 };
 use tokio::task::JoinSet;
 
@@ -34,25 +34,29 @@ const PAST_MS_MAX: u64 = 9_000;
 const SKEW: Duration = Duration::from_millis(500);
 /// See [`crate::network::drop_large_messages`].
 const LARGE_BYTES: usize = 3_000;
+const OPERATOR_INTERVAL: Duration = Duration::from_millis(100);
+/// The clients are this much slower while a failover waits for a long lease, which saves CPU time.
+const SLOWDOWN: u32 = 4;
 
 type Shared = Rc<RefCell<Ledger>>;
 
 pub(super) async fn run(seed: u64, ledger: Shared) -> turmoil::Result {
     let is_active_active = rng::stream(seed, "protected mode").random_ratio(1, 3);
-    set_up(if is_active_active {
+    let mode = if is_active_active {
         ReplicationMode::ActiveActive
     } else {
         ReplicationMode::ActivePassive
-    })
-    .await?;
+    };
+    let max_rpo = ledger.borrow().max_rpo;
+    set_up(mode, max_rpo).await?;
     let work = |region| work(rng::stream(seed, REGIONS[region]), region, is_active_active, &ledger);
-    try_join(work(0), work(1)).await?;
+    try_join3(work(0), work(1), operate(&ledger)).await?;
     audit(&ledger).await?;
     ledger.borrow_mut().is_audited = true;
     Ok(())
 }
 
-async fn set_up(mode: ReplicationMode) -> turmoil::Result {
+async fn set_up(mode: ReplicationMode, max_rpo: Duration) -> turmoil::Result {
     let clients = connect_all(ADMIN_HOST, 2).await;
     for (region, client) in clients.iter().enumerate() {
         register_peers(client, region, 2).await?;
@@ -60,8 +64,8 @@ async fn set_up(mode: ReplicationMode) -> turmoil::Result {
     let (admin, options) = (clients[0].admin(), LinkOptions::default().mode(Some(mode)));
     let spec = TableSpec::new(TABLE, FAMILIES.map(Family::new)).if_not_exists(true);
     until_done("table create", || admin.create_table(spec.clone())).await?;
-    until_done("history", || {
-        admin.alter_table(TABLE, TableChange::default().history(HISTORY))
+    until_done("table alter", || {
+        admin.alter_table(TABLE, TableChange::default().history(HISTORY).max_rpo(max_rpo))
     })
     .await?;
     until_done("replication enable", || {
@@ -69,9 +73,24 @@ async fn set_up(mode: ReplicationMode) -> turmoil::Result {
     })
     .await?;
     until_done("witness", || {
-        admin.set_witness(TABLE, Some(Witness::at("s3://witness").max_lag(LAG_MAX)))
+        admin.set_witness(TABLE, Some(Witness::at("s3://witness")))
     })
     .await
+}
+
+/// Runs the failovers that the story asks for.
+async fn operate(ledger: &Shared) -> turmoil::Result {
+    while !ledger.borrow().is_quiet {
+        let asked = ledger.borrow().failover;
+        if let Some((region, force)) = asked {
+            let client = connect_patient(region).await?;
+            let options = FailoverOptions::default().force(force);
+            client.admin().failover(TABLE, options).await?;
+            ledger.borrow_mut().failover = None;
+        }
+        tokio::time::sleep(OPERATOR_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// No operation waits for the previous one.
@@ -80,6 +99,11 @@ async fn work(mut rng: ChaCha8Rng, region: usize, is_active_active: bool, ledger
     let split_at = rng.random_range(0..600);
     for count in (0..).take_while(|_| !ledger.borrow().is_quiet) {
         let (table, ledger) = (client.table(TABLE), ledger.clone());
+        let slowdown = if ledger.borrow().awaits_long_lease() {
+            SLOWDOWN
+        } else {
+            1
+        };
         let past_ms = time::wall_micros() as u64 / 1_000 - rng.random_range(0..PAST_MS_MAX);
         ledger.borrow_mut().asked += u64::from(count % 4 != 1);
         match count % 4 {
@@ -95,13 +119,14 @@ async fn work(mut rng: ChaCha8Rng, region: usize, is_active_active: bool, ledger
                     .collect();
                 let (row, is_conditional) = (format!("n/{region}/{count}"), is_active_active || rng.random_bool(0.5));
                 pending.spawn_local(async move {
+                    let sent = time::elapsed();
                     if write(&table, &row, value, is_conditional).await.is_ok() {
-                        ledger.borrow_mut().acknowledge(region, row);
+                        ledger.borrow_mut().acknowledge(region, row, sent);
                     }
                 })
             }
         };
-        tokio::time::sleep(Duration::from_millis(rng.random_range(40..240))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(40..240)) * slowdown).await;
     }
     pending.join_all().await;
     Ok(())

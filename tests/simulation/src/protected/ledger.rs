@@ -1,34 +1,36 @@
-//! Watches the catalogs and the feeds of both regions, and judges what the clients were told.
+//! Watches the witness and the catalogs and feeds of both regions, and judges what the clients were told.
 //!
 //! - INV-113: no restricted write that was committed after a promotion is acknowledged by the old owner.
-//! - INV-114: no term is both closed by the owner and taken over by the standby.
-//! - INV-115: the acknowledged writes that a promoted standby lacks span at most max-lag and a lease.
+//! - INV-114: every promotion follows a claim, and no renewal overwrites one.
+//! - INV-115: a standby takes over by itself only if the record is protected, and lacks at most max-rpo then.
 //! - INV-116: a read as of a time equals the oracle of all writes before it, including those that arrive much later.
 
-use super::{LAG_MAX, TABLE};
+use super::{TABLE, witness};
 use crate::run::Outcome;
 use crate::site::{REGIONS, Site};
 use crate::time;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{CommitTs, Hlc, ReadSpec, RegionId, RowRange, RowRef, TableSchema, TabletId};
-use tidemark_catalog::{CatalogView, TableRecord, TermId, TermPhase};
+use tidemark_catalog::{CatalogView, Phase, TableRecord, WitnessRecord};
 use tidemark_oracle::{Oracle, row_entries_of};
 use tidemark_tablet::{FeedEntry, Tablet};
 
-/// What a large batch of seeds must show.
-pub const MARKS: [&str; 6] = [PROMOTED, CLOSED, PAST_DIFFERS, TOO_OLD, PEER_AWAITED, UNDONE];
+/// What the named scenarios and a large batch of seeds must show.
+pub const MARKS: [&str; 6] = [PROMOTED, UNPROTECTED, PAST_DIFFERS, TOO_OLD, PEER_AWAITED, UNDONE];
+/// Only a large batch must show this, because it takes more than a simulated minute.
+pub const LONG_LEASE_AWAITED: &str = "long_lease_awaited";
 pub(crate) const PROMOTED: &str = "standby_promoted";
-pub(crate) const CLOSED: &str = "term_closed";
+pub(crate) const UNPROTECTED: &str = "protection_ended";
 pub(crate) const PAST_DIFFERS: &str = "as_of_saw_replaced_cell";
 pub(crate) const TOO_OLD: &str = "as_of_before_window";
 pub(crate) const PEER_AWAITED: &str = "as_of_lacked_peer";
 pub(crate) const UNDONE: &str = "undo_restored_cells";
-/// A lease, and the skew of two clocks.
-const LAG_MARGIN: Duration = Duration::from_millis(3_500);
+/// The skew of two clocks, because a new leader takes the lag from commit timestamps.
+const LAG_MARGIN: Duration = Duration::from_millis(500);
 /// The rows that are read as of a time.
 pub(super) const PREFIX: &str = "r";
 
@@ -37,7 +39,12 @@ pub(super) type Cells = Vec<(Bytes, String, i64, Bytes)>;
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// The owner, while both regions consider the table protected.
+    pub(super) max_rpo: Duration,
+    /// The table's record in the witness.
+    pub(super) record: Option<WitnessRecord>,
+    /// The region that the operator is promoting, and whether by force.
+    pub(super) failover: Option<(usize, bool)>,
+    /// The owner, while the witness and both regions consider the table protected.
     pub(super) protected_owner: Option<usize>,
     /// When each region last acknowledged a restricted write.
     pub(super) acknowledged_at: [Duration; 2],
@@ -47,8 +54,10 @@ pub(super) struct Ledger {
     pub(super) asked: u64,
     /// The region, the time in milliseconds and the result of each read as of a time.
     pub(super) reads: Vec<(usize, u64, Cells)>,
-    /// Each restricted write has a row of its own.
-    acknowledged: Vec<Bytes>,
+    /// Each restricted write has a row of its own. The time is that of its request.
+    acknowledged: Vec<(Bytes, Duration)>,
+    /// How many writes and promotions there were at the last check.
+    checked: (usize, usize),
     /// Each row's first commit, and when it was seen.
     commits: BTreeMap<Bytes, (CommitTs, Duration)>,
     oracle: Oracle,
@@ -57,13 +66,14 @@ pub(super) struct Ledger {
     feeds: BTreeMap<(usize, TabletId), u64>,
     /// Each region's newest catalog.
     views: [Option<Arc<CatalogView>>; 2],
-    closed: BTreeSet<TermId>,
+    /// The greatest epoch in which a region has considered itself the owner, and that region.
+    latest: Option<(u32, usize)>,
     promotions: Vec<Promotion>,
     marks: BTreeMap<&'static str, u64>,
 }
 
 struct Promotion {
-    term: TermId,
+    is_automatic: bool,
     from: RegionId,
     at: Duration,
     /// The standby had the old owner's restricted writes up to here.
@@ -71,9 +81,16 @@ struct Promotion {
 }
 
 impl Ledger {
-    pub(super) fn acknowledge(&mut self, region: usize, row: String) {
+    pub(super) fn new(max_rpo: Duration) -> Ledger {
+        Ledger {
+            max_rpo,
+            ..Ledger::default()
+        }
+    }
+
+    pub(super) fn acknowledge(&mut self, region: usize, row: String, sent: Duration) {
         self.acknowledged_at[region] = time::elapsed();
-        self.acknowledged.push(row.into());
+        self.acknowledged.push((row.into(), sent));
     }
 
     pub(super) fn mark(&mut self, name: &'static str, is_hit: bool) {
@@ -84,14 +101,36 @@ impl Ledger {
         self.promotions.len()
     }
 
+    pub(super) fn owner(&self) -> Option<usize> {
+        self.latest.map(|(_, region)| region)
+    }
+
+    pub(super) fn is_unprotected(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| !record.protected)
+    }
+
+    pub(super) fn awaits_long_lease(&self) -> bool {
+        self.failover.is_some() && self.is_unprotected()
+    }
+
+    /// True if `region` is a standby, and the witness does not call the latest epoch that it can know protected.
+    pub(super) fn needs_operator(&self, region: usize) -> bool {
+        let ours = self.table(region).and_then(TableRecord::owner);
+        ours.zip(self.record.as_ref()).is_some_and(|(ours, record)| {
+            let latest = ours.merge(&record.ownership);
+            let is_protected = record.protected && record.ownership.epoch == latest.epoch;
+            latest.owner_name != REGIONS[region] && !is_protected
+        })
+    }
+
     fn table(&self, region: usize) -> Option<&TableRecord> {
         self.views[region].as_ref()?.table_or_error(TABLE).ok()
     }
 
     /// For the message of a timeout.
     pub(super) fn describe(&self) -> String {
-        let state = |table: &TableRecord| (table.term().map(|term| term.phase), table.protection.cause.clone());
-        format!("{:?}", [0, 1].map(|region| self.table(region).map(state)))
+        let states = [0, 1].map(|region| self.table(region).map(TableRecord::protection_now));
+        format!("{states:?}; {:?}", self.record)
     }
 
     pub(super) fn report(&self, outcome: &mut Outcome) {
@@ -100,10 +139,10 @@ impl Ledger {
             .iter()
             .for_each(|(name, count)| outcome.add_mark(name, *count));
         outcome.add_mark(PROMOTED, self.promotions.len() as u64);
-        outcome.add_mark(CLOSED, self.closed.len() as u64);
     }
 
     pub(super) fn observe(&mut self, sites: &[Arc<Site>]) -> Result<()> {
+        self.follow_record()?;
         for site in sites {
             ensure!(
                 site.rejected().is_none(),
@@ -120,16 +159,39 @@ impl Ledger {
                 self.follow(site.region, view, sites)?;
             }
         }
-        let phases = [0, 1].map(|region| {
-            let table = self.table(region).filter(|table| table.protection.cause.is_empty())?;
-            table.term().map(|term| (term.id, term.phase))
-        });
-        self.protected_owner = match phases {
-            [Some((east, TermPhase::Open)), Some((west, TermPhase::Armed))] if east == west => Some(0),
-            [Some((east, TermPhase::Armed)), Some((west, TermPhase::Open))] if east == west => Some(1),
-            _ => None,
+        self.protected_owner = self.owner().filter(|owner| self.is_protected_in(*owner));
+        let counts = (self.acknowledged.len(), self.promotions.len());
+        if std::mem::replace(&mut self.checked, counts) == counts {
+            return Ok(());
+        }
+        self.check_one_owner()?;
+        self.check_loss()
+    }
+
+    fn is_protected_in(&self, owner: usize) -> bool {
+        self.record.as_ref().is_some_and(|record| {
+            let is_in = |region: usize, phase: Phase| {
+                let state = self.table(region).map(TableRecord::protection_now);
+                state.is_some_and(|state| {
+                    state.epoch == record.ownership.epoch && state.phase == phase && state.cause.is_empty()
+                })
+            };
+            record.protected && record.claim.is_none() && is_in(owner, Phase::Bounded) && is_in(1 - owner, Phase::Idle)
+        })
+    }
+
+    /// It sees every version, because a change of the record takes longer than a step.
+    fn follow_record(&mut self) -> Result<()> {
+        let before = std::mem::replace(&mut self.record, witness::record());
+        let Some((old, new)) = before.as_ref().zip(self.record.as_ref()) else {
+            return Ok(());
         };
-        self.promotions.last().map_or(Ok(()), |promotion| self.check(promotion))
+        let is_same_epoch = old.ownership.epoch == new.ownership.epoch;
+        let is_overwritten = is_same_epoch && old.claim.is_some() && old.renewal != new.renewal;
+        ensure!(!is_overwritten, "INV-114: {new:?} has replaced {old:?}");
+        let has_ended = is_same_epoch && old.protected && !new.protected;
+        self.mark(UNPROTECTED, has_ended);
+        Ok(())
     }
 
     fn read_feed(&mut self, region: usize, tablet: &Tablet) -> Result<()> {
@@ -162,55 +224,72 @@ impl Ledger {
         Ok(())
     }
 
+    /// A promotion that another has outbid does not count, so its region must acknowledge nothing.
     fn follow(&mut self, region: usize, view: Arc<CatalogView>, sites: &[Arc<Site>]) -> Result<()> {
-        let before = self
-            .table(region)
-            .and_then(|table| Some((table.ownership.clone()?, table.term().cloned())));
         self.views[region] = Some(view.clone());
-        let is_owned = |table: &&TableRecord| table.owner().is_some_and(|ours| ours.owner == view.region);
-        let Some(table) = view.table_or_error(TABLE).ok().filter(is_owned) else {
+        let ours = view.table(TABLE).and_then(TableRecord::owner);
+        let Some(ours) = ours.filter(|ours| ours.owner == view.region && ours.witness.is_some()) else {
             return Ok(());
         };
-        self.closed.extend(
-            table
-                .term()
-                .filter(|term| term.phase == TermPhase::Closed)
-                .map(|term| term.id),
+        let before = self.owner();
+        self.latest = self.latest.max(Some((ours.epoch, region)));
+        if before.is_none() || before == self.owner() {
+            return Ok(());
+        }
+        let report = ours.reports.last();
+        let is_automatic = report.is_some_and(|report| report.epoch == ours.epoch && report.duration_ms.is_some());
+        let is_claimed = self.record.as_ref().is_some_and(|record| record.claim.is_some());
+        let (name, is_unprotected) = (REGIONS[region], self.is_unprotected());
+        ensure!(is_claimed, "INV-114: {name} was promoted without a claim");
+        ensure!(
+            !(is_automatic && is_unprotected),
+            "INV-115: {name} has taken over an unprotected table by itself"
         );
-        if let Some((old, term)) = before.filter(|(old, _)| old.owner != view.region && old.witness.is_some()) {
-            self.promotions.push(Promotion {
-                term: term.context("INV-114: a promotion without a term")?.id,
-                from: old.owner,
-                at: time::elapsed(),
-                received: received(sites, region, old.owner),
-            });
+        self.mark(LONG_LEASE_AWAITED, is_unprotected);
+        let from = self.views[1 - region].as_ref().context("no old owner")?.region;
+        self.promotions.push(Promotion {
+            is_automatic,
+            from,
+            at: time::elapsed(),
+            received: received(sites, region, from),
+        });
+        Ok(())
+    }
+
+    fn commit_of(&self, row: &Bytes) -> Result<(CommitTs, Duration)> {
+        let commit = self.commits.get(row).copied();
+        commit.with_context(|| format!("{row:?} is in no feed"))
+    }
+
+    fn check_one_owner(&self) -> Result<()> {
+        for (row, _) in &self.acknowledged {
+            let (commit_ts, seen) = self.commit_of(row)?;
+            if let Some(Promotion { from, at, .. }) = self.promotions.iter().rfind(|promotion| promotion.at < seen) {
+                ensure!(
+                    commit_ts.region != *from,
+                    "INV-113: {row:?} was committed at {seen:?}, after the promotion at {at:?}"
+                );
+            }
         }
         Ok(())
     }
 
-    fn check(&self, promotion: &Promotion) -> Result<()> {
-        let Promotion { term, at, .. } = promotion;
-        ensure!(
-            !self.closed.contains(term),
-            "INV-114: {term:?} was closed, and taken over at {at:?}"
-        );
-        let mut missing = BTreeSet::new();
-        for row in &self.acknowledged {
-            let (commit_ts, seen) = self
-                .commits
-                .get(row)
-                .with_context(|| format!("{row:?} is in no feed"))?;
-            if commit_ts.region == promotion.from {
-                ensure!(
-                    seen <= at,
-                    "INV-113: {row:?} was committed at {seen:?}, after the promotion at {at:?}"
-                );
-                missing.extend((commit_ts.hlc > promotion.received).then_some(*seen));
+    /// The span ends with a request and not with its commit, because a tablet checks the lag when it admits a write.
+    fn check_loss(&self) -> Result<()> {
+        let Some(promotion) = self.promotions.last().filter(|promotion| promotion.is_automatic) else {
+            return Ok(());
+        };
+        let (mut first_commit, mut last_request) = (Duration::MAX, Duration::ZERO);
+        for (row, sent) in &self.acknowledged {
+            let (commit_ts, seen) = self.commit_of(row)?;
+            if commit_ts.region == promotion.from && commit_ts.hlc > promotion.received {
+                first_commit = first_commit.min(seen);
+                last_request = last_request.max(*sent);
             }
         }
-        let span = missing.last().zip(missing.first()).map(|(last, first)| *last - *first);
+        let span = last_request.saturating_sub(first_commit);
         ensure!(
-            span <= Some(LAG_MAX + LAG_MARGIN),
+            span <= self.max_rpo + LAG_MARGIN,
             "INV-115: the standby was promoted without {span:?} of writes"
         );
         Ok(())

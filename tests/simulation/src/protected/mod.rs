@@ -5,19 +5,22 @@
 //!
 //! ```text
 //! story     the faults, and what must follow from each
-//! witness   object storage, with cuts and delayed puts
-//! clients   write in both regions, read as of random times, and undo deletes
+//! gradual   a random sequence of partial failures that ends in the loss of the owner
+//! witness   object storage, with cuts, delayed puts and slow responses
+//! clients   write in both regions, read as of random times, undo deletes, and fail over
 //! ledger    what was committed, acknowledged, read and promoted; the checks
 //! ```
 
 mod clients;
+mod gradual;
 mod ledger;
 mod story;
 pub(crate) mod witness;
 
-pub use ledger::MARKS;
-pub(crate) use ledger::{CLOSED, PAST_DIFFERS, PEER_AWAITED, PROMOTED, TOO_OLD, UNDONE};
-pub use story::NAMES;
+pub use ledger::{LONG_LEASE_AWAITED, MARKS};
+pub(crate) use ledger::{PAST_DIFFERS, PEER_AWAITED, PROMOTED, TOO_OLD, UNDONE, UNPROTECTED};
+pub use story::faults;
+pub(crate) use story::{CLAIMS, NAMES};
 
 use crate::invariants::Invariants;
 use crate::run::{CHECK_INTERVAL, Outcome, build_simulation, enter_new_directory, step_hosts};
@@ -35,7 +38,10 @@ use std::time::Duration;
 use turmoil::Sim;
 
 const TABLE: &str = "protected";
-const LAG_MAX: Duration = Duration::from_secs(1);
+/// A `max-rpo` that a fault of the link exceeds, so that the protection ends.
+pub(crate) const MAX_RPO_SHORT: Duration = Duration::from_secs(4);
+/// One that no fault exceeds, so that no failover waits for a long lease.
+pub(crate) const MAX_RPO_LONG: Duration = Duration::from_secs(30);
 /// The limit of the setup, of the recovery after a fault, and of the audit.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// The other runs check Raft this much more often.
@@ -50,7 +56,7 @@ struct Driver {
 }
 
 pub(crate) fn run(scenario: &Scenario, trace: &Trace, outcome: &mut Outcome) -> Result<()> {
-    let ledger = Rc::new(RefCell::new(Ledger::default()));
+    let ledger = Rc::new(RefCell::new(Ledger::new(scenario.max_rpo)));
     let driven = drive(scenario, trace, &ledger, outcome);
     ledger.borrow().report(outcome);
     driven

@@ -30,6 +30,8 @@ pub struct Scenario {
     pub(crate) epilogue: Option<&'static str>,
     /// The faults of a protected table. A run with any has no other table, fault or story.
     pub(crate) protected: Vec<&'static str>,
+    /// The `max-rpo` of that table.
+    pub(crate) max_rpo: Duration,
     /// The faults are repeated until these coverage marks have been hit.
     pub(crate) awaited: Vec<&'static str>,
     /// The run fails without these coverage marks, or if a fault of one of these kinds had no effect.
@@ -70,6 +72,7 @@ impl Scenario {
             dr: None,
             epilogue: None,
             protected: Vec::new(),
+            max_rpo: protected::MAX_RPO_SHORT,
             awaited: Vec::new(),
             required: Vec::new(),
         }
@@ -112,12 +115,16 @@ impl Scenario {
         scenario
     }
 
+    /// A run with the short `max-rpo` may wait for a long lease, so it has only one fault.
     fn random_witness(seed: u64) -> Scenario {
-        let (mut rng, all) = (rng::stream(seed, "scenario"), protected::NAMES);
+        let (mut rng, all) = (rng::stream(seed, "scenario"), protected::faults());
         let mut scenario = Scenario::calm(RANDOM_WITNESS, Shape::of(seed));
         scenario.protected.push(all[seed as usize % all.len()]);
-        if rng.random_ratio(1, 4) {
-            scenario.protected.push(all[rng.random_range(0..all.len())]);
+        if rng.random_bool(0.5) {
+            scenario.max_rpo = protected::MAX_RPO_LONG;
+            if rng.random_bool(0.5) {
+                scenario.protected.push(all[rng.random_range(0..all.len())]);
+            }
         }
         scenario
     }
@@ -180,7 +187,7 @@ mod tests {
             .flat_map(|one| [one.stories(), one.required].concat())
             .collect();
         let all = run::kinds().chain(run::marks()).chain(series::marks());
-        let all = all.chain(protected::NAMES).chain(protected::MARKS);
+        let all = all.chain(protected::faults()).chain(protected::MARKS);
         assert_eq!(required, all.collect());
     }
 

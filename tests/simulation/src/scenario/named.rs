@@ -25,7 +25,7 @@ const NORTH: usize = 2;
 
 type Recipe = fn(Scenario) -> Scenario;
 
-pub(super) const ALL: [(&str, Recipe); 19] = [
+pub(super) const ALL: [(&str, Recipe); 20] = [
     ("region-loss", region_loss),
     ("series-crashes", series_crashes),
     ("power-loss", power_loss),
@@ -45,6 +45,7 @@ pub(super) const ALL: [(&str, Recipe); 19] = [
     ("switchovers", switchovers),
     ("frozen-owner", frozen_owner),
     ("partitioned-owner", partitioned_owner),
+    ("claims", claims),
 ];
 
 pub(super) fn find(wanted: &str, seed: u64) -> Option<Scenario> {
@@ -246,10 +247,21 @@ fn protected_table(mut scenario: Scenario) -> Scenario {
     scenario.protected.push(scenario.name);
     match scenario.name {
         "owner-killed" | "owner-isolated" => scenario.requires([protected::PROMOTED]),
-        "link-cut-one-way" => scenario.requires([protected::CLOSED, protected::PEER_AWAITED]),
+        "link-cut-one-way" => scenario.requires([protected::UNPROTECTED, protected::PEER_AWAITED]),
         "witness-cut" => scenario.requires([protected::PAST_DIFFERS, protected::TOO_OLD, protected::UNDONE]),
+        "gradual-loss" => Scenario {
+            max_rpo: protected::MAX_RPO_LONG,
+            ..scenario
+        },
         _ => scenario,
     }
+}
+
+/// A standby dies after its claim. Later an operator forces a failover while only the link is down.
+fn claims(mut scenario: Scenario) -> Scenario {
+    scenario.protected.extend(protected::CLAIMS);
+    scenario.max_rpo = protected::MAX_RPO_LONG;
+    scenario.requires([protected::PROMOTED])
 }
 
 impl Scenario {
