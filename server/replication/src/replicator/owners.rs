@@ -54,7 +54,7 @@ impl Replicator {
         let mut risks = objections(&view, record, ours, &assessment);
         risks.extend(doubt);
         if let Some(verdict) = &verdict {
-            risks.extend(witness_objection(&view, record, &assessment, verdict)?);
+            risks.extend(witness_objection(&view, record, (&assessment, &responded), verdict)?);
         }
         let mut notes = Vec::new();
         for (risk, advice) in risks {
@@ -232,7 +232,9 @@ fn doubt(
             let risk = format!("neither {standby} nor the witness confirms that {here} still owns table {name}");
             (
                 risk,
-                format!("restore one of them, or make sure that {standby} is down"),
+                format!(
+                    "restore one of them, or stop {standby} and keep it down until {here} reaches the witness again"
+                ),
             )
         });
     }
@@ -290,7 +292,7 @@ fn is_third(view: &CatalogView, table: &TableRecord) -> bool {
 fn witness_objection(
     view: &CatalogView,
     table: &TableRecord,
-    assessment: &Assessment,
+    (assessment, responded): (&Assessment, &BTreeSet<String>),
     verdict: &Verdict,
 ) -> Result<Option<(String, String)>> {
     let (name, (_, ours)) = (&table.name, owned(view, &table.name)?);
@@ -310,7 +312,7 @@ fn witness_objection(
         let standby = standby.map_or("", String::as_str);
         let risk = format!("the witness of table {name} is for {owner} and {standby}, and cannot stop both");
         let advice = format!("run in region {standby}: tidemark dr failover {name}");
-        if verdict.is_in_use() {
+        if verdict.is_in_use(responded.contains(standby)) {
             let action = format!("{advice}; if both are lost, repeat this command with --force in a minute");
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
             return Err(error.object(format!("table {name}")).action(action));

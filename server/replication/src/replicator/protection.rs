@@ -114,7 +114,9 @@ impl Replicator {
         }
         let view = self.inner.catalog.view();
         let tablets = view.tablets_of(view.table(table)?.id);
-        let least = tablets.map(|tablet| stored.get(&tablet.id.0).copied().unwrap_or(0)).min()?;
+        let least = tablets
+            .map(|tablet| stored.get(&tablet.id.0).copied().unwrap_or(0))
+            .min()?;
         Some(Progress {
             durable_ms: Hlc(least).ms(),
             complete_through_ms: link_facts("", &link, started_ms).complete_through_ms,

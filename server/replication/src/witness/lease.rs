@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::schema::{LeaseRule, epoch_number};
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, TableId, TableSchema, WriteKind};
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TableSchema, WriteKind};
 use tidemark_runtime::{SharedClock, mutant};
 use tidemark_tablet::Tablet;
 
@@ -140,9 +140,8 @@ impl Leases {
             && schema.throttle_rpo_ms.is_none()
             && lags(tablet, &schema, rule, Duration::ZERO)
         {
-            return Err(fenced(
-                "the standby lags by more than max-rpo, and the witness has not been told yet",
-            ));
+            let error = fenced("the standby lags by more than max-rpo, and the witness has not been told yet");
+            return Err(error.action("retry; if it lasts, restore the witness, or: tidemark dr witness TABLE --off"));
         }
         Ok(Admitted { kind, epoch })
     }
@@ -207,7 +206,7 @@ fn fenced(cause: &str) -> Error {
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tidemark_base::{ReplicationMode, Writer};
+    use tidemark_base::{RegionId, ReplicationMode, Writer};
     use tidemark_runtime::ManualClock;
 
     /// INV-113.

@@ -11,7 +11,7 @@ use tidemark_catalog::{Ownership, Phase, TableRecord, WitnessRecord};
 /// An owner whose renewal is younger than this still runs, by whether the record is protected.
 const RENEWS_PROTECTED_MS: u64 = 4_000;
 const RENEWS_UNPROTECTED_MS: u64 = 10_000;
-/// Any owner that reaches the witness renews well within this time.
+/// Any owner or standby that reaches the witness writes to it well within this time.
 const SILENT_FOR_GOOD_MS: u64 = 60_000;
 /// How often a failover tries to read the record before the witness counts as unreachable.
 const READS_MAX: usize = 2;
@@ -22,6 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The result of reading a table's record, as of `now_ms`.
 pub(crate) struct Verdict {
     record: Outcome<Option<WitnessRecord>>,
+    /// In a third region: when the standby has last written to the witness.
+    marked_ms: u64,
     now_ms: u64,
 }
 
@@ -56,10 +58,12 @@ impl Verdict {
         })
     }
 
-    /// True if the owner or the standby may still use the witness.
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.record()
-            .is_some_and(|record| self.age_ms(record) < SILENT_FOR_GOOD_MS)
+    /// True if the owner may still get leases that a third region cannot end. A standby that responds to that region
+    /// learns of the failover from it, and grants no more.
+    pub(crate) fn is_in_use(&self, standby_responds: bool) -> bool {
+        let is_recent = |at_ms: u64| self.now_ms.saturating_sub(at_ms) < SILENT_FOR_GOOD_MS;
+        self.record().is_some_and(|record| is_recent(record.renewed_ms))
+            || (!standby_responds && is_recent(self.marked_ms))
     }
 
     /// True if the standby may take over by itself from the owner of `ours`.
@@ -105,8 +109,21 @@ impl Protector {
             // The verdict names the owner even if the catalog has no quorum.
             let _ = tokio::time::timeout(Duration::from_secs(1), self.learn(table, record)).await;
         }
+        let mut marked_ms = 0;
+        let is_third = witness.partner(&self.owners.admin.catalog.view().region_name).is_none();
+        if let Some(standby) = witness.partner(&ours.owner_name)
+            && is_third
+            && record.is_ok()
+        {
+            let marked = self.stores.marked_ms(witness, (&table.history, standby)).await;
+            marked_ms = marked.unwrap_or(u64::MAX);
+        }
         let now_ms = self.owners.admin.clock.now_ms();
-        Some(Verdict { record, now_ms })
+        Some(Verdict {
+            record,
+            marked_ms,
+            now_ms,
+        })
     }
 
     /// Like [`Protector::consult`], for a failover: one failed request must not let `--force` bypass the witness.
@@ -143,7 +160,7 @@ impl Protector {
                 has_claimed = true;
             } else if has_claimed {
                 return Err(unusable(
-                    "the claim could not be stored, so the owner has not changed".to_owned(),
+                    "it has failed during the failover, so the owner has not changed".to_owned(),
                 ));
             } else {
                 let change = table

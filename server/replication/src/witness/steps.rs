@@ -150,7 +150,12 @@ impl Protector {
         let mark = [u64::from(job.key.epoch), token, durable_ms];
         let earlier = self
             .stores
-            .raise_mark(witness, (history, &job.view.region_name), mark)
+            .raise_mark(
+                witness,
+                (history, &job.view.region_name),
+                mark,
+                self.owners.admin.clock.now_ms(),
+            )
             .await?;
         // The watermark is unknown while a tablet has no leader.
         Ok((mark >= earlier || durable_ms > 0).then_some(mark >= earlier))

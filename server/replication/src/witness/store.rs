@@ -3,7 +3,7 @@
 //! ```text
 //! tidemark-witness            the marker: a random ID of the store
 //! HISTORY/owner               a table's `WitnessRecord`, as JSON
-//! HISTORY/standby-REGION      how far that region's copy has come: epoch, link token and watermark
+//! HISTORY/standby-REGION      how far that region's copy has come: epoch, link token and watermark; then the time
 //! checks/ID-N                 the races of a set-up
 //! ```
 //! The marker is the oldest object. A store that has expired or lost objects, or another store behind the same URL,
@@ -21,7 +21,7 @@ use tidemark_catalog::{SharedRecord, Witness, WitnessRecord};
 const MARKER: &str = "tidemark-witness";
 /// The timeout of a read, or of a change with its read.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// A read that takes this long is sent a second time, because a lease lasts only 3 s.
+/// A read or a change that takes this long is tried a second time beside it, because a lease lasts only 3 s.
 const HEDGE_AFTER: Duration = Duration::from_secs(1);
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(20);
 const RACES: usize = 3;
@@ -98,18 +98,7 @@ impl Stores {
     /// Reads a table's record.
     pub(super) async fn record(&self, witness: &Witness, history: &str) -> Outcome<Option<WitnessRecord>> {
         let name = &record_name(history);
-        let attempt = |delay| async move {
-            tokio::time::sleep(delay).await;
-            self.get(witness, name).await
-        };
-        let hedged = async {
-            tokio::select! {
-                biased;
-                found = attempt(Duration::ZERO) => found,
-                found = attempt(HEDGE_AFTER) => found,
-            }
-        };
-        let found = within(TIMEOUT, hedged).await?;
+        let found = hedged(|| self.get(witness, name)).await?;
         found.map(|object| record_of(&object.content)).transpose()
     }
 
@@ -118,30 +107,42 @@ impl Stores {
         &self,
         witness: &Witness,
         history: &str,
-        change: impl FnOnce(Option<&WitnessRecord>) -> Option<WitnessRecord>,
+        change: impl Fn(Option<&WitnessRecord>) -> Option<WitnessRecord>,
     ) -> Outcome<()> {
         let change = |content: Option<&str>| {
             let next = change(content.map(record_of).transpose()?.as_ref());
             Ok(next.map(|next| String::from_utf8_lossy(&next.to_json()).into_owned()))
         };
-        self.change(witness, &record_name(history), change).await
+        let name = &record_name(history);
+        hedged(|| self.change(witness, name, &change)).await
     }
 
     /// Raises the mark of a standby to at least `mark`, and returns the earlier one. It always writes, to show that the
     /// region could store a claim.
-    pub(super) async fn raise_mark(&self, witness: &Witness, of: (&str, &str), mark: [u64; 3]) -> Outcome<[u64; 3]> {
+    pub(super) async fn raise_mark(
+        &self,
+        witness: &Witness,
+        of: (&str, &str),
+        mark: [u64; 3],
+        now_ms: u64,
+    ) -> Outcome<[u64; 3]> {
         let mut earlier = [0; 3];
         let change = |content: Option<&str>| {
-            for (part, word) in earlier.iter_mut().zip(content.unwrap_or_default().split_whitespace()) {
-                *part = word.parse().unwrap_or(0);
-            }
-            let [epoch, token, watermark] = earlier.max(mark);
-            Ok(Some(format!("{epoch} {token} {watermark}")))
+            let [stored @ .., _] = mark_of(content);
+            earlier = stored;
+            let [epoch, token, watermark] = stored.max(mark);
+            Ok(Some(format!("{epoch} {token} {watermark} {now_ms}")))
         };
-        let (history, region) = of;
-        self.change(witness, &format!("{history}/standby-{region}"), change)
-            .await?;
+        self.change(witness, &mark_name(of), change).await?;
         Ok(earlier)
+    }
+
+    /// When a standby has last written its mark, in milliseconds since the Unix epoch; 0 if it never has.
+    pub(super) async fn marked_ms(&self, witness: &Witness, of: (&str, &str)) -> Outcome<u64> {
+        let name = &mark_name(of);
+        let found = hedged(|| self.get(witness, name)).await?;
+        let [.., at_ms] = mark_of(found.as_ref().map(|object| &object.content[..]));
+        Ok(at_ms)
     }
 
     async fn change(
@@ -186,6 +187,16 @@ fn record_name(history: &str) -> String {
     format!("{history}/owner")
 }
 
+fn mark_name((history, region): (&str, &str)) -> String {
+    format!("{history}/standby-{region}")
+}
+
+/// Missing numbers are 0.
+fn mark_of(content: Option<&str>) -> [u64; 4] {
+    let mut words = content.unwrap_or_default().split_whitespace();
+    [(); 4].map(|()| words.next().and_then(|word| word.parse().ok()).unwrap_or(0))
+}
+
 fn record_of(content: &str) -> Outcome<WitnessRecord> {
     let invalid = |error: Error| format!("the table's record in it is not valid: {}", error.message());
     let record = WitnessRecord::from_json(content.as_bytes()).map_err(invalid)?;
@@ -225,6 +236,22 @@ async fn race(store: &dyn WitnessStore, name: &str, from: Option<&WitnessObject>
     } else {
         Ok(stored)
     }
+}
+
+async fn hedged<T, F: Future<Output = Outcome<T>>>(attempt: impl Fn() -> F) -> Outcome<T> {
+    let (first, second) = (attempt(), attempt());
+    let second = async {
+        tokio::time::sleep(HEDGE_AFTER).await;
+        second.await
+    };
+    let either = async {
+        tokio::select! {
+            biased;
+            outcome = first => outcome,
+            outcome = second => outcome,
+        }
+    };
+    within(TIMEOUT, either).await
 }
 
 async fn within<T>(timeout: Duration, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
@@ -314,7 +341,7 @@ mod tests {
         stores.change_record(&witness, "h", |_| record.clone()).await.unwrap();
         assert_eq!(stores.record(&witness, "h").await, Ok(record));
         for (mark, earlier) in [([1, 2, 9], [0; 3]), ([1, 2, 3], [1, 2, 9]), ([2, 0, 0], [1, 2, 9])] {
-            assert_eq!(stores.raise_mark(&witness, ("h", "west"), mark).await, Ok(earlier));
+            assert_eq!(stores.raise_mark(&witness, ("h", "west"), mark, 1).await, Ok(earlier));
         }
 
         fake.0.lock().clear();

@@ -104,6 +104,7 @@ pub(super) struct Tracked {
     read_at: Option<Duration>,
     is_reading: bool,
     read_errors: Errors,
+    unreadable_at: Option<Duration>,
     write_errors: Errors,
     has_kept_writes: Option<bool>,
     mark_due: Duration,
@@ -129,6 +130,7 @@ impl Tracked {
             read_at: None,
             is_reading: false,
             read_errors: Errors::default(),
+            unreadable_at: None,
             write_errors: Errors::default(),
             has_kept_writes: None,
             mark_due: now,
@@ -209,6 +211,9 @@ impl Tracked {
         held: &mut Held,
     ) {
         self.is_reading = false;
+        if self.read_errors.message.is_some() {
+            self.unreadable_at = Some(now);
+        }
         self.read_errors.record(result.as_ref().err().cloned());
         let Ok(record) = result else { return };
         let mut next = Seen {
@@ -326,6 +331,7 @@ impl Tracked {
                 .message
                 .as_deref()
                 .or(self.write_errors.message.as_deref()),
+            readable_for: self.unreadable_at.map_or(Duration::MAX, since),
             has_kept_writes: self.has_kept_writes,
             is_mark_due: now >= self.mark_due,
         })

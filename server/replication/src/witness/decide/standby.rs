@@ -73,6 +73,8 @@ impl Inputs<'_> {
         };
         self.silence >= SILENCE_MAX
             && seen.still >= still_min
+            // After an outage of the witness, the owner needs time to notice its end.
+            && self.readable_for >= STILL_MIN_CUT_OFF
             && self.has_kept_writes == Some(true)
             && self.standby_problem().is_none()
             && self.may_replace_claim(seen)
