@@ -9,7 +9,7 @@
 //! confirm ────────────────────── SyncOwner ────────> fetches the new epoch, gives it to its tablets
 //! ```
 //!
-//! Writes pause for the catch-up (one or two round trips) and the confirmation (two).
+//! Writes pause for the catch-up (one or two round trips), a last check (two) and the confirmation (two).
 
 use super::peer::{catch_up_request, check_epoch};
 use super::{Owners, conflict, owned};
@@ -29,8 +29,6 @@ const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TARGET_TIMEOUT: Duration = Duration::from_secs(8);
 /// The catalog's leader joins a switchover that has been catching up for this long, in case its driver has died.
 const RESUME_DELAY: Duration = Duration::from_millis(500);
-/// The target is checked again after a longer catch-up, which an operator may have ended by discarding its quarantine.
-const RECHECK_AFTER: Duration = Duration::from_secs(2);
 
 /// The result of a switchover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -240,10 +238,8 @@ impl Owners {
             {
                 return Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms)));
             }
+            // An operator may have ended the catch-up by discarding the target's quarantine.
             let waited = self.admin.clock.monotonic().saturating_sub(started);
-            if waited < RECHECK_AFTER {
-                return Ok(());
-            }
             Box::pin(self.check_target(table, to, ours.epoch, left.saturating_sub(waited))).await
         };
         // An idle table is caught up without a message, and must not be given to a region that has just died.

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
-use tidemark_catalog::CatalogView;
+use tidemark_catalog::{CatalogView, LinkChange};
 use tidemark_proto::replication::{ListPosition, TabletTotals};
 use tidemark_tablet::LateTotals;
 
@@ -40,6 +40,21 @@ const SALVAGE: List = List {
 };
 
 impl Replicator {
+    /// Records that quarantined rows of `peer` are about to be discarded, so that this copy counts as incomplete.
+    ///
+    /// Errors: LINK_NOT_READY while either region is in a sync round, whose end would call the copy complete.
+    pub async fn mark_discarded(&self, table: &str, peer: &str) -> Result<()> {
+        // A round that the peer begins later copies the rows, because they are in quarantine already.
+        if let Ok(state) = self.inner.admin.current_state(peer, table).await
+            && state.table.is_some_and(|theirs| theirs.unfinished_round().is_some())
+        {
+            let message = format!("quarantined rows cannot be discarded while {peer} is copying the table");
+            let action = format!("retry when the copy has ended: tidemark replication status {table}");
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotReady, message).action(action));
+        }
+        self.inner.admin.set_link(table, peer, LinkChange::MarkDiscarded).await
+    }
+
     /// Returns one page of a tablet's late writes.
     pub async fn read_late_writes(&self, position: ListPosition) -> Result<ListPage> {
         let call = TabletCall::LateWrites(position.clone());

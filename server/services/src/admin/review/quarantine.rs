@@ -16,7 +16,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TabletId};
-use tidemark_catalog::{CatalogView, Command, LinkChange};
+use tidemark_catalog::CatalogView;
 use tidemark_proto::v1::{self, ReviewKind, review_entry::Content};
 use tidemark_tablet::{Discarded, QuarantineEntry, QuarantinePage, StreamId};
 
@@ -84,12 +84,7 @@ pub(super) async fn discard(
             .into());
     }
     // INV-88: first, so that no failure leaves a copy that lacks the rows and counts as complete.
-    let mark = Command::SetLink {
-        table: table.clone(),
-        peer: peer.clone(),
-        change: LinkChange::MarkDiscarded,
-    };
-    context.catalog.execute(mark).await?;
+    context.replicator.mark_discarded(table, peer).await?;
     let mut total = Discarded::default();
     for (tablet, record_ids) in &named {
         let mut pending = vec![*tablet];
