@@ -166,7 +166,7 @@ def test_writes_follow_the_owner_and_carry_the_highest_epoch(fake):
 def test_a_write_without_a_reachable_primary_names_it(fake):
     west = fake("west", owner="east", writable=False)
     for other, reason in [("north", "NOT_PRIMARY"), ("east", "REGION_NOT_SERVING")]:
-        with pytest.raises(tidemark.TidemarkError, match="primary, east") as raised:
+        with pytest.raises(tidemark.TidemarkError, match="owner, east") as raised:
             tidemark.connect({"west": west.address, other: free_address()}, timeout=0.2).table("t").write(DATA)
         assert raised.value.reason == reason
 

@@ -107,9 +107,9 @@ def _explain(survey: Survey, statuses: Mapping[Node, Status], write: bool) -> Ti
         message = f"the copy in {newest.region} is incomplete, and no other region serves the table{others}; "
         return UnavailableError(message + "to read it anyway, connect to it alone", "UNAVAILABLE", "COPY_INCOMPLETE")
     if not newest.is_owner and newest.owner not in {node.region for node in survey}:
-        message = f"{newest.region} is a standby; give the client the addresses of the primary, {newest.owner}"
+        message = f"{newest.region} is a standby; give the client the addresses of the owner, {newest.owner}"
         return TidemarkError(message, "FAILED_PRECONDITION", "NOT_PRIMARY")
-    message = f"no region takes the writes{others}; the primary, {newest.owner}, may be lost: `tidemark dr status`"
+    message = f"no region takes the writes{others}; the owner, {newest.owner}, may be lost: `tidemark dr status`"
     return UnavailableError(message, "UNAVAILABLE", "REGION_NOT_SERVING")
 
 
@@ -225,7 +225,7 @@ class Router:
         self._reported.add(choice)
 
     def _probe(self, table: str, check: Callable[[], None]) -> Survey:
-        """Asks all nodes at once. It waits for every region, because a deposed primary still claims the table."""
+        """Asks all nodes at once. It waits for every region, because a deposed owner still claims the table."""
 
         def status(call: Call[Status]) -> Iterator[Status]:
             action = flight.Action("status", json.dumps({"table": table}).encode())
