@@ -237,10 +237,10 @@ pub enum Reason {
     WouldLoseData,
 
     // Disaster recovery
-    /// The table is active-passive and this region is a standby. Nothing was written. Write to the primary that the
+    /// The table is active-passive and this region is a standby. Nothing was written. Write to the owner that the
     /// error names, or give the client the addresses of both regions.
     NotPrimary,
-    /// Increments, appends and check-and-mutate run only in the table's home region. Nothing was written. Send them to
+    /// Increments, appends and check-and-mutate run only in the table's owner. Nothing was written. Send them to
     /// the region that the error names, or give the client the addresses of both regions.
     NotHome,
     /// Writes are paused while the table's owner changes, is being confirmed, or is not yet known in this region.

@@ -48,11 +48,11 @@ fn not_owner(writer: &Writer) -> Error {
     let (reason, message) = match writer.mode {
         ReplicationMode::ActivePassive => (
             Reason::NotPrimary,
-            format!("this region is a standby of the table; its primary is region {owner}"),
+            format!("this region is a standby of the table; its owner is region {owner}"),
         ),
         ReplicationMode::ActiveActive => (
             Reason::NotHome,
-            format!("conditional writes of the table run only in its home region, {owner}"),
+            format!("conditional writes of the table run only in its owner, region {owner}"),
         ),
     };
     Error::new(ErrorKind::FailedPrecondition, reason, message)

@@ -32,7 +32,7 @@ impl Destination {
         let region = table.write_region().await;
         if region.is_empty() {
             return Err(Failure::Transient(format!(
-                "the table's primary does not respond; if it is lost, run: tidemark dr failover {}",
+                "the table's owner does not respond; if it is lost, run: tidemark dr failover {}",
                 table.name()
             )));
         }
@@ -110,7 +110,7 @@ async fn describe(client: &Client, table: &str, region: &str) -> Result<Destinat
         && ownership.owner != region
     {
         return Err(Failure::Transient(format!(
-            "region {region} is a standby of table {table}, whose primary is {}; give the addresses of both regions, \
+            "region {region} is a standby of table {table}, whose owner is {}; give the addresses of both regions, \
              and see: tidemark dr status {table}",
             ownership.owner
         )));

@@ -74,7 +74,7 @@ pub struct TableInfo {
     pub revision: u64,
     /// Names of the peer regions that the table is replicated with.
     pub peers: Vec<String>,
-    /// The primary or home region. `None` if every write is allowed because the table is not replicated.
+    /// The owner. `None` if every write is allowed because the table is not replicated.
     pub ownership: Option<Ownership>,
 }
 

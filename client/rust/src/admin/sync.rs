@@ -26,7 +26,7 @@ pub struct LinkOptions {
     pub copy_rate: Option<u64>,
     /// The disk space that writes may take while they wait for the peer, in bytes. Past it, the link expires.
     pub backlog_budget: Option<u64>,
-    /// The table's mode, for [`Admin::enable_replication_with`] only. Active-passive makes this region the primary
+    /// The table's mode, for [`Admin::enable_replication_with`] only. Active-passive makes this region the owner
     /// of a table without links, and otherwise requires that it is the owner.
     pub mode: Option<ReplicationMode>,
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 use tidemark_base::schema::ReplicationMode;
 use tidemark_proto::v1;
 
-/// The region that owns a replicated table: its primary if it is active-passive, and otherwise its home region.
+/// The region that owns a replicated table. Its mode says which writes only that region takes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     /// Which writes only the owner takes.

@@ -275,13 +275,9 @@ impl Shared {
                 .and_then(|policy| policy.owner.owner(Instant::now()));
             name = owner.map_or("", |owner| owner.name).to_owned();
         }
-        let role = match mode {
-            ReplicationMode::ActivePassive => "primary",
-            ReplicationMode::ActiveActive => "home region",
-        };
         // The command is in the message, because an unknown outcome replaces the action.
         let message = format!(
-            "region {name}, the {role} of table {table}, is unavailable ({}); if it is lost, run \
+            "region {name}, the owner of {mode} table {table}, is unavailable ({}); if it is lost, run \
              `tidemark dr failover {table}` in another region",
             failure.error.message()
         );

@@ -12,7 +12,7 @@ impl Table {
     /// the table.
     ///
     /// - It applies to puts, row deletes and point reads. Scans and aggregations stay in the active region.
-    /// - Conditional writes go to the home region, and an active-passive table ignores weights.
+    /// - Conditional writes go to the owner, and an active-passive table ignores weights.
     /// - A row's region depends only on its key, the region names and the weights, so all clients agree. Raising one
     ///   weight moves rows only to that region.
     /// - Writes to a row keep their order across a change. Reads of a row that has moved lack its latest writes until

@@ -108,7 +108,7 @@ impl Table {
         &self.name
     }
 
-    /// The name of the region that puts are sent to now, apart from [weights](Table::set_region_weights): the primary,
+    /// The name of the region that puts are sent to now, apart from [weights](Table::set_region_weights): the owner,
     /// or else the active region. It is empty if that region is unnamed and has never responded.
     pub async fn write_region(&self) -> String {
         let placement = self.placement(Idempotency::Idempotent, self.shared.deadline()).await;

@@ -138,7 +138,7 @@ impl WriterOptions {
 /// **Retries:** [idempotent](RowMutation::is_idempotent) mutations are retried after a lost response, in another region
 /// if necessary. Other mutations then fail with [`ErrorKind::UnknownOutcome`].
 ///
-/// **Regions:** the writer follows the table's primary and its [weights](Table::set_region_weights), and keeps the
+/// **Regions:** the writer follows the table's owner and its [weights](Table::set_region_weights), and keeps the
 /// order of each row's mutations when they change.
 ///
 /// When the last clone is dropped, accepted writes complete in the background.

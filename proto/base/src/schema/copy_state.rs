@@ -14,7 +14,7 @@ pub enum CopyState {
     Degraded,
     /// A third region has left, and the other regions may have more of its writes than this one.
     Diverged,
-    /// A standby without a link with its primary.
+    /// A standby without a link with its owner.
     Unlinked,
     /// It has all its own rows, and is receiving those of another region.
     Merging,
@@ -62,7 +62,7 @@ impl CopyState {
             CopyState::Complete => "is complete",
             CopyState::Degraded => "may lack the last writes of a lost region",
             CopyState::Diverged => "may lack writes of a region that has left the table",
-            CopyState::Unlinked => "is a standby that has no link with its primary",
+            CopyState::Unlinked => "is a standby that has no link with its owner",
             CopyState::Merging => "is incomplete until it has received the rows of another region",
             CopyState::Behind => "is incomplete, because it has missed writes of another region",
             CopyState::Partial => "is incomplete, because it has not been filled or repaired to the end",

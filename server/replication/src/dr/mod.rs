@@ -138,7 +138,7 @@ impl Owners {
 pub(crate) fn owned<'a>(view: &'a CatalogView, table: &str) -> Result<(&'a TableRecord, &'a Ownership)> {
     let record = view.table_or_error(table)?;
     let ownership = record.owner().ok_or_else(|| {
-        let message = format!("table {table} is not replicated, so it has no primary or home region");
+        let message = format!("table {table} is not replicated, so it has no owner");
         Error::new(ErrorKind::FailedPrecondition, Reason::NotReplicated, message)
             .object(format!("table {table}"))
             .action(format!("replicate it: tidemark replication enable {table} --peer NAME"))

@@ -200,7 +200,7 @@ fn add_salvage(link: &mut LinkStatus, inputs: &SyncInputs, reports: &[NodeReport
     let late: u64 = of_table().map(|list| list.late).sum();
     if late > 0 {
         link.warn(&format!(
-            "{late} late writes of the old primary arrived after a failover; review them: tidemark review list {} \
+            "{late} late writes of the old owner arrived after a failover; review them: tidemark review list {} \
              --kind late",
             link.table
         ));

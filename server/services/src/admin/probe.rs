@@ -1,7 +1,7 @@
 //! Builds the response to a client's health probe.
 //!
 //! A node's own report comes from its memory, so no other node can delay it. For a client that cannot reach every node,
-//! it also collects the reports of the others. It passes them on unchanged, and the client judges the region (ADR 83).
+//! it also collects the reports of the others. It passes them on unchanged, and the client judges the region (ADR 81).
 
 use crate::context::ServiceContext;
 use crate::convert;

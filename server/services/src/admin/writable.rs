@@ -47,8 +47,8 @@ fn check_role(table: &TableRecord, view: &CatalogView, kind: WriteKind) -> Resul
     }
     match (is_owner, ownership.mode, &ownership.switchover) {
         _ if !ownership.mode.restricts(kind) => Ok(()),
-        (false, ReplicationMode::ActivePassive, _) => refuse(Reason::NotPrimary, &format!("the primary is {owner}")),
-        (false, ReplicationMode::ActiveActive, _) => refuse(Reason::NotHome, &format!("the home region is {owner}")),
+        (false, ReplicationMode::ActivePassive, _) => refuse(Reason::NotPrimary, &format!("the owner is {owner}")),
+        (false, ReplicationMode::ActiveActive, _) => refuse(Reason::NotHome, &format!("the owner is {owner}")),
         (true, _, Some(switchover)) => refuse(Reason::WritesFenced, &format!("switching over to {}", switchover.to)),
         (true, _, None) => Ok(()),
     }

@@ -68,7 +68,7 @@ impl Tablet {
             let message = format!("{peer} has taken over the table by a failover; nothing was written");
             Err(Error::unavailable(Reason::WritesFenced, message, SUPERSEDED_RETRY)
                 .object(self.descriptor().to_string())
-                .action("retry, or write to the new primary: tidemark dr status"))
+                .action("retry, or write to the new owner: tidemark dr status"))
         })
     }
 

@@ -14,9 +14,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// A replication mode as an argument.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Mode {
-    /// Every region takes puts and deletes; conditional writes run in the home region
+    /// Every region takes puts and deletes; conditional writes run in the owner
     ActiveActive,
-    /// Only the primary takes writes; the other regions serve reads
+    /// Only the owner takes writes; the other regions serve reads
     ActivePassive,
 }
 
@@ -37,8 +37,8 @@ Examples:
   tidemark dr mode telemetry active-passive
   tidemark dr mode telemetry active-active",
     after_help = "\
-All regions of the table must be reachable. The home region of an active-active table becomes its primary, and the \
-other regions then reject writes. `tidemark table describe` shows the owner."
+All regions of the table must be reachable. The owner stays the same. Once the table is active-passive, the \
+other regions reject writes. `tidemark table describe` shows the owner."
 )]
 pub(crate) struct SetMode {
     /// Table name

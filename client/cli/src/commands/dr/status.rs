@@ -84,6 +84,10 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
             }
         }
     }
+    for table in status.tables.iter().filter(|table| table.is_safe() && is_lost(table)) {
+        let (owner, name) = (Ownership::of(table).owner, &table.table);
+        eprintln!("{owner}, the owner of {name}, is down or cut off; to resume writes: tidemark dr failover {name}");
+    }
     // The verdict comes before a printing error, because a closed pipe exits with code 0.
     cut_off(&status.tables)
         .or_else(|| verdict(&status.tables, &status.region))
@@ -99,6 +103,10 @@ fn cut_off(tables: &[TableDrStatus]) -> Option<Failure> {
         let message = format!("{owner} does not respond, but still renews its lease at the witness and takes writes");
         Failure::new(ExitStatus::Rejected, message).hint("only the link has failed; see: tidemark replication status")
     })
+}
+
+fn is_lost(table: &TableDrStatus) -> bool {
+    !table.owner_reachable && !owner_renews(table)
 }
 
 fn owner_renews(table: &TableDrStatus) -> bool {
@@ -157,9 +165,7 @@ fn print_failovers(tables: &[TableDrStatus], format: OutputFormat) -> Result<()>
 /// Says what a failover would lose, unless every table is safe. `here` is the region that has responded.
 fn verdict(tables: &[TableDrStatus], here: &str) -> Option<Failure> {
     let at_risk: Vec<&TableDrStatus> = tables.iter().filter(|table| !table.is_safe()).collect();
-    let lost = at_risk
-        .iter()
-        .filter(|table| !table.owner_reachable && !owner_renews(table));
+    let lost = at_risk.iter().filter(|table| is_lost(table));
     let losses = lost.filter_map(|table| {
         let (owner, name) = (Ownership::of(table).owner, &table.table);
         let candidate = table.candidates.iter().find(|candidate| candidate.region == here)?;

@@ -18,7 +18,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a table's request is sent on a new connection. Each may pause the writes again, so there are few.
 const RECONNECTS_MAX: usize = 2;
 
-/// Move the primary or home of tables to another region without losing a write
+/// Move the ownership of tables to another region without losing a write
 #[derive(Debug, Args)]
 #[command(
     before_help = "\

@@ -37,7 +37,7 @@ pub(crate) struct Enable {
     link: Link,
     #[command(flatten)]
     options: Options,
-    /// The table's mode; for active-passive, run it in the primary [default: unchanged, at first active-active]
+    /// The table's mode; for active-passive, run it in the owner [default: unchanged, at first active-active]
     #[arg(long, value_enum)]
     mode: Option<Mode>,
     /// Return once the copy has started

@@ -156,7 +156,7 @@ async fn print(
 fn summary(printed: u64, verb: &str, kind: Option<Kind>) -> String {
     match (printed, kind) {
         (0, Some(Kind::Late)) => {
-            "no late writes have arrived in this region; the old primary sends them when it returns".to_owned()
+            "no late writes have arrived in this region; the old owner sends them when it returns".to_owned()
         }
         (1, _) => format!("{verb} 1 entry; each region has its own list"),
         _ => format!("{verb} {printed} entries; each region has its own list"),

@@ -48,7 +48,7 @@ const ENTRY_FIELDS: [&str; 9] = [
 pub(crate) enum Kind {
     /// Rows of a peer that cannot be applied yet
     Quarantine,
-    /// Writes of the old primary that arrived after a failover
+    /// Writes of the old owner that arrived after a failover
     Late,
     /// Cells that a resync kept out of the table, because they may have been deleted
     Salvage,

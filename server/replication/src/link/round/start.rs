@@ -33,7 +33,7 @@ impl Proposal {
             return Ok(());
         };
         let owner = &other.owner_name;
-        let message = format!("{owner} owns table {table}, and enabling replication does not make {here} its primary");
+        let message = format!("{owner} owns table {table}, and enabling replication does not make {here} its owner");
         let action = format!(
             "run it without --mode, or in {owner}; to move the owner once the regions are linked: tidemark dr \
              switchover {table} --to {here}"

@@ -19,7 +19,7 @@ pub(crate) fn apply(expected: u64, ctx: &mut ApplyContext<'_>) -> Bytes {
         _ => {
             let message = "further late writes have arrived; the lists of some tablets may have been cleared";
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message);
-            return response::failed(&error.action("wait until the old primary has caught up, then list them again"));
+            return response::failed(&error.action("wait until the old owner has caught up, then list them again"));
         }
     }
     response::ok(&[])

@@ -54,7 +54,7 @@ async fn the_health_check_and_the_switchover_command_follow_the_owner() {
     run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         wait_check(&cluster, EAST, "", 200, "writable").await?;
-        wait_check(&cluster, WEST, "?writes=plain", 503, "the primary is east").await?;
+        wait_check(&cluster, WEST, "?writes=plain", 503, "the owner is east").await?;
         let unknown = http_get(&admin(&cluster, EAST), "/tables/nothing/writable").await?;
         ensure!(unknown.0 == 404, "{unknown:?}");
         eventually(&cluster.cli(EAST)?, &["dr", "status"]).await?;
@@ -72,10 +72,10 @@ async fn the_health_check_and_the_switchover_command_follow_the_owner() {
         balancer.abort();
         switched?;
         wait_check(&cluster, WEST, "", 200, "writable").await?;
-        wait_check(&cluster, EAST, "", 503, "the primary is west").await?;
+        wait_check(&cluster, EAST, "", 503, "the owner is west").await?;
 
         eventually(&cluster.cli(WEST)?, &["dr", "mode", TABLE, "active-active"]).await?;
-        wait_check(&cluster, EAST, "", 503, "the home region is west").await?;
+        wait_check(&cluster, EAST, "", 503, "the owner is west").await?;
         wait_check(&cluster, EAST, "?writes=plain", 200, "writable").await
     })
     .await;
