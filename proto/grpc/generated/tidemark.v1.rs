@@ -399,7 +399,7 @@ pub struct Ownership {
         serde(serialize_with = "crate::status::by_name::<ReplicationMode, _>")
     )]
     pub mode: i32,
-    /// The name of the primary or home region.
+    /// The name of the owner.
     #[prost(string, tag = "2")]
     pub owner: ::prost::alloc::string::String,
     /// Increases with every change of owner or mode. The upper 16 bits count the changes.
@@ -466,9 +466,9 @@ impl Consistency {
 pub enum ReplicationMode {
     /// Keeps the table's mode. A table that has none becomes active-active.
     Unspecified = 0,
-    /// Every region takes puts and deletes. Conditional writes run in the owner, the home region.
+    /// Every region takes puts and deletes. Conditional writes run in the owner.
     ActiveActive = 1,
-    /// Only the owner, the primary, takes writes.
+    /// Only the owner takes writes.
     ActivePassive = 2,
 }
 impl ReplicationMode {
@@ -564,7 +564,7 @@ pub struct Table {
     /// The start keys of the second and later tablets. ListTables omits them.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The table's primary or home region. Absent if every write is allowed because the table is not replicated.
+    /// The table's owner. Absent if every write is allowed because the table is not replicated.
     #[prost(message, optional, tag = "9")]
     pub ownership: ::core::option::Option<Ownership>,
     /// The longest replication lag that the table tolerates, in milliseconds; 0 = no limit.
@@ -836,7 +836,7 @@ pub struct LinkOptions {
     /// The disk space that writes may take while they wait for the peer, in bytes. Past it, the link expires.
     #[prost(uint64, optional, tag = "2")]
     pub backlog_budget: ::core::option::Option<u64>,
-    /// The table's mode, for EnableReplication only. ACTIVE_PASSIVE makes this region the primary.
+    /// The table's mode, for EnableReplication only. ACTIVE_PASSIVE makes this region the owner.
     #[prost(enumeration = "ReplicationMode", tag = "3")]
     pub mode: i32,
 }
@@ -1320,6 +1320,10 @@ pub struct SetNodeStateResponse {}
 pub struct ProbeRequest {
     #[prost(string, repeated, tag = "1")]
     pub tables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How long to wait for the reports of the region's other nodes; at most 5 s. With 0, no other node is contacted. The
+    /// wait ends as soon as the reports show that every tablet is served.
+    #[prost(uint32, tag = "2")]
+    pub wait_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
@@ -1343,6 +1347,12 @@ pub struct ProbeResponse {
     /// The requested tables that exist.
     #[prost(message, repeated, tag = "7")]
     pub tables: ::prost::alloc::vec::Vec<TableProbe>,
+    /// The reports of the other nodes that responded in time. They omit the tables that the caller may not describe.
+    #[prost(message, repeated, tag = "8")]
+    pub others: ::prost::alloc::vec::Vec<ProbeResponse>,
+    /// The nodes that did not respond in time, although they respond to pings.
+    #[prost(uint64, repeated, tag = "9")]
+    pub slow: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TableProbe {
@@ -2958,7 +2968,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("tidemark.v1.Cluster", "CancelRequest"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reports whether this node can serve the given tables. It contacts no other node, so a client probes all of them.
+        /// Reports whether this node can serve the given tables. On request, it adds the reports of the other nodes.
         pub async fn probe(
             &mut self,
             request: impl tonic::IntoRequest<super::ProbeRequest>,
@@ -4859,8 +4869,8 @@ pub struct FailoverRequest {
     /// Report what may be missing, and change nothing.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
-    /// Proceed although the owner responds, this region's copy is incomplete, or this region is the owner but cannot ask
-    /// its peers. Otherwise: FAILOVER_UNSAFE.
+    /// Proceed although the owner still runs, the witness cannot be reached, this region's copy is incomplete, or this
+    /// region is the owner but cannot ask its peers. Otherwise: FAILOVER_UNSAFE.
     #[prost(bool, tag = "3")]
     pub force: bool,
 }
@@ -4922,9 +4932,6 @@ pub struct SetWitnessRequest {
     /// The region that takes over; empty = the only one besides the owner. The two swap roles when the owner changes.
     #[prost(string, tag = "3")]
     pub standby: ::prost::alloc::string::String,
-    /// A standby that lacks older writes is not promoted. From 1 second to 1 hour; 0 = 30 s.
-    #[prost(uint64, tag = "4")]
-    pub max_lag_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetWitnessResponse {}
@@ -4956,7 +4963,7 @@ pub struct TableDrStatus {
     /// The regions other than the owner.
     #[prost(message, repeated, tag = "4")]
     pub candidates: ::prost::alloc::vec::Vec<Candidate>,
-    /// The table's max-rpo; absent if it has none.
+    /// The table's max-rpo; absent if it has none, and the limit is then 30 s.
     #[prost(uint64, optional, tag = "5")]
     pub max_rpo_ms: ::core::option::Option<u64>,
     /// Absent if the table has no witness.
@@ -4976,14 +4983,18 @@ pub struct Protection {
     /// The region that would take over; empty if the owner is not one of the witness's two regions.
     #[prost(string, tag = "2")]
     pub standby: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "3")]
-    pub max_lag_ms: u64,
     /// Both regions have confirmed just now that the standby would take over.
     #[prost(bool, tag = "4")]
     pub protected: bool,
     /// Why not.
     #[prost(string, tag = "5")]
     pub cause: ::prost::alloc::string::String,
+    /// What the witness has said just now, for people, or why it could not be read.
+    #[prost(string, tag = "6")]
+    pub verdict: ::prost::alloc::string::String,
+    /// The owner has just renewed its lease in the witness, so it runs even if it does not respond.
+    #[prost(bool, tag = "7")]
+    pub owner_renews: bool,
 }
 /// A past failover, by the standby itself or by an operator.
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -5041,7 +5052,7 @@ pub mod disaster_recovery_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// A replicated table has an *owner*: its primary if it is active-passive, and its home region if it is active-active.
+    /// A replicated table has an *owner*, which alone takes its writes, or its conditional writes if it is active-active.
     #[derive(Debug, Clone)]
     pub struct DisasterRecoveryClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5149,7 +5160,8 @@ pub mod disaster_recovery_client {
                 .insert(GrpcMethod::new("tidemark.v1.DisasterRecovery", "Switchover"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes the responding region the owner without the old owner's consent. Safe to retry.
+        /// Makes the responding region the owner without the old owner's consent. With a witness it first waits until the old
+        /// owner's lease has ended, for up to about 70 s. Safe to retry.
         pub async fn failover(
             &mut self,
             request: impl tonic::IntoRequest<super::FailoverRequest>,
@@ -5225,8 +5237,8 @@ pub mod disaster_recovery_client {
                 .insert(GrpcMethod::new("tidemark.v1.DisasterRecovery", "SetFailback"));
             self.inner.unary(req, path, codec).await
         }
-        /// Turns automatic failover on or off, in any region of the table. Fails with WITNESS_UNUSABLE unless the location
-        /// creates objects atomically. Protection begins a few seconds later; see TableDrStatus. Safe to retry.
+        /// Turns automatic failover on or off, in any region that reaches the owner. Fails with WITNESS_UNUSABLE unless the
+        /// location replaces objects atomically. Protection begins a few seconds later; see TableDrStatus. Safe to retry.
         pub async fn set_witness(
             &mut self,
             request: impl tonic::IntoRequest<super::SetWitnessRequest>,
@@ -5449,7 +5461,7 @@ pub enum ReviewKind {
     /// Rows of a peer that cannot be applied yet, for example because their family is missing. They are applied
     /// automatically as soon as that is possible.
     Quarantine = 1,
-    /// A put or delete that the old primary had not shipped at this region's failover. It has been applied below every
+    /// A put or delete that the old owner had not shipped at this region's failover. It has been applied below every
     /// write since the failover.
     Late = 2,
     /// A cell that a resync kept out of the table, because a purged delete covered it or may have covered it.
