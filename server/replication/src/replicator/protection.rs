@@ -114,14 +114,17 @@ impl Replicator {
         }
         let view = self.inner.catalog.view();
         let tablets = view.tablets_of(view.table(table)?.id);
-        let least = tablets
-            .map(|tablet| stored.get(&tablet.id.0).copied().unwrap_or(0))
-            .min()?;
+        let stored: Option<Vec<u64>> = tablets.map(|tablet| stored.get(&tablet.id.0).copied()).collect();
         Some(Progress {
-            durable_ms: Hlc(least).ms(),
+            durable_ms: stored.and_then(|stored| latest_ms(&stored)),
             complete_through_ms: link_facts("", &link, started_ms).complete_through_ms,
         })
     }
+}
+
+/// Not the least watermark: that of an idle tablet stands still, and would hide what the others have lost.
+fn latest_ms(watermarks: &[u64]) -> Option<u64> {
+    watermarks.iter().map(|hlc| Hlc(*hlc).ms()).max()
 }
 
 /// Starts the task that renews leases and takes over.

@@ -88,9 +88,9 @@ impl Verdict {
             ),
         };
         if record.protected {
-            format!("{lease}; the standby lacks at most max-rpo")
+            format!("{lease}; the table is protected there")
         } else {
-            format!("{lease}; the standby may lack more than max-rpo, so only an operator can promote it")
+            format!("{lease}; the table is not protected there, so only an operator can promote the standby")
         }
     }
 }

@@ -40,7 +40,6 @@ pub(super) struct Author<'a> {
 /// The part of an ownership that the record holds.
 fn stored_part(ours: &Ownership) -> Ownership {
     Ownership {
-        failback: Default::default(),
         reports: Default::default(),
         ..ours.shared()
     }
@@ -51,9 +50,14 @@ pub(super) fn has_news(record: &WitnessRecord, ours: &Ownership) -> bool {
     ours.merge(&record.ownership) != *ours
 }
 
-/// True if the record has this owner, epoch and witness.
+/// True if the record has this owner, epoch and witness. Its failback follows with the next renewal.
 pub(super) fn is_current(record: &WitnessRecord, ours: &Ownership) -> bool {
-    record.ownership == stored_part(ours)
+    let failback = record.ownership.failback.clone();
+    record.ownership
+        == Ownership {
+            failback,
+            ..stored_part(ours)
+        }
 }
 
 /// INV-113: true if reading this record is a lease for the owner of `ours`.

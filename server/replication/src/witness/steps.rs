@@ -18,12 +18,12 @@ const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// How long a promotion waits for the watermark, which only the report needs.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How far this region has the writes of a peer, in milliseconds since the Unix epoch; 0 if unknown.
+/// How far this region has the writes of a peer, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
-    /// What its tablets have stored.
-    pub(crate) durable_ms: u64,
-    /// The best estimate, which also uses what its nodes remember.
+    /// The latest watermark that one of its tablets has stored; `None` while a tablet has no leader.
+    pub(crate) durable_ms: Option<u64>,
+    /// The best estimate, which also uses what its nodes remember; 0 if unknown.
     pub(crate) complete_through_ms: u64,
 }
 
@@ -147,7 +147,7 @@ impl Protector {
         let progress = watermark(table.name.clone(), job.key.peer.clone()).await;
         let durable_ms = progress.unwrap_or_default().durable_ms;
         let token = table.links.get(&job.key.peer).map_or(0, |link| link.token);
-        let mark = [u64::from(job.key.epoch), token, durable_ms];
+        let mark = [u64::from(job.key.epoch), token, durable_ms.unwrap_or(0)];
         let earlier = self
             .stores
             .raise_mark(
@@ -157,8 +157,7 @@ impl Protector {
                 self.owners.admin.clock.now_ms(),
             )
             .await?;
-        // The watermark is unknown while a tablet has no leader.
-        Ok((mark >= earlier || durable_ms > 0).then_some(mark >= earlier))
+        Ok((mark >= earlier || durable_ms.is_some()).then_some(mark >= earlier))
     }
 
     async fn promote(&self, claim: &Claim, (job, table): (&Job, &TableRecord), watermark: &Watermark) -> Result<()> {

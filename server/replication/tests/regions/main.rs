@@ -17,3 +17,4 @@ mod splits;
 mod status;
 mod support;
 mod verify;
+mod witness;

@@ -94,7 +94,13 @@ impl Survey<'_> {
             }
         };
         let standby = witness.partner(self.owner()).cloned().unwrap_or_default();
-        let cause = objection(self.owner()).or_else(|| objection(&standby));
+        let cause = match (objection(self.owner()), objection(&standby)) {
+            // Without the owner, what counts is whether the standby will take over.
+            (Some(silent), Some(cause)) if self.facts(self.owner()).is_none() && !cause.starts_with(&silent) => {
+                Some(format!("{silent}; {cause}"))
+            }
+            (of_owner, of_standby) => of_owner.or(of_standby),
+        };
         Some(v1::Protection {
             witness: witness.url.clone(),
             standby,

@@ -42,6 +42,15 @@ impl Inputs<'_> {
             Some(record) if record.protected && is_current(record, self.ours) => None,
             _ => Some(format!("{peer} has not caught up with {here} yet")),
         };
+        if let Some(problem) = self.witness_problem()
+            && self.silence >= SILENCE_MAX
+            && self.state.phase != Phase::Forced
+        {
+            return Some(format!(
+                "{here} gets no lease, so its writes stop; restore {peer} or the witness, or keep {peer} down and run \
+                 in {here}: tidemark dr failover --all --force ({problem})"
+            ));
+        }
         let of_drill = matches!(self.state.phase, Phase::Yielding | Phase::Yielded);
         self.obstacle
             .clone()

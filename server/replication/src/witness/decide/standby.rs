@@ -24,10 +24,13 @@ impl Inputs<'_> {
             .record()
             .is_some_and(|record| is_current(record, self.ours) && (record.protected || mutant!(UnprotectedClaimed)));
         let of_record = if !is_protected {
-            Some(format!("{here} may lack more than max-rpo of the writes of {owner}"))
+            Some(format!(
+                "the witness does not confirm that {here} is within max-rpo of {owner}"
+            ))
         } else if self.has_kept_writes == Some(false) {
             Some(format!(
-                "{here} lacks writes that it once had, as after a start from old disks"
+                "{here} lacks writes that it once had, as after a start from old disks; \
+                 if {owner} is lost, accept that with: tidemark dr failover --all"
             ))
         } else {
             None

@@ -158,7 +158,7 @@ fn a_standby_claims_only_what_it_may_take_over() {
     table.edit(Edit::Unprotect, EAST);
     let inputs = table.alone_in(WEST);
     assert_eq!(inputs.step(), None, "an unprotected table was claimed");
-    assert!(inputs.cause().unwrap().contains("more than max-rpo"));
+    assert!(inputs.cause().unwrap().contains("does not confirm"));
 }
 
 #[test]

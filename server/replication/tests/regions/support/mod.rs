@@ -2,6 +2,7 @@
 //! links between them can be partitioned, and can delay, duplicate and drop messages.
 
 pub mod oracle;
+mod witness;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -153,6 +154,8 @@ impl Wire {
 pub struct Wires {
     regions: RwLock<BTreeMap<String, Replicator>>,
     wires: Mutex<BTreeMap<(String, String), Arc<Wire>>>,
+    /// The objects in the witness, which each region reaches over its wire to `witness`.
+    pub witness: Mutex<BTreeMap<String, String>>,
     rng_source: RngSource,
 }
 
@@ -161,6 +164,7 @@ impl Wires {
         Arc::new(Wires {
             regions: RwLock::default(),
             wires: Mutex::default(),
+            witness: Mutex::default(),
             rng_source: RngSource::from_seed(seed),
         })
     }
@@ -417,7 +421,7 @@ impl Region {
         tasks.spawn("schema-delivery", delivery);
         let replicator = Replicator::start(ReplicatorOptions {
             system_clock: TokioClock::shared(),
-            witnesses: Arc::new(|_| Err("no witness".to_owned())),
+            witnesses: witness::open(wires, name),
             enforces_grants: false,
             address: format!("{name}.example:7311"),
             catalog: catalog.clone(),
@@ -711,7 +715,7 @@ impl Region {
         self.replicator.stop();
         self.replicator = Replicator::start(ReplicatorOptions {
             system_clock: TokioClock::shared(),
-            witnesses: Arc::new(|_| Err("no witness".to_owned())),
+            witnesses: witness::open(wires, &self.name),
             enforces_grants: false,
             address: address.to_owned(),
             catalog: self.catalog.clone(),
