@@ -41,9 +41,11 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: 
     }
     name.clone_into(&mut table.name);
     table.renamed = true;
-    // No region is the primary of a table with the new name.
+    // No region owns a table with the new name, and no standby could take it over.
     if let Some(ours) = &mut table.ownership {
         (ours.mode, ours.failback) = (ReplicationMode::ActiveActive, Default::default());
+        ours.witness = None;
+        table.protection = Default::default();
         table.revision += 1;
     }
     // INV-87: an incomplete copy that is set aside must not pass for the original under its old name.

@@ -17,7 +17,7 @@ pub(crate) fn apply(
     change: LinkChange,
     now_ms: u64,
 ) -> Result<Outcome> {
-    let here = state.view.region;
+    let (here, region_name) = (state.view.region, state.view.region_name.clone());
     let record = table_mut(state, table)?;
     let link = record.links.get_mut(peer).ok_or_else(|| {
         let message = format!("table {table} is not replicated with peer {peer}");
@@ -54,7 +54,10 @@ pub(crate) fn apply(
         LinkChange::SetUncheckedWrites(value) => replace(&mut record.unchecked_writes, value) != value,
         LinkChange::SetBacklogBudget(bytes) => replace(&mut link?.backlog_budget, bytes) != bytes,
         LinkChange::SetCopyRate(rate) => replace(&mut link?.copy_rate, rate) != rate,
-        LinkChange::Remove | LinkChange::Abandon => remove(record, here, peer, change == LinkChange::Remove),
+        LinkChange::Remove | LinkChange::Abandon => {
+            let removed = remove(record, here, peer, change == LinkChange::Remove);
+            forget_foreign_witness(record, &region_name) || removed
+        }
     };
     let output = CommandOutput::Done;
     Ok(Outcome { changed, output })
@@ -102,6 +105,20 @@ fn remove(table: &mut TableRecord, here: RegionId, peer: &str, is_agreed: bool) 
         on_link_ended(table, peer)
     }
     true
+}
+
+/// A third region without links has no part in the witness, which would keep the table's owner in force here.
+fn forget_foreign_witness(table: &mut TableRecord, here: &str) -> bool {
+    let is_foreign = table.witness().is_some_and(|witness| witness.partner(here).is_none());
+    if is_foreign
+        && table.links.is_empty()
+        && let Some(ours) = &mut table.ownership
+    {
+        ours.witness = None;
+        table.revision += 1;
+        return true;
+    }
+    false
 }
 
 /// Expires the link with that ID. Returns whether anything changed.

@@ -164,7 +164,7 @@ impl<'a> Driver<'a> {
             }
             let (id, key, sent) = ((id, *number), tracked.key.clone(), leases.now());
             self.pending.push(Box::pin(async move {
-                Event::Read(id, sent, Box::new(stores.record(&key.witness, &key.history).await))
+                Event::Read(id, sent, Box::new(stores.record(&key.witness, &key.folder).await))
             }));
         }
     }

@@ -1,7 +1,7 @@
 //! What the witness means for an operator: its verdict in `dr status`, and the path of `dr failover` through it.
 
 use super::record::{has_news, is_current};
-use super::store::{Outcome, unusable};
+use super::store::{Outcome, folder_of, unusable};
 use super::{LONG_WAIT, Protector};
 use crate::dr::owned;
 use std::time::Duration;
@@ -99,7 +99,7 @@ impl Protector {
     /// Reads a table's record, and takes over a later owner or witness from it. `None` if the table has no witness.
     pub(crate) async fn consult(&self, table: &TableRecord) -> Option<Verdict> {
         let (witness, ours) = (table.witness_in_force()?, table.ownership.as_ref()?);
-        let record = self.stores.record(witness, &table.history).await;
+        let record = self.stores.record(witness, &folder_of(table)).await;
         // INV-45: a copy of the region reports what it reads, but does not act on it.
         let may_learn = self.owners.location.check(&self.owners.admin.catalog.view()).is_ok();
         if let Ok(Some(record)) = &record
@@ -115,7 +115,7 @@ impl Protector {
             && is_third
             && record.is_ok()
         {
-            let marked = self.stores.marked_ms(witness, (&table.history, standby)).await;
+            let marked = self.stores.marked_ms(witness, (&folder_of(table), standby)).await;
             marked_ms = marked.unwrap_or(u64::MAX);
         }
         let now_ms = self.owners.admin.clock.now_ms();

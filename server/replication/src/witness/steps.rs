@@ -134,16 +134,16 @@ impl Protector {
             random: admin.rng_source.next_u64(),
             now_ms: admin.clock.now_ms(),
         };
-        let Key { witness, history, .. } = &job.key;
+        let Key { witness, folder, .. } = &job.key;
         let written = self
             .stores
-            .change_record(witness, history, |current| edit.apply(current, &author));
+            .change_record(witness, folder, |current| edit.apply(current, &author));
         Ok(Done::Wrote(written.await.err()))
     }
 
     /// INV-115: a standby that has started from old disks lacks more than the owner knows. Its mark shows that.
     async fn mark(&self, job: &Job, table: &TableRecord, watermark: &Watermark) -> Outcome<Option<bool>> {
-        let Key { witness, history, .. } = &job.key;
+        let Key { witness, folder, .. } = &job.key;
         let progress = watermark(table.name.clone(), job.key.peer.clone()).await;
         let durable_ms = progress.unwrap_or_default().durable_ms;
         let token = table.links.get(&job.key.peer).map_or(0, |link| link.token);
@@ -152,7 +152,7 @@ impl Protector {
             .stores
             .raise_mark(
                 witness,
-                (history, &job.view.region_name),
+                (folder, &job.view.region_name),
                 mark,
                 self.owners.admin.clock.now_ms(),
             )
@@ -163,7 +163,7 @@ impl Protector {
     async fn promote(&self, claim: &Claim, (job, table): (&Job, &TableRecord), watermark: &Watermark) -> Result<()> {
         let progress = timeout(REPORT_TIMEOUT, watermark(table.name.clone(), job.key.peer.clone())).await;
         // The promotion would give no lease if another claim had replaced this one, but it would mislead clients.
-        let record = self.stores.record(&job.key.witness, &job.key.history).await;
+        let record = self.stores.record(&job.key.witness, &job.key.folder).await;
         let Some(record) = record
             .map_err(unusable)?
             .filter(|now| now.claim.as_ref() == Some(claim))

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! tidemark-witness            the marker: a random ID of the store
-//! HISTORY/owner               a table's `WitnessRecord`, as JSON
-//! HISTORY/standby-REGION      how far that region's copy has come: epoch, link token and watermark; then the time
+//! TABLE-HISTORY/owner         a table's `WitnessRecord`, as JSON
+//! TABLE-HISTORY/standby-NAME  how far that region's copy has come: epoch, link token and watermark; then the time
 //! checks/ID-N                 the races of a set-up
 //! ```
 //! The marker is the oldest object. A store that has expired or lost objects, or another store behind the same URL,
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
-use tidemark_catalog::{SharedRecord, Witness, WitnessRecord};
+use tidemark_catalog::{SharedRecord, TableRecord, Witness, WitnessRecord};
 
 const MARKER: &str = "tidemark-witness";
 /// The timeout of a read, or of a change with its read.
@@ -96,8 +96,8 @@ impl Stores {
     }
 
     /// Reads a table's record.
-    pub(super) async fn record(&self, witness: &Witness, history: &str) -> Outcome<Option<WitnessRecord>> {
-        let name = &record_name(history);
+    pub(super) async fn record(&self, witness: &Witness, folder: &str) -> Outcome<Option<WitnessRecord>> {
+        let name = &record_name(folder);
         let found = hedged(|| self.get(witness, name)).await?;
         found.map(|object| record_of(&object.content)).transpose()
     }
@@ -106,14 +106,14 @@ impl Stores {
     pub(super) async fn change_record(
         &self,
         witness: &Witness,
-        history: &str,
+        folder: &str,
         change: impl Fn(Option<&WitnessRecord>) -> Option<WitnessRecord>,
     ) -> Outcome<()> {
         let change = |content: Option<&str>| {
             let next = change(content.map(record_of).transpose()?.as_ref());
             Ok(next.map(|next| String::from_utf8_lossy(&next.to_json()).into_owned()))
         };
-        let name = &record_name(history);
+        let name = &record_name(folder);
         hedged(|| self.change(witness, name, &change)).await
     }
 
@@ -183,12 +183,17 @@ impl Stores {
 const NOT_ATOMIC: &str = "it does not change objects atomically: two conditional puts of one version succeeded";
 const NOT_READABLE: &str = "an object that exists cannot be read";
 
-fn record_name(history: &str) -> String {
-    format!("{history}/owner")
+/// A table that was set aside under another name can have the same history.
+pub(super) fn folder_of(table: &TableRecord) -> String {
+    format!("{}-{}", table.name, table.history)
 }
 
-fn mark_name((history, region): (&str, &str)) -> String {
-    format!("{history}/standby-{region}")
+fn record_name(folder: &str) -> String {
+    format!("{folder}/owner")
+}
+
+fn mark_name((folder, region): (&str, &str)) -> String {
+    format!("{folder}/standby-{region}")
 }
 
 /// Missing numbers are 0.

@@ -4,7 +4,7 @@ use super::DOUBT_AFTER;
 use super::decide::{Inputs, PeerState, SILENCE_MAX, Sighting, Step, gives_way};
 use super::lease::{Held, Reading};
 use super::record::gives_lease;
-use super::store::Outcome;
+use super::store::{Outcome, folder_of};
 use futures::future::AbortHandle;
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, Impairment, Ownership, Phase, Protection, TableRecord, Witness, WitnessRecord};
@@ -25,7 +25,7 @@ const ERROR_CHARS_MAX: usize = 400;
 /// What a [`Tracked`] belongs to. Anything that was requested under another key is discarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Key {
-    pub(super) history: String,
+    pub(super) folder: String,
     pub(super) epoch: u32,
     pub(super) is_owner: bool,
     pub(super) witness: Witness,
@@ -40,7 +40,7 @@ impl Key {
             .partner(&ours.owner_name)
             .and(witness.partner(&view.region_name))?;
         Some(Key {
-            history: table.history.clone(),
+            folder: folder_of(table),
             epoch: ours.epoch,
             is_owner: ours.owner == view.region,
             witness: witness.clone(),

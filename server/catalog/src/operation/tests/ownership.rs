@@ -371,3 +371,27 @@ fn a_standby_cannot_remove_the_witness_but_can_be_forced() {
     fixture.enter(Phase::Idle);
     assert_eq!(fixture.lag_max_ms(), Some(0));
 }
+
+#[test]
+fn a_table_that_stands_alone_has_no_witness() {
+    let unlink = |fixture: &mut Fixture| {
+        let command = Command::SetLink {
+            table: "t".into(),
+            peer: "west".into(),
+            change: crate::LinkChange::Abandon,
+        };
+        fixture.run(command).unwrap();
+    };
+    let mut standby = Fixture::with_witness(WEST);
+    unlink(&mut standby);
+    assert!(standby.table("t").witness().is_some(), "a failover would bypass it");
+    crate::operation::rename_table::apply(&mut standby.state, TableId(1), "aside", "history".into()).unwrap();
+    assert!(standby.table("aside").owner().is_none());
+
+    let mut third = Fixture::with_witness(WEST);
+    let witness = third.ownership().witness.unwrap().between("north", "west");
+    let theirs = third.ownership().with_witness(Some(witness), 2).unwrap();
+    third.run(change(OwnershipChange::Merge(theirs))).unwrap();
+    unlink(&mut third);
+    assert!(third.table("t").witness().is_none());
+}
