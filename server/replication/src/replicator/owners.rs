@@ -97,7 +97,12 @@ impl Replicator {
         let inner = &self.inner;
         if let Some(verdict) = verdict {
             let bypass = verdict.error().is_some() || is_third(view, table);
-            inner.protector.fail_over(&table.name, ours.epoch, bypass).await?;
+            let mut epoch = ours.epoch;
+            if let Some(record) = verdict.forgotten(view.region, table) {
+                inner.protector.learn(table, record).await?;
+                epoch = record.ownership.epoch;
+            }
+            inner.protector.fail_over(&table.name, epoch, bypass).await?;
             if !bypass {
                 return Ok(());
             }
@@ -219,8 +224,15 @@ fn doubt(
     verdict: Option<&Verdict>,
     started_ms: u64,
 ) -> Option<(String, String)> {
-    let ours = table.owner().filter(|ours| ours.owner == view.region)?;
     let (here, name) = (&view.region_name, &table.name);
+    if verdict.is_some_and(|verdict| verdict.forgotten(view.region, table).is_some()) {
+        let risk = format!("the witness knows a later state of table {name} in {here}, which may lack writes");
+        return Some((
+            risk,
+            "if it has started from old disks, fail over in the other region".to_owned(),
+        ));
+    }
+    let ours = table.owner().filter(|ours| ours.owner == view.region)?;
     if let Some((verdict, witness)) = verdict.zip(table.witness_in_force()) {
         let standby = witness.partner(here)?;
         if let Some(claimant) = verdict.claimant().filter(|claimant| claimant != here) {

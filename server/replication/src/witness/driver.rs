@@ -223,11 +223,12 @@ impl<'a> Driver<'a> {
             }
             Event::Read(id, sent, result) => {
                 let view = protector.owners.admin.catalog.view();
-                let ours = view.table_by_id(id.0).and_then(|table| table.ownership.as_ref());
-                if let Some((tracked, ours)) = self.tracked(id).zip(ours)
+                let Some(table) = view.table_by_id(id.0) else { return };
+                if let Some((tracked, ours)) = self.tracked(id).zip(table.ownership.as_ref())
                     && tracked.key.epoch == ours.epoch
                 {
-                    let record = |held: &mut _| tracked.on_read(*result, (sent, now), ours, held);
+                    let record =
+                        |held: &mut _| tracked.on_read(*result, (sent, now), (ours, table.protection.serial), held);
                     protector.leases.update(id.0, ours.epoch, record);
                 }
             }

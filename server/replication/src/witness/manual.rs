@@ -1,11 +1,11 @@
 //! What the witness means for an operator: its verdict in `dr status`, and the path of `dr failover` through it.
 
-use super::record::{has_news, is_current};
+use super::record::{is_current, may_learn, shows_rollback};
 use super::store::{Outcome, folder_of, unusable};
 use super::{LONG_WAIT, Protector};
 use crate::dr::owned;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
 use tidemark_catalog::{Ownership, Phase, TableRecord, WitnessRecord};
 
 /// An owner whose renewal is younger than this still runs, by whether the record is protected.
@@ -72,6 +72,12 @@ impl Verdict {
             .is_some_and(|record| record.protected && is_current(record, ours))
     }
 
+    /// The record, if it shows that the region `here` has started from old disks.
+    pub(crate) fn forgotten(&self, here: RegionId, table: &TableRecord) -> Option<&WitnessRecord> {
+        let (record, ours) = (self.record()?, table.ownership.as_ref()?);
+        shows_rollback(record, here, ours, table.protection.serial).then_some(record)
+    }
+
     /// For people.
     pub(crate) fn describe(&self) -> String {
         let record = match &self.record {
@@ -101,16 +107,16 @@ impl Protector {
         let (witness, ours) = (table.witness_in_force()?, table.ownership.as_ref()?);
         let record = self.stores.record(witness, &folder_of(table)).await;
         // INV-45: a copy of the region reports what it reads, but does not act on it.
-        let may_learn = self.owners.location.check(&self.owners.admin.catalog.view()).is_ok();
+        let view = self.owners.admin.catalog.view();
         if let Ok(Some(record)) = &record
-            && has_news(record, ours)
-            && may_learn
+            && may_learn(record, view.region, ours)
+            && self.owners.location.check(&view).is_ok()
         {
             // The verdict names the owner even if the catalog has no quorum.
             let _ = tokio::time::timeout(Duration::from_secs(1), self.learn(table, record)).await;
         }
         let mut marked_ms = 0;
-        let is_third = witness.partner(&self.owners.admin.catalog.view().region_name).is_none();
+        let is_third = witness.partner(&view.region_name).is_none();
         if let Some(standby) = witness.partner(&ours.owner_name)
             && is_third
             && record.is_ok()

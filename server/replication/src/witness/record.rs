@@ -46,8 +46,19 @@ fn stored_part(ours: &Ownership) -> Ownership {
 }
 
 /// True if the record knows of a later owner or witness.
-pub(super) fn has_news(record: &WitnessRecord, ours: &Ownership) -> bool {
+fn has_news(record: &WitnessRecord, ours: &Ownership) -> bool {
     ours.merge(&record.ownership) != *ours
+}
+
+/// True if the region `here` should merge the record. It becomes the owner only by a claim or through its link.
+pub(super) fn may_learn(record: &WitnessRecord, here: RegionId, ours: &Ownership) -> bool {
+    has_news(record, ours) && !(record.ownership.owner == here && record.ownership.epoch > ours.epoch)
+}
+
+/// True if the region `here` has written more to the record as the owner than its catalog, with `serial`, remembers. It
+/// has then started from old disks, and must not get a lease to decide on old data.
+pub(super) fn shows_rollback(record: &WitnessRecord, here: RegionId, ours: &Ownership, serial: u64) -> bool {
+    record.ownership.owner == here && (record.ownership.epoch, record.serial) > (ours.epoch, serial)
 }
 
 /// True if the record has this owner, epoch and witness. Its failback follows with the next renewal.

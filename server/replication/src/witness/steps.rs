@@ -99,7 +99,7 @@ impl Protector {
         }
     }
 
-    pub(super) async fn learn(&self, table: &TableRecord, record: &WitnessRecord) -> Result<()> {
+    pub(crate) async fn learn(&self, table: &TableRecord, record: &WitnessRecord) -> Result<()> {
         let theirs = &record.ownership;
         self.owners
             .change(table.id, OwnershipChange::Merge(theirs.clone()))

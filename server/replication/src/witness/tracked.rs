@@ -3,7 +3,7 @@
 use super::DOUBT_AFTER;
 use super::decide::{Inputs, PeerState, SILENCE_MAX, Sighting, Step, gives_way};
 use super::lease::{Held, Reading};
-use super::record::gives_lease;
+use super::record::{gives_lease, shows_rollback};
 use super::store::{Outcome, folder_of};
 use futures::future::AbortHandle;
 use std::time::Duration;
@@ -207,7 +207,7 @@ impl Tracked {
         &mut self,
         result: Outcome<Option<WitnessRecord>>,
         (sent, now): (Reading, Duration),
-        ours: &Ownership,
+        (ours, serial): (&Ownership, u64),
         held: &mut Held,
     ) {
         self.is_reading = false;
@@ -240,11 +240,9 @@ impl Tracked {
         }
         // A former witness gives no lease, because the standby may already look for the owner in the new one.
         let is_in_use = self.key.is_owner && ours.witness.as_ref() == Some(&self.key.witness);
-        match next
-            .record
-            .as_ref()
-            .filter(|record| is_in_use && gives_lease(record, ours))
-        {
+        match next.record.as_ref().filter(|record| {
+            is_in_use && gives_lease(record, ours) && !shows_rollback(record, ours.owner, ours, serial)
+        }) {
             Some(record) => {
                 held.read = Some(sent);
                 held.renewed = if record.protected {

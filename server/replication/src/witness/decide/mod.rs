@@ -5,7 +5,7 @@ mod standby;
 #[cfg(test)]
 mod tests;
 
-use super::record::{Edit, has_news};
+use super::record::{Edit, may_learn, shows_rollback};
 use super::{LONG_WAIT, SHORT_WAIT};
 use std::time::Duration;
 use tidemark_base::RegionId;
@@ -140,11 +140,23 @@ impl Inputs<'_> {
         ))
     }
 
+    /// A standby that responds checks the owner's streams itself, and a resync then repairs them.
+    fn is_rolled_back(&self) -> bool {
+        let shows = |record| shows_rollback(record, self.here.0, self.ours, self.state.serial);
+        self.record().is_some_and(shows) && !self.peer.is_some_and(PeerState::grants)
+    }
+
     pub(super) fn step(&self) -> Option<Step> {
+        if self.is_rolled_back() && !self.state.phase.is_claiming() {
+            return None;
+        }
         if !self.is_leader {
             return if self.is_owner() { self.unprotect() } else { None };
         }
-        if self.record().is_some_and(|record| has_news(record, self.ours)) {
+        if self
+            .record()
+            .is_some_and(|record| may_learn(record, self.here.0, self.ours))
+        {
             Some(Step::Learn)
         } else if self.is_owner() {
             self.in_owner()
@@ -158,6 +170,12 @@ impl Inputs<'_> {
         let is_known = self.sighting.is_some() || self.witness_error.is_some();
         if !self.is_leader || !is_known || self.state.phase.is_claiming() {
             None
+        } else if self.is_rolled_back() {
+            let (here, peer) = (self.here.1, self.peer_name);
+            Some(format!(
+                "the witness knows a later state of {here}, which may have started from old disks and takes no \
+                 writes; continue in {peer}, or accept the loss: tidemark dr failover --all --force"
+            ))
         } else if self.is_owner() {
             Some(self.owner_problem().unwrap_or_default())
         } else {

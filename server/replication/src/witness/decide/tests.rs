@@ -238,3 +238,16 @@ fn only_an_owner_that_gives_way_lets_the_record_stand_still() {
     assert!(renews(Some(&slow), Some(&slow), false), "both regions are slow");
     assert!(renews(Some(&slow), None, true), "the load has followed the table");
 }
+
+#[test]
+fn an_owner_from_old_disks_neither_renews_nor_learns_its_later_epoch() {
+    let mut table = Table::protected(Phase::Bounded);
+    assert!(table.alone_in(EAST).step().is_some());
+    table.record.serial = 3;
+    assert_eq!(table.alone_in(EAST).step(), None);
+    table.record.serial = 0;
+    table.record.ownership = table.ours.next(EAST.0, table.ours.mode, EAST, true).unwrap();
+    assert_eq!(table.alone_in(EAST).step(), None);
+    assert!(table.alone_in(EAST).cause().unwrap().contains("old disks"));
+    assert_eq!(table.alone_in(WEST).step(), Some(Step::Learn));
+}
