@@ -386,7 +386,7 @@ fn a_table_that_stands_alone_has_no_witness() {
     unlink(&mut standby);
     assert!(standby.table("t").witness().is_some(), "a failover would bypass it");
     crate::operation::rename_table::apply(&mut standby.state, TableId(1), "aside", "history".into()).unwrap();
-    assert!(standby.table("aside").owner().is_none());
+    assert!(standby.state.view.tables[&TableId(1)].owner().is_none());
 
     let mut third = Fixture::with_witness(WEST);
     let witness = third.ownership().witness.unwrap().between("north", "west");

@@ -5,7 +5,7 @@
 //! or if nothing suggests that they hold the same data, as with the first link of two new tables.
 
 use super::MemberState;
-use super::plan::Survey;
+use super::plan::{Survey, knows_as_another_cluster};
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_catalog::{Gap, TableRecord};
@@ -64,6 +64,31 @@ impl Survey {
             String::from_iter(newcomer.links.keys().map(unlink))
         );
         Err(self.rejection(Reason::TableMismatch, message).action(action))
+    }
+
+    /// INV-99: rejects a round with a region whose disks are older than the rebuild of `other`. It would take the only
+    /// complete copy for a new one, and decide on its own old data.
+    pub(super) fn check_remembers_rebuild(&self, at: &MemberState, other: &MemberState) -> Result<()> {
+        let is_finished = other
+            .table
+            .as_ref()
+            .is_some_and(|table| table.unfinished_round().is_none());
+        let has_forgotten = knows_as_another_cluster(at, other)
+            && !knows_as_another_cluster(other, at)
+            && other.link(&at.name).is_some_and(|link| link.token > at.round_id());
+        if !(is_finished && has_forgotten) {
+            return Ok(());
+        }
+        let (stale, good) = (&at.name, &other.name);
+        let message = format!(
+            "region {stale} has started from disks that are older than the rebuild of {good}; a merge could undo \
+             confirmed writes of {good}"
+        );
+        let action = format!(
+            "export what only {stale} has, and stop it; run in region {good}: tidemark dr failover --all; deploy \
+             {stale} with empty disks, and run in region {good}: tidemark dr failback --all"
+        );
+        Err(self.rejection(Reason::WouldLoseData, message).action(action))
     }
 
     /// Rejects a round that would call an incomplete copy complete, because the region with the data takes no part.

@@ -40,6 +40,8 @@ impl Survey {
     /// Rejects a round that cannot work, or that was requested with the wrong command or in the wrong region.
     pub(crate) fn check(&self) -> Result<()> {
         self.pairs()
+            .try_for_each(|(at, other)| self.check_remembers_rebuild(at, other))?;
+        self.pairs()
             .try_for_each(|(at, other)| self.check_registered(at, other))?;
         self.pairs()
             .try_for_each(|(one, other)| self.check_history(one, other))?;
@@ -309,7 +311,7 @@ fn predates_link(member: &MemberState, other: &MemberState) -> bool {
         && (other.link(&member.name)).is_some_and(|link| link.was_established() && link.token > member.round_id())
 }
 
-fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
+pub(super) fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
     let bound = at.peer(&other.name).and_then(|peer| peer.cluster_id.as_ref());
     bound.is_some_and(|bound| *bound != other.cluster_id)
 }
@@ -369,6 +371,16 @@ mod tests {
         survey(&members, true).check().unwrap();
         table_mut(&mut members, 1).unchecked_writes = true;
         assert_eq!(rejected(&members, true).0, Reason::TableMismatch);
+    }
+
+    /// INV-99.
+    #[test]
+    fn disks_from_before_a_peers_rebuild_are_not_merged() {
+        let mut members = mesh(2);
+        members[0].peers[0].cluster_id = Some("lost".into());
+        assert_eq!(rejected(&members, true).0, Reason::WouldLoseData);
+        members[1].table = None;
+        survey(&members, true).check().unwrap();
     }
 
     #[test]
