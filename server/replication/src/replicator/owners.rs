@@ -324,8 +324,9 @@ fn witness_objection(
         let standby = standby.map_or("", String::as_str);
         let risk = format!("the witness of table {name} is for {owner} and {standby}, and cannot stop both");
         let advice = format!("run in region {standby}: tidemark dr failover {name}");
-        if verdict.is_in_use(responded.contains(standby)) {
-            let action = format!("{advice}; if both are lost, repeat this command with --force in a minute");
+        // A third region cannot end the standby's leases, so both must be gone.
+        if verdict.is_in_use() || responded.contains(standby) || responded.contains(owner) {
+            let action = format!("{advice}; or stop both regions, and repeat this command with --force after a minute");
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
             return Err(error.object(format!("table {name}")).action(action));
         }

@@ -58,12 +58,10 @@ impl Verdict {
         })
     }
 
-    /// True if the owner may still get leases that a third region cannot end. A standby that responds to that region
-    /// learns of the failover from it, and grants no more.
-    pub(crate) fn is_in_use(&self, standby_responds: bool) -> bool {
+    /// True if the owner or the standby has recently written to the witness.
+    pub(crate) fn is_in_use(&self) -> bool {
         let is_recent = |at_ms: u64| self.now_ms.saturating_sub(at_ms) < SILENT_FOR_GOOD_MS;
-        self.record().is_some_and(|record| is_recent(record.renewed_ms))
-            || (!standby_responds && is_recent(self.marked_ms))
+        self.record().is_some_and(|record| is_recent(record.renewed_ms)) || is_recent(self.marked_ms)
     }
 
     /// True if the standby may take over by itself from the owner of `ours`.

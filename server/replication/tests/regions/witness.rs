@@ -112,6 +112,14 @@ async fn a_third_region_gets_the_table_only_together_with_the_witness() {
     let refused = north.replicator.failover("t", false, true).await.unwrap_err();
     assert_eq!(refused.reason(), Reason::FailoverUnsafe, "{refused}");
 
+    // East writes on west's leases, although its record looks abandoned.
+    partition(&wires, "east", "witness", true);
+    tokio::time::sleep(Duration::from_secs(65)).await;
+    let refused = north.replicator.failover("t", false, true).await.unwrap_err();
+    assert_eq!(refused.reason(), Reason::FailoverUnsafe, "{refused}");
+    assert!(writes(&east));
+    partition(&wires, "east", "witness", false);
+
     east.replicator.switchover("t", "north", TIMEOUT).await.unwrap();
     until_owner(&north, &all).await;
     until_status(&north, "t", |now| now.protected && now.standby == "east").await;
