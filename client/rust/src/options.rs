@@ -50,7 +50,7 @@ pub struct RetryPolicy {
     ///
     /// Regardless of this setting, [`check_and_mutate`](crate::Table::check_and_mutate) and
     /// [`read_modify_write`](crate::Table::read_modify_write) return an unknown outcome five minutes after a lost
-    /// response. Servers retain request IDs for ten minutes, and would apply a later retry again.
+    /// response. Servers retain their results for ten minutes.
     pub deadline: Duration,
 }
 

@@ -93,8 +93,8 @@ pub enum Reason {
     /// The request ID was already used for a different request, and this one had no effect. Generate a new ID for each
     /// request, and reuse it only for retries.
     RequestIdReused,
-    /// A conditional write was retried after its tablet may have evicted its request ID. The retry had no effect, but
-    /// an earlier attempt may have. Read the row to find out, and spread hot rows over more tablets.
+    /// A conditional write was retried after its tablet had evicted its result. An earlier attempt has been applied,
+    /// and the retry had no effect. Do not repeat the write; read the row for its value.
     RequestIdEvicted,
     /// An operation that spans tablets (a range delete or a quarantine discard) succeeded on some and failed on others.
     /// Check what remains before retrying: a retried range delete also removes rows written since.

@@ -244,7 +244,7 @@ fn state_records() {
         entries: Default::default(),
         since_backup: crate::apply::since_backup::SinceBackup::NONE,
         window: None,
-        evicted_expiry_ms: None,
+        evicted_period: None,
     };
     let ack = Ack {
         seq: 1,

@@ -158,7 +158,7 @@ pub(crate) fn request_id_reused() -> Error {
 }
 
 pub(crate) fn request_id_evicted() -> Error {
-    let message = "the tablet no longer knows whether it has applied an earlier attempt; this one was not applied";
+    let message = "an earlier attempt has been applied, and its result is no longer known; this one had no effect";
     Error::new(ErrorKind::FailedPrecondition, Reason::RequestIdEvicted, message)
-        .action("read the row before writing it again, and spread hot rows over more tablets")
+        .action("do not repeat the write; read the row for its value")
 }

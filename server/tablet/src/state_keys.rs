@@ -14,6 +14,8 @@ pub(crate) const PREFIX_CURSOR: &[u8] = b"c";
 pub(crate) const KEY_REPLAY: &[u8] = b"d";
 /// `Backups`: the backups that have read the tablet.
 pub(crate) const KEY_BACKUPS: &[u8] = b"e";
+/// Followed by `period u64` and a request ID. Empty: the ID's response has been evicted (apply/idempotency.rs).
+pub(crate) const PREFIX_EVICTED: &[u8] = b"f";
 /// Followed by `region u16`. An `Ack`.
 pub(crate) const PREFIX_ACK: &[u8] = b"k";
 /// `RowsElsewhere`, in a child of a split.
@@ -55,6 +57,7 @@ mod tests {
             PREFIX_CURSOR,
             KEY_REPLAY,
             KEY_BACKUPS,
+            PREFIX_EVICTED,
             PREFIX_ACK,
             KEY_ROWS_ELSEWHERE,
             KEY_APPLY_STATE,

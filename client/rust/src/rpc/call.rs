@@ -43,8 +43,7 @@ const FAILOVER_GRACE: Duration = Duration::from_millis(50);
 const LEADER_CHANGE_GRACE: Duration = Duration::from_secs(1);
 
 /// How long a write with a request ID is retried after the first attempt that may have been applied. Servers
-/// retain request IDs for ten minutes, and would apply a later retry as a new write. The remaining five minutes allow
-/// for delayed requests and clock skew.
+/// retain its result for ten minutes. The remaining five allow for delayed requests and clock skew.
 pub(crate) const REQUEST_ID_RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
 
 /// The routing, retry and timeout parameters of one request.

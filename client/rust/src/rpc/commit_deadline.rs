@@ -11,7 +11,7 @@
 
 use crate::error::Failure;
 use parking_lot::Mutex;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::Reason;
 use tidemark_proto::TIME_HEADER;
@@ -99,13 +99,6 @@ impl CommitDeadline {
         self.node.time.estimate(at).or_else(|| self.region.estimate(at))
     }
 
-    /// The server's time at the first of the attempts that share `first` (INV-121). It is 0 while that time is unknown,
-    /// and such an attempt expires.
-    pub(crate) fn first_attempt_ms(&self, first: &OnceLock<u64>) -> u64 {
-        self.estimate(Instant::now())
-            .map_or(0, |now_ms| *first.get_or_init(|| now_ms))
-    }
-
     /// Like [`CommitDeadline::run`], for a unary RPC.
     pub(crate) async fn send<T, Fut>(
         &self,
@@ -191,16 +184,6 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
-
-    #[test]
-    fn retries_report_the_time_of_the_first_attempt_that_could_commit() {
-        let (deadline, first) = (CommitDeadline::new(Arc::default(), Arc::default()), OnceLock::new());
-        assert_eq!(deadline.first_attempt_ms(&first), 0);
-        deadline.record_time(1_000);
-        let first_ms = deadline.first_attempt_ms(&first);
-        deadline.record_time(1_000_000);
-        assert!(first_ms >= 1_000 && deadline.first_attempt_ms(&first) == first_ms);
-    }
 
     fn response_at(server_ms: u64) -> Result<Response<()>, Status> {
         let mut response = Response::new(());

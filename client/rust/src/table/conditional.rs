@@ -11,7 +11,6 @@ use crate::rpc::target::Target;
 use crate::table::Table;
 use crate::table::scan::Consistency;
 use bytes::Bytes;
-use std::sync::OnceLock;
 use tidemark_base::{CellsHash, ErrorKind, Reason, ReplicationMode};
 use tidemark_proto::v1;
 
@@ -108,7 +107,6 @@ impl Table {
             request_id: self.wire_request_id(),
             epoch: 0,
             commit_deadline_ms: 0,
-            first_attempt_ms: 0,
             wait_for_peer_ms: self.wait_for_peer_ms(),
         };
         Ok(self.send_check(request).await?.matched)
@@ -185,7 +183,6 @@ impl Table {
 
     async fn send_check(&self, request: v1::CheckAndMutateRequest) -> Result<v1::CheckAndMutateResponse> {
         let compares_cells = request.if_unchanged.is_some();
-        let first_sent = &OnceLock::new();
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
@@ -194,7 +191,6 @@ impl Table {
                     data.check_and_mutate(target.request(v1::CheckAndMutateRequest {
                         epoch: target.epoch,
                         commit_deadline_ms,
-                        first_attempt_ms: target.commit_deadline.first_attempt_ms(first_sent),
                         ..request
                     }))
                 };
@@ -282,10 +278,8 @@ impl Table {
             request_id: self.wire_request_id(),
             epoch: 0,
             commit_deadline_ms: 0,
-            first_attempt_ms: 0,
             wait_for_peer_ms: self.wait_for_peer_ms(),
         };
-        let first_sent = &OnceLock::new();
         let attempt = |target: Target| {
             let request = request.clone();
             async move {
@@ -294,7 +288,6 @@ impl Table {
                     data.read_modify_write(target.request(v1::ReadModifyWriteRequest {
                         epoch: target.epoch,
                         commit_deadline_ms,
-                        first_attempt_ms: target.commit_deadline.first_attempt_ms(first_sent),
                         ..request
                     }))
                 };

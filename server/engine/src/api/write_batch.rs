@@ -27,6 +27,9 @@ pub trait WriteBatch: Send {
     fn put_state(&mut self, key: &[u8], value: &[u8]);
     /// Removes a state record.
     fn delete_state(&mut self, key: &[u8]);
+    /// Removes the state records in `from..below`, however many there are. None may have a key of at most
+    /// [`DURABLE_KEY_BYTES_MAX`](super::DURABLE_KEY_BYTES_MAX) bytes. Each call slows down reads until the next flush.
+    fn delete_states(&mut self, from: &[u8], below: &[u8]);
     /// The size of the batch so far.
     fn size(&self) -> WriteSize;
     /// Makes the batch visible atomically. It is durable only after a later flush: the Raft log is the WAL.

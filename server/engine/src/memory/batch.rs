@@ -29,6 +29,7 @@ enum Op {
     Feed(u64, Bytes),
     TrimFeed(u64),
     State(Bytes, Option<Bytes>),
+    DeleteStates(Vec<u8>, Vec<u8>),
     /// Removes the entries in a key range. Only a mutant uses this.
     DeleteRange(Vec<u8>, Vec<u8>),
 }
@@ -123,6 +124,11 @@ impl WriteBatch for MemoryBatch<'_> {
         self.ops.push(Op::State(Bytes::copy_from_slice(key), None));
     }
 
+    fn delete_states(&mut self, from: &[u8], below: &[u8]) {
+        self.size.bytes += from.len() + below.len();
+        self.ops.push(Op::DeleteStates(from.to_vec(), below.to_vec()));
+    }
+
     fn size(&self) -> WriteSize {
         self.size
     }
@@ -166,6 +172,9 @@ impl WriteBatch for MemoryBatch<'_> {
                 }
                 Op::State(key, None) => {
                     Arc::make_mut(&mut now.state).remove(&key);
+                }
+                Op::DeleteStates(from, below) => {
+                    Arc::make_mut(&mut now.state).retain(|key, _| key[..] < from[..] || key[..] >= below[..]);
                 }
                 Op::DeleteRange(from, below) => {
                     Arc::make_mut(&mut now.entries).retain(|key, _| key[..] < from[..] || key[..] >= below[..]);

@@ -333,6 +333,12 @@ impl WriteBatch for RocksBatch<'_> {
         self.track_state(key);
     }
 
+    fn delete_states(&mut self, from: &[u8], below: &[u8]) {
+        self.batch
+            .delete_range_cf(self.engine.state_cf(), state_key(from), state_key(below));
+        self.count(0, from.len() + below.len());
+    }
+
     fn size(&self) -> WriteSize {
         self.size
     }

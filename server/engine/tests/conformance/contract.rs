@@ -160,6 +160,13 @@ fn state_records_are_ordered_and_isolated() {
         batch.commit().unwrap();
         assert_eq!(keys(b"a", b"", 9), ["a", "abc"]);
         assert_eq!(engine.state(b"a").unwrap(), Some("new".into()));
+        let mut batch = engine.write_batch();
+        for key in ["long key 1", "long key 2", "long key 3"] {
+            batch.put_state(key.as_bytes(), b"");
+        }
+        batch.delete_states(b"long", b"long key 3");
+        batch.commit().unwrap();
+        assert_eq!(keys(b"long", b"", 9), ["long key 3"]);
         assert_eq!(engine.range_tombstones(), 1);
     }
 }

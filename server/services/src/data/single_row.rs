@@ -10,7 +10,7 @@ use crate::convert::{
 use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::read::FamilyNames;
 use crate::rpc::admission::Admission;
-use crate::rpc::call::{Call, reported_time_ms};
+use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader_of_row, forwarded_request};
 use bytes::Bytes;
@@ -25,14 +25,6 @@ const POLICY: Forwarding = Forwarding {
     replicas: ReplicaChoice::Leader,
     retry_elsewhere: true,
 };
-
-/// Replaces 0 by the current time, because this node retries too when it forwards (INV-121).
-fn fill_first_attempt(context: &ServiceContext, first_ms: &mut u64) -> Option<u64> {
-    if *first_ms == 0 {
-        *first_ms = reported_time_ms(context)?;
-    }
-    Some(*first_ms)
-}
 
 /// Handles `CheckAndMutate`.
 pub async fn check_and_mutate(
@@ -51,7 +43,6 @@ pub async fn check_and_mutate(
     row_key(&request.row)?;
     let request_id = request_id(&request.request_id)?.unwrap_or_else(|| make_request_id(context));
     request.request_id = request_id.to_vec().into();
-    let first_attempt_ms = fill_first_attempt(context, &mut request.first_attempt_ms);
     if request.on_match.is_empty() && request.on_mismatch.is_empty() {
         let error = Error::invalid(
             Reason::RequestInvalid,
@@ -67,7 +58,6 @@ pub async fn check_and_mutate(
             on_match: mutations(&request.row, &request.on_match, schema, name)?,
             on_mismatch: mutations(&request.row, &request.on_mismatch, schema, name)?,
             request_id,
-            first_attempt_ms,
             commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };
@@ -127,7 +117,6 @@ async fn mutate_if_unchanged(
     row_key(&request.row)?;
     let request_id = request_id(&request.request_id)?.unwrap_or_else(|| make_request_id(context));
     request.request_id = request_id.to_vec().into();
-    let first_attempt_ms = fill_first_attempt(context, &mut request.first_attempt_ms);
     let is_alone = request.on_match.is_empty() && request.on_mismatch.is_empty();
     let Some(condition) = request.if_unchanged.as_ref().filter(|_| is_alone) else {
         let message = "if_unchanged cannot be combined with on_match or on_mismatch";
@@ -141,7 +130,6 @@ async fn mutate_if_unchanged(
             cells_hash: cells_hash(&condition.cells_hash)?,
             mutation: mutations(&request.row, &condition.mutations, schema, name)?,
             request_id,
-            first_attempt_ms,
             commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };
@@ -201,7 +189,6 @@ pub async fn read_modify_write(
     row_key(&request.row)?;
     let request_id = request_id(&request.request_id)?.unwrap_or_else(|| make_request_id(context));
     request.request_id = request_id.to_vec().into();
-    let first_attempt_ms = fill_first_attempt(context, &mut request.first_attempt_ms);
     at_most(
         Reason::RequestTooLarge,
         "list of rules",
@@ -220,7 +207,6 @@ pub async fn read_modify_write(
             row: request.row.clone(),
             rules: rules.collect::<tidemark_base::Result<_>>()?,
             request_id,
-            first_attempt_ms,
             commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };

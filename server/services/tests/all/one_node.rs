@@ -258,7 +258,6 @@ async fn single_row_operations_apply_once_per_request_id() {
         on_mismatch: vec![put_cell("m", "q", Some(1), "first")],
         request_id: vec![1; 16].into(),
         epoch: 0,
-        first_attempt_ms: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
         if_unchanged: None,
@@ -292,7 +291,6 @@ async fn single_row_operations_apply_once_per_request_id() {
         rules: vec![rule(v1::read_modify_write_rule::Rule::Increment(5))],
         request_id: vec![2; 16].into(),
         epoch: 0,
-        first_attempt_ms: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
     };

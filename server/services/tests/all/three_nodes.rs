@@ -136,7 +136,6 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
         }],
         request_id: vec![request_id; 16].into(),
         epoch: 0,
-        first_attempt_ms: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
     };

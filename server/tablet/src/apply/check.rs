@@ -136,7 +136,7 @@ mod tests {
                 since_backup: crate::apply::since_backup::SinceBackup::NONE,
                 entries: Default::default(),
                 window: None,
-                evicted_expiry_ms: None,
+                evicted_period: None,
             },
         };
         let valid = Positions {

@@ -20,7 +20,7 @@ use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_PURGED, KEY_SYNC};
+use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_PURGED, KEY_SYNC, PREFIX_EVICTED};
 use crate::sync::deletes::Part;
 use crate::sync::state::SyncState;
 use crate::{clock_lead, error, mutants};
@@ -438,10 +438,16 @@ impl<'a> ApplyContext<'a> {
 
     /// Evicts expired request IDs, and the oldest request IDs beyond `request_ids_max`.
     pub(crate) fn evict_request_ids(&mut self, now_ms: u64, request_ids_max: usize) {
-        for (request_id, expiry_ms) in self.state.request_ids.evict(now_ms, request_ids_max) {
-            let evicted = &mut self.state.apply_state.evicted_expiry_ms;
-            *evicted = (*evicted).max((expiry_ms > now_ms).then_some(expiry_ms));
+        let period = self.state.apply_state.hlc_max.ms() / idempotency::EVICTED_PERIOD_MS;
+        for request_id in self.state.request_ids.evict(now_ms, request_ids_max) {
+            let previous = self.state.apply_state.evicted_period.replace(period);
+            if previous.is_some_and(|previous| previous < period) {
+                let oldest_kept = idempotency::evicted_key(period - 1, &RequestId::default());
+                self.batch.delete_states(PREFIX_EVICTED, &oldest_kept);
+            }
             self.batch.delete_state(&idempotency::key(&request_id));
+            self.batch
+                .put_state(&idempotency::evicted_key(period, &request_id), &[]);
         }
     }
 

@@ -7,9 +7,17 @@
 //! `order` increases with each request ID of the tablet. Request IDs are evicted oldest first, when they expire by log
 //! time or exceed the limit carried in the command. Memory holds only the request IDs and their order; responses stay
 //! on disk.
+//!
+//! INV-121: an evicted request ID leaves an empty record, so that its retry is refused instead of applied again.
+//!
+//! ```text
+//! state key := 'f' | period u64 be | id(16)
+//! ```
+//! These records take no memory. Those of the current period and of the one before are kept, and older ones go with one
+//! range deletion. An ID that is evicted at 10:29 is thus known until 11:00, and one from 10:31 until 11:30.
 
 use crate::command::codec::expect_end;
-use crate::state_keys::PREFIX_REQUEST_ID;
+use crate::state_keys::{PREFIX_EVICTED, PREFIX_REQUEST_ID};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 use tidemark_base::codec::{Malformed, Reader, put_slice};
@@ -20,6 +28,9 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of expired request IDs that one command evicts. It bounds the work per entry, and exceeds the one
 /// request ID that a command can add.
 const EXPIRE_STEP: usize = 64;
+/// The least log time for which an evicted request ID is known. HBase keeps its nonces this long, and its clients give
+/// up after 20 minutes.
+pub(crate) const EVICTED_PERIOD_MS: u64 = 30 * 60_000;
 
 /// A request ID.
 pub type RequestId = [u8; REQUEST_ID_BYTES];
@@ -93,6 +104,10 @@ pub(crate) fn key(request_id: &RequestId) -> Vec<u8> {
     key
 }
 
+pub(crate) fn evicted_key(period: u64, request_id: &RequestId) -> Vec<u8> {
+    [PREFIX_EVICTED, &period.to_be_bytes(), request_id].concat()
+}
+
 pub(crate) fn parse_key(key: &[u8]) -> Result<RequestId, Malformed> {
     let mut r = Reader::new(key);
     if r.take(PREFIX_REQUEST_ID.len())? != PREFIX_REQUEST_ID {
@@ -129,18 +144,17 @@ impl RequestIdIndex {
         self.by_order.insert(order, (request_id, expiry_ms));
     }
 
-    /// Removes expired request IDs, oldest first, and then the oldest beyond `request_ids_max`. Returns them with their
-    /// expiry times.
-    pub(crate) fn evict(&mut self, now_ms: u64, request_ids_max: usize) -> Vec<(RequestId, u64)> {
+    /// Removes expired request IDs, oldest first, and then the oldest beyond `request_ids_max`. Returns them.
+    pub(crate) fn evict(&mut self, now_ms: u64, request_ids_max: usize) -> Vec<RequestId> {
         let mut evicted = Vec::new();
         while let Some(entry) = self.by_order.first_entry() {
             let expired = entry.get().1 <= now_ms && evicted.len() < EXPIRE_STEP;
             if !expired && self.known.len() <= request_ids_max {
                 break;
             }
-            let (request_id, expiry_ms) = entry.remove();
+            let (request_id, _) = entry.remove();
             self.known.remove(&request_id);
-            evicted.push((request_id, expiry_ms));
+            evicted.push(request_id);
         }
         evicted
     }
@@ -176,7 +190,7 @@ mod tests {
             let order = request_ids.next_order();
             request_ids.insert([i; REQUEST_ID_BYTES], order, u64::from(i) * 10);
         }
-        let entry = |i: u8| ([i; REQUEST_ID_BYTES], u64::from(i) * 10);
+        let entry = |i: u8| [i; REQUEST_ID_BYTES];
         assert_eq!(request_ids.evict(25, 100), [0, 1, 2].map(entry));
         assert_eq!(request_ids.evict(25, 5), [3, 4].map(entry));
         assert!(request_ids.contains(&[5; REQUEST_ID_BYTES]) && request_ids.len() == 5);

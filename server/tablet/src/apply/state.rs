@@ -77,8 +77,8 @@ pub(crate) struct ApplyState {
     pub(crate) since_backup: SinceBackup,
     /// Set while the table keeps history.
     pub(crate) window: Option<Window>,
-    /// The latest expiry time of a conditional write's request ID that was evicted before it had expired (INV-121).
-    pub(crate) evicted_expiry_ms: Option<u64>,
+    /// The latest half hour since the Unix epoch in which a conditional write's request ID was evicted (INV-121).
+    pub(crate) evicted_period: Option<u64>,
 }
 
 impl ApplyState {
@@ -95,7 +95,7 @@ impl ApplyState {
             entries: EntryBounds::default(),
             since_backup: SinceBackup::NONE,
             window: None,
-            evicted_expiry_ms: None,
+            evicted_period: None,
         }
     }
 
@@ -114,7 +114,7 @@ impl ApplyState {
             older_epochs_hlc: self.entries.older_hlc.0,
             since_backup: self.since_backup.into(),
             window: self.window.map(Into::into),
-            evicted_expiry_ms: self.evicted_expiry_ms,
+            evicted_period: self.evicted_period,
         })
     }
 
@@ -136,7 +136,7 @@ impl ApplyState {
             },
             since_backup: record.since_backup.into(),
             window: record.window.map(Window::try_from).transpose()?,
-            evicted_expiry_ms: record.evicted_expiry_ms,
+            evicted_period: record.evicted_period,
         })
     }
 }
@@ -471,7 +471,7 @@ mod tests {
                 changes_limit: false,
             },
             window: None,
-            evicted_expiry_ms: None,
+            evicted_period: None,
         };
         let bytes = apply_state.encode();
         assert_eq!(ApplyState::decode(&bytes).unwrap(), apply_state);

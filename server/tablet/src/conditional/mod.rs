@@ -64,8 +64,6 @@ pub(crate) enum Operation {
 pub(crate) struct Attempt {
     pub(crate) commit_ts: CommitTs,
     pub(crate) request_id_params: RequestIdParams,
-    /// If an earlier attempt was applied, its request ID expires at this time or later. `None` if that is not known.
-    pub(crate) least_expiry_ms: Option<u64>,
     /// The leader's current time, and the least server-assigned timestamp. It is later than the commit timestamp while
     /// a clock step is held back (R8). Expiry is evaluated at the later of the two.
     pub(crate) now_micros: i64,
@@ -196,17 +194,21 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// INV-121: an unknown request ID is new only if every evicted one is older than its first attempt.
+    /// INV-121: a request ID without a response is new only if it has not been evicted.
     fn check_not_evicted(&self, attempt: &Attempt) -> Result<()> {
         let value = self.engine.state(KEY_APPLY_STATE).map_err(engine_error)?;
         let state = value.as_deref().map(ApplyState::decode).transpose();
-        let evicted = state
-            .map_err(response::decode_error)?
-            .and_then(|state| state.evicted_expiry_ms);
-        match attempt.least_expiry_ms.zip(evicted) {
-            Some((least, evicted)) if least <= evicted => Err(request_id_evicted()),
-            _ => Ok(()),
+        let state = state.map_err(response::decode_error)?;
+        let Some(latest) = state.and_then(|state| state.evicted_period) else {
+            return Ok(());
+        };
+        for period in latest.saturating_sub(1)..=latest {
+            let key = idempotency::evicted_key(period, &attempt.request_id_params.request_id);
+            if self.engine.state(&key).map_err(engine_error)?.is_some() {
+                return Err(request_id_evicted());
+            }
         }
+        Ok(())
     }
 
     fn stored_response(&self, request_id: &RequestId) -> Result<Option<StoredResponse>> {

@@ -12,7 +12,6 @@ use crate::propose::validate::{Validated, Validator};
 use crate::{error, fence};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Result, WriteKind};
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
@@ -58,8 +57,6 @@ pub struct CheckAndMutate {
     pub on_mismatch: Option<PackedBatch>,
     /// Chosen by the client; the operation takes effect once per request ID.
     pub request_id: RequestId,
-    /// When the request ID was first sent, in milliseconds since the Unix epoch (INV-121).
-    pub first_attempt_ms: Option<u64>,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
     /// The latest ownership epoch that the client has seen, or 0 (R20).
@@ -79,8 +76,6 @@ pub struct MutateIfUnchanged {
     pub mutation: Option<PackedBatch>,
     /// Chosen by the client; of all such operations on the row with this request ID, one takes effect.
     pub request_id: RequestId,
-    /// When the request ID was first sent, in milliseconds since the Unix epoch (INV-121).
-    pub first_attempt_ms: Option<u64>,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
     /// The latest ownership epoch that the client has seen, or 0 (R20).
@@ -96,8 +91,6 @@ pub struct ReadModifyWrite {
     pub rules: Vec<RmwRule>,
     /// Chosen by the client; the operation takes effect once per request ID.
     pub request_id: RequestId,
-    /// When the request ID was first sent, in milliseconds since the Unix epoch (INV-121).
-    pub first_attempt_ms: Option<u64>,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
     /// The latest ownership epoch that the client has seen, or 0 (R20).
@@ -173,7 +166,7 @@ impl Tablet {
             on_match,
             on_mismatch,
         };
-        let attempt = self.attempt(op.row, op.request_id, op.first_attempt_ms, operation);
+        let attempt = self.attempt(op.row, op.request_id, operation);
         let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         Ok(body.first().is_some_and(|matched| *matched != 0))
     }
@@ -191,7 +184,7 @@ impl Tablet {
             cells_hash: op.cells_hash,
             mutation,
         };
-        let attempt = self.attempt(op.row, op.request_id, op.first_attempt_ms, operation);
+        let attempt = self.attempt(op.row, op.request_id, operation);
         let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         response::decode_unchanged(&body).map_err(response::decode_error)
     }
@@ -207,12 +200,7 @@ impl Tablet {
             RmwChange::Increment(_) | RmwChange::IncrementBinary(_) => rule.qualifier.len() + 32,
         };
         let bytes = op.rules.iter().map(size).sum::<usize>() + op.row.len();
-        let attempt = self.attempt(
-            op.row,
-            op.request_id,
-            op.first_attempt_ms,
-            Operation::ReadModifyWrite(op.rules),
-        );
+        let attempt = self.attempt(op.row, op.request_id, Operation::ReadModifyWrite(op.rules));
         let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         response::decode_cells(&body).map_err(response::decode_error)
     }
@@ -244,12 +232,9 @@ impl Tablet {
     }
 
     /// An attempt without its times.
-    fn attempt(&self, row: Bytes, request_id: RequestId, first_ms: Option<u64>, operation: Operation) -> Attempt {
+    fn attempt(&self, row: Bytes, request_id: RequestId, operation: Operation) -> Attempt {
         let settings = &self.inner.shared.settings;
-        // The time comes from one node's clock, and the commit timestamp from another's.
-        let least_commit_ms = first_ms.map(|ms| ms.saturating_sub(2 * MAX_SKEW_MS));
         Attempt {
-            least_expiry_ms: least_commit_ms.map(|ms| ms.saturating_add(settings.request_id_ttl_ms)),
             commit_ts: CommitTs::MIN,
             request_id_params: RequestIdParams {
                 request_id,

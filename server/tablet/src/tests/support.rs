@@ -110,7 +110,6 @@ pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Attempt {
     Attempt {
         commit_ts: commit_ts(step),
         request_id_params: request_id_params(n),
-        least_expiry_ms: None,
         now_micros: NOW + step as i64 * 1_000,
         clock_micros: NOW + step as i64 * 1_000,
         row: Bytes::copy_from_slice(row.as_bytes()),

@@ -26,7 +26,6 @@ fn increment(request_id: u8) -> ReadModifyWrite {
             change: RmwChange::Increment(1),
         }],
         request_id: [request_id; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: None,
         epoch: 0,
     }
@@ -209,7 +208,6 @@ async fn conditional_writes_are_decided_once() {
         on_match: None,
         on_mismatch: Some(put("lock", SERVER_TIMESTAMP, value)),
         request_id: [request_id; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: None,
         epoch: 0,
     };
@@ -247,7 +245,6 @@ async fn a_lock_stays_exclusive_when_the_clock_steps_back() {
         on_match: Some(put("lock", SERVER_TIMESTAMP, value)),
         on_mismatch: None,
         request_id: [request_id; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: None,
         epoch: 0,
     };
@@ -292,7 +289,6 @@ async fn a_conditional_write_too_large_to_replicate_is_rejected() {
         on_match: large.clone(),
         on_mismatch,
         request_id: [request_id; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: None,
         epoch: 0,
     };

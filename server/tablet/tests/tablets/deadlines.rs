@@ -26,7 +26,6 @@ async fn no_write_commits_after_its_deadline() {
         on_match: Some(put("a", 1, "late")),
         on_mismatch: None,
         request_id: [1; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: Some(deadline_ms),
         epoch: 0,
     };
@@ -38,7 +37,6 @@ async fn no_write_commits_after_its_deadline() {
             change: RmwChange::Append(Bytes::from_static(b"late")),
         }],
         request_id: [2; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: Some(deadline_ms),
         epoch: 0,
     };
@@ -74,8 +72,6 @@ async fn a_retry_after_the_eviction_of_its_request_id_is_rejected() {
                 change: RmwChange::Increment(1),
             }],
             request_id: [id; 16],
-            // From a node whose clock is ahead of the leader's.
-            first_attempt_ms: Some(cluster.clock_verdict.deadline_clock_ms() + 500),
             commit_deadline_ms: None,
             epoch: 0,
         };
@@ -83,11 +79,31 @@ async fn a_retry_after_the_eviction_of_its_request_id_is_rejected() {
         sent.push(increment);
     }
     let mut failures = Vec::new();
-    for retry in sent {
+    for retry in sent.clone() {
         failures.push(leader.read_modify_write(retry).await.err().map(|error| error.reason()));
     }
     let evicted = Some(Reason::RequestIdEvicted);
     assert_eq!(failures, [evicted, evicted, None, None]);
     assert_eq!(leader.replication_state().rows_applied, 4);
+
+    // Other increments go on. The first one is refused for half an hour, and forgotten after an hour.
+    for minute in 1..=61 {
+        cluster.clock.advance(Duration::from_secs(60));
+        let other = ReadModifyWrite {
+            request_id: [100 + minute; 16],
+            ..sent[0].clone()
+        };
+        leader.read_modify_write(other).await.unwrap();
+        if minute < 30 {
+            let retry = leader.read_modify_write(sent[0].clone()).await;
+            assert_eq!(
+                retry.err().map(|error| error.reason()),
+                evicted,
+                "after {minute} minutes"
+            );
+        }
+    }
+    let remembered = leader.engine().unwrap().state_scan(b"f", b"", 100).unwrap();
+    assert!(!remembered.is_empty() && !remembered.iter().any(|(key, _)| key.ends_with(&[1; 16])));
     cluster.stop().await;
 }

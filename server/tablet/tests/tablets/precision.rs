@@ -47,7 +47,6 @@ async fn the_last_write_of_a_millisecond_wins() {
             change: RmwChange::Increment(1),
         }],
         request_id: [1; 16],
-        first_attempt_ms: None,
         commit_deadline_ms: None,
         epoch: 0,
     };

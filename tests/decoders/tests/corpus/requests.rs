@@ -186,7 +186,6 @@ fn changes_that_read() {
         if_unchanged: None,
         request_id: vec![7; 16].into(),
         epoch: 1,
-        first_attempt_ms: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
     };
@@ -202,7 +201,6 @@ fn changes_that_read() {
         rules: rules.into(),
         request_id: vec![7; 16].into(),
         epoch: 1,
-        first_attempt_ms: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
     };
