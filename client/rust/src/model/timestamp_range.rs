@@ -52,7 +52,11 @@ impl TimestampRange {
             Bound::Excluded(&end) => Some(end),
             Bound::Unbounded => None,
         };
-        TimestampRange::from_wire(v1::TimestampRange { start, end })
+        TimestampRange::from_wire(v1::TimestampRange {
+            start,
+            end,
+            any_year: true,
+        })
     }
 
     pub(crate) fn from_wire(range: v1::TimestampRange) -> TimestampRange {
@@ -78,7 +82,9 @@ impl TimestampRange {
 
     pub(crate) fn to_wire(self) -> Option<v1::TimestampRange> {
         let [start, end] = self.micros();
-        (self != TimestampRange::ALL).then_some(v1::TimestampRange { start, end })
+        // A `Timestamp` is created with its unit.
+        let any_year = true;
+        (self != TimestampRange::ALL).then_some(v1::TimestampRange { start, end, any_year })
     }
 }
 

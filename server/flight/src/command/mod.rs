@@ -312,6 +312,7 @@ impl Command {
             timestamps: Some(v1::TimestampRange {
                 start: self.since.map(|time| time.0),
                 end: self.until.map(|time| time.0),
+                any_year: true,
             }),
             ..v1::Filter::default()
         }

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::ops::Range;
 use tidemark_arrow::layout::{Form, RowType};
 use tidemark_base::read::CompareOp;
+use tidemark_services::convert::is_plausible_time;
 
 /// Bytes, written as a string or as `{"hex": "00ff"}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,9 +43,6 @@ impl From<Key> for KeyJson {
     }
 }
 
-/// The years 1980 to 2199. A current time in seconds, milliseconds or nanoseconds is outside them.
-const PLAUSIBLE_MICROS: Range<i64> = 315_532_800_000_000..7_258_118_400_000_000;
-
 /// Microseconds since the Unix epoch, written in RFC 3339 or as `{"micros": 7}`. A bare integer must be 0 or in the
 /// years 1980 to 2199.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +72,7 @@ impl TryFrom<TimeJson> for Time {
         const IMPLAUSIBLE: &str = "an integer time is in microseconds, and this one is not in the years 1980 to 2199 \
             (convert seconds, milliseconds or nanoseconds, or confirm the unit with {\"micros\": N})";
         let time: jiff::Timestamp = match json {
-            TimeJson::Bare(micros) if micros != 0 && !PLAUSIBLE_MICROS.contains(&micros) => return Err(IMPLAUSIBLE),
+            TimeJson::Bare(micros) if !is_plausible_time(micros) => return Err(IMPLAUSIBLE),
             TimeJson::Bare(micros) | TimeJson::Micros { micros } => return Ok(Time(micros)),
             TimeJson::Text(text) => text.parse().map_err(|_| EXPECTED)?,
         };

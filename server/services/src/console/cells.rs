@@ -78,6 +78,7 @@ impl Console {
                 timestamps: Some(v1::TimestampRange {
                     start: Some(time.start),
                     end: Some(time.end),
+                    any_year: true,
                 }),
                 ..Default::default()
             }),

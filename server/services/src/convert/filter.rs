@@ -1,6 +1,7 @@
 //! Converts and validates read filters: resolves family names, checks limits and test-compiles regular expressions
 //! before a read starts on any tablet.
 
+use super::time::checked_range;
 use super::value::check_value_filter;
 use super::{at_most, family_not_found};
 use crate::data::history::last_hlc_before;
@@ -58,7 +59,7 @@ fn convert(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Re
     if filter.latest == Some(0) || filter.cells_per_row == Some(0) {
         return Err(invalid("a limit of zero matches nothing").action("specify at least 1, or omit the limit"));
     }
-    let timestamps = filter.timestamps.unwrap_or_default();
+    let timestamps = checked_range(filter.timestamps)?;
     let filter = ReadFilter {
         families: (!families.is_empty()).then_some(families),
         qualifier,
@@ -230,6 +231,7 @@ mod tests {
             timestamps: Some(v1::TimestampRange {
                 start: Some(1),
                 end: None,
+                any_year: true,
             }),
             latest: Some(3),
             value: Some(v1::ValueFilter {

@@ -14,6 +14,7 @@ pub(crate) mod quarantine;
 pub mod region;
 pub(crate) mod scrub;
 pub mod table;
+mod time;
 mod value;
 
 pub use filter::{filter, read_filter};
@@ -22,6 +23,7 @@ pub use table::{
     family_changes, family_spec, family_specs, max_future_micros, node, peer, peer_record, precision, region_id, table,
     wire_family,
 };
+pub use time::is_plausible_time;
 pub use value::wire_cell;
 
 use bytes::Bytes;

@@ -1,5 +1,6 @@
 //! Encodes protobuf mutations as a packed batch. The layers below pass the batch on without encoding it again.
 
+use super::time::checked_range;
 use super::value::with_put_value;
 use super::{at_most, family_not_found, row_key};
 use tidemark_base::batch::SERVER_TIMESTAMP;
@@ -51,7 +52,7 @@ impl<'a> RowShape<'a> {
             for key in std::iter::once(&range.start).chain(&range.end) {
                 at_most(Reason::RowTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX)?;
             }
-            let bounds = delete.timestamps.unwrap_or_default();
+            let bounds = checked_range(delete.timestamps)?;
             return Ok(RowShape::Range {
                 range,
                 timestamps: TimestampRange::for_delete(bounds.start, bounds.end)?,
@@ -84,7 +85,7 @@ pub fn check_range_deletes(batch: &PackedBatch, all_rows: bool) -> Result<()> {
 
 /// Converts the timestamp range of a delete within a row. An absent range covers all timestamps.
 fn timestamps(range: Option<&v1::TimestampRange>) -> Result<TimestampRange> {
-    let range = range.copied().unwrap_or_default();
+    let range = checked_range(range.copied())?;
     TimestampRange::for_delete_in_row(range.start, range.end)
 }
 
@@ -237,6 +238,7 @@ mod tests {
                 timestamps: Some(v1::TimestampRange {
                     start: Some(3),
                     end: None,
+                    any_year: true,
                 }),
             })),
         }

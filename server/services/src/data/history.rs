@@ -41,6 +41,7 @@ pub(super) fn commit_interval(first: Hlc, rows: usize) -> v1::TimestampRange {
     v1::TimestampRange {
         start: Some(first.ms() as i64 * 1_000),
         end: Some((last.ms() as i64 + 1) * 1_000),
+        any_year: false,
     }
 }
 

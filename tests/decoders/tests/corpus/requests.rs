@@ -57,6 +57,7 @@ fn timestamps() -> Option<v1::TimestampRange> {
     Some(v1::TimestampRange {
         start: Some(1),
         end: Some(9),
+        any_year: true,
     })
 }
 
