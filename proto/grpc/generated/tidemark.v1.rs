@@ -207,6 +207,10 @@ pub struct TimestampRange {
     /// Exclusive. Absent = unbounded.
     #[prost(int64, optional, tag = "2")]
     pub end: ::core::option::Option<i64>,
+    /// Confirms the unit. Without it, a bound must be 0 or in the years 1980 to 2199 (else REQUEST_INVALID), which a
+    /// current time in seconds, milliseconds or nanoseconds is not.
+    #[prost(bool, tag = "3")]
+    pub any_year: bool,
 }
 /// Selects the cells that a read returns. An absent or empty filter selects all visible cells.
 ///
@@ -3165,6 +3169,10 @@ pub struct WriteRequest {
     /// live link, the request fails with NOT_REPLICATED and writes nothing.
     #[prost(uint32, optional, tag = "10")]
     pub wait_for_peer_ms: ::core::option::Option<u32>,
+    /// If the table has a live link, returns `commits`, and a receipt in `peer`. The response can be as large as the
+    /// request.
+    #[prost(bool, tag = "11")]
+    pub sign_commits: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteResponse {
@@ -3184,6 +3192,40 @@ pub struct WriteResponse {
     /// An interval that contains the commits of this attempt, for UndoRequest. Set only if the table keeps history.
     #[prost(message, optional, tag = "5")]
     pub committed: ::core::option::Option<TimestampRange>,
+    /// With `sign_commits`: the rows that were written. Keep them until WaitForPeer confirms the receipt.
+    #[prost(message, repeated, tag = "6")]
+    pub commits: ::prost::alloc::vec::Vec<SignedCommit>,
+}
+/// Rows as one tablet has committed them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignedCommit {
+    /// A packed batch. In a response, it is empty if it equals the request's `packed`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub packed: ::prost::bytes::Bytes,
+    /// The commit timestamp of the first row. Opaque.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub commit_ts: ::prost::bytes::Bytes,
+    /// One for each link. There is none if the tablet does not know the commit timestamps, because it had some of the rows
+    /// from a different attempt. Such rows cannot be resent.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub signatures: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Fails with LINK_BROKEN unless the commit is unchanged, and this region still has the link for which it was signed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResendRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub commit: ::core::option::Option<SignedCommit>,
+    /// Only the tablet of this row stores its part. Begin with the smallest key of the commit.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub row: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResendResponse {
+    /// Repeat the request with this row. Absent after the last tablet.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub next_row: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// Whether the peer regions have a write. The write is durable in this region in any case, so do not repeat it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3428,8 +3470,9 @@ pub struct CheckAndMutateRequest {
     #[prost(message, repeated, tag = "5")]
     pub on_mismatch: ::prost::alloc::vec::Vec<Mutation>,
     /// Request ID: 16 random bytes. A retry with the same request ID returns the first result without applying anything.
-    /// By default a tablet remembers its last 100,000 request IDs for 10 minutes. If empty, the server generates one, and
-    /// a retry by the client is not deduplicated. A different request with the same ID fails with REQUEST_ID_REUSED.
+    /// A tablet keeps its last 100,000 results for 10 minutes. For at least 30 minutes after that, a retry fails with
+    /// REQUEST_ID_EVICTED. If empty, the server generates an ID, and a retry by the client is applied again. A different
+    /// request with the same ID fails with REQUEST_ID_REUSED.
     #[prost(bytes = "bytes", tag = "6")]
     pub request_id: ::prost::bytes::Bytes,
     /// As in WriteRequest.
@@ -3444,10 +3487,6 @@ pub struct CheckAndMutateRequest {
     /// Set this instead of `on_match` and `on_mismatch`. `predicate` then selects the cells that must be unchanged.
     #[prost(message, optional, tag = "10")]
     pub if_unchanged: ::core::option::Option<IfUnchanged>,
-    /// When the first request with this ID was sent, in milliseconds on the clock of `tidemark-time`; 0 = now. If the
-    /// tablet may have evicted the ID since then, the request fails with REQUEST_ID_EVICTED instead of applying twice.
-    #[prost(uint64, tag = "11")]
-    pub first_attempt_ms: u64,
 }
 /// Writes only if a Read of the row with the request's `predicate` as its filter would return the same cells as before.
 /// Otherwise nothing is written and the request ID stays unused, so the caller can read again and repeat the request.
@@ -3498,9 +3537,6 @@ pub struct ReadModifyWriteRequest {
     /// As in WriteRequest.
     #[prost(uint32, optional, tag = "7")]
     pub wait_for_peer_ms: ::core::option::Option<u32>,
-    /// As in CheckAndMutateRequest.
-    #[prost(uint64, tag = "8")]
-    pub first_attempt_ms: u64,
 }
 /// Writes a new cell derived from the column's latest value. Its timestamp is the server's time, or the latest cell's
 /// timestamp if that is later.
@@ -4119,6 +4155,26 @@ pub mod data_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.Data", "WaitForPeer"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stores rows that a peer region has committed and may never ship, with their original commit timestamps. A standby
+        /// accepts them too. Safe to repeat, and to send in any order.
+        pub async fn resend(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResendRequest>,
+        ) -> std::result::Result<tonic::Response<super::ResendResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/Resend");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Resend"));
             self.inner.unary(req, path, codec).await
         }
         /// For consumers of a queue: tells whether this region and its peers have all writes to a table up to some moment.

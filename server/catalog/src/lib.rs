@@ -60,6 +60,7 @@ mod recovery;
 mod request_id;
 mod round;
 mod serde_adapter;
+mod signing_key;
 mod state;
 mod store;
 #[cfg(feature = "testing")]
@@ -92,6 +93,7 @@ pub use record::{LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, R
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
+pub use signing_key::SigningKey;
 pub use store::check_format;
 pub use timeline::Timeline;
 pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};

@@ -234,6 +234,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
     let here = member(identity().region_name, 1, "id".into());
     let plan = RoundPlan {
         history: "h".into(),
+        signing_key: None,
         resync: round % 2 == 0,
         request: None,
         ownership: crate::Ownership::default()

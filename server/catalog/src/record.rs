@@ -11,6 +11,7 @@ use crate::protection::Protection;
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use crate::serde_adapter::is_default;
+use crate::signing_key::SigningKey;
 use crate::timeline::Timeline;
 use crate::topology::{NodeLiveness, NodeState};
 use serde::{Deserialize, Serialize};
@@ -162,6 +163,9 @@ pub struct LinkRecord {
     /// The ID of the sync round that created the link; the same in both regions. Every message carries it, so one of an
     /// earlier link is rejected.
     pub token: u64,
+    /// The same in both regions. Without it, clients cannot resend rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signing_key: Option<SigningKey>,
     /// The link has given up its feed, and ships and accepts nothing until a resync replaces it. Tablets do not see it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,

@@ -5,6 +5,7 @@
 use crate::ownership::Ownership;
 use crate::serde_adapter;
 use crate::serde_adapter::is_default;
+use crate::signing_key::SigningKey;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::{RegionId, TableId};
@@ -91,6 +92,9 @@ pub struct RoundPlan {
     /// The ownership that every member merges as it joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ownership: Option<Ownership>,
+    /// The key of the links that the round creates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signing_key: Option<SigningKey>,
 }
 
 impl RoundPlan {

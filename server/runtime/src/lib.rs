@@ -54,7 +54,7 @@ pub use hlc::{HlcClock, TooFarAhead};
 pub use manual_clock::{ManualClock, TokioClock};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
 pub use metrics::{Collector, HeldCounter, TotalFamily};
-pub use rng::RngSource;
+pub use rng::{RngSource, random_secret};
 pub use tasks::{FatalHook, Tasks};
 pub use token_bucket::TokenBucket;
 pub use tokio_util::sync::CancellationToken;

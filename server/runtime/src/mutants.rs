@@ -92,6 +92,8 @@ pub enum Mutant {
     /// The request ID of a conditional write stays out of the feed, so a retry in the next owner applies it again
     /// (INV-78).
     RequestIdNotShipped,
+    /// A resent row gets a new commit timestamp, so it undoes later corrections and deletes (INV-124).
+    ResentRowRestamped,
     /// A write that arrives after its commit deadline is committed (INV-22).
     ExpiredWriteCommitted,
     /// A retried batch is written again: its request ID is not looked up (INV-23).

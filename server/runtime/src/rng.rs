@@ -1,7 +1,7 @@
 //! The seeded random number generator, the server's only source of randomness. One seed reproduces a run.
 //!
 //! It uses ChaCha8 because that stream is portable and stable, so a seed in a bug report stays valid. The default
-//! generator of the `rand` crate may change between releases. Not for keys or secrets.
+//! generator of the `rand` crate may change between releases. Keys come from [`random_secret`] instead.
 
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
@@ -68,6 +68,13 @@ impl RngSource {
         let nanos = u64::try_from(around.as_nanos()).unwrap_or(u64::MAX).min(u64::MAX / 2);
         Duration::from_nanos(nanos / 2 + self.range(0..nanos.saturating_add(1)))
     }
+}
+
+/// 256 bits for a key, from a cryptographic generator that the operating system seeds.
+pub fn random_secret() -> [u8; 32] {
+    let mut secret = [0; 32];
+    rand::rng().fill_bytes(&mut secret);
+    secret
 }
 
 impl fmt::Debug for RngSource {

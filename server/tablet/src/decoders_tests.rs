@@ -7,7 +7,7 @@ use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestIdParams;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, discard, pin, record_backup, record_copy,
-    replay, retire, set_schema,
+    replay, resend, retire, set_schema,
 };
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
@@ -141,6 +141,7 @@ fn commands() {
         commit_ts: FIRST,
         until_hlc: Hlc(9),
     };
+    let resent = resend::Resend::part(5, FIRST, &row(), &RowRange::all()).unwrap();
     let command = |name, bytes: Bytes| example("tablet-command", name, bytes);
     corpus::holds(&[
         command(
@@ -168,6 +169,7 @@ fn commands() {
                 cells: imported.entries.clone(),
             }),
         ),
+        command("resend", resend::encode(&resent)),
         command("pin", pin::encode(pinned)),
         command("clear-salvage", clear_salvage::encode(3)),
         command("clear-late", clear_late::encode(3)),
@@ -283,6 +285,7 @@ fn state_records() {
         expiry_ms: 4,
         keys: KeyInterval::of(batch().rows()).unwrap(),
         fingerprint: Fingerprint::of(batch().rows()),
+        origin: Some(crate::apply::batch_request_ids::Origin::of(FIRST, &batch())),
     };
     let mut deletes = Deletes::default();
     for tombstone in retention().tombstones() {
@@ -306,7 +309,7 @@ fn state_records() {
         state("quarantine-rows", rows.encode()),
         state("quarantine-key", quarantine::key(STREAM, 258)),
         state("request-id", stored_response.encode()),
-        state("batch-request-id", written.encode()),
+        state("batch-request-id-with-origin", written.encode()),
         state("request-id-key", idempotency::key(&[7; 16])),
     ]);
 }
@@ -326,9 +329,13 @@ fn apply_responses() {
         timestamp: 5,
         value: Bytes::from_static(b"20.5"),
     }];
+    let outcomes = Vec::from_iter(failures.into_iter().map(|failures| response::BatchOutcome {
+        failures,
+        stored_at: None,
+    }));
     let apply_response = |name, body: Vec<u8>| example("tablet-response", name, response::ok(&body));
     corpus::holds(&[
-        apply_response("failures-not-found", response::encode_write(&failures)),
+        apply_response("failures-not-found", response::encode_write(&outcomes)),
         example("tablet-response", "number", response::number(258)),
         apply_response("cells", response::encode_cells(&cells)),
     ]);

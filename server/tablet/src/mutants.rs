@@ -4,7 +4,7 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::state::cursor_key;
 use crate::command::operation::write;
-use crate::command::response::{self, Failures};
+use crate::command::response::{self, BatchOutcome};
 use crate::peer::batch::{RemoteBatch, RemotePart};
 use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
 use crate::peer::feed::{encode_retention, encode_write};
@@ -34,8 +34,14 @@ pub(crate) fn early_write_response(command: &Bytes) -> Option<Bytes> {
         return None;
     }
     let written = write::decode(command, &mut reader).ok()?;
-    let none_failed = vec![Failures::new(); written.batches.len()];
+    let none_failed = vec![BatchOutcome::default(); written.batches.len()];
     Some(response::encode_write(&none_failed).into())
+}
+
+/// `ResentRowRestamped`: a commit timestamp at least as great as all that the tablet has.
+pub(crate) fn restamp(ctx: &ApplyContext<'_>, original: CommitTs) -> CommitTs {
+    let hlc = original.hlc.max(ctx.state.apply_state.hlc_max);
+    ctx.in_current_epoch(CommitTs { hlc, ..original })
 }
 
 /// `AckBeforeQuorum`: returns the `early` response if the real outcome is slow.

@@ -14,6 +14,7 @@ mod operations;
 mod properties;
 mod remote;
 mod remote_support;
+mod resend;
 mod shipped_request_ids;
 mod split;
 mod support;

@@ -314,6 +314,7 @@ fn join() -> Command {
         round: 65_537,
         plan: Box::new(RoundPlan {
             history: String::new(),
+            signing_key: None,
             resync: false,
             request: None,
             ownership: None,

@@ -180,6 +180,7 @@ fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
             peer_table: None,
             rolled_back: None,
             token: join.round,
+            signing_key: join.plan.signing_key.clone(),
             expired: false,
             expired_by_peer: false,
             backlog_budget: old.and_then(|old| old.backlog_budget),

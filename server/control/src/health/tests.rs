@@ -104,6 +104,7 @@ impl Region {
             peer_table: None,
             rolled_back: None,
             token: 1,
+            signing_key: None,
             expired: false,
             expired_by_peer: false,
             backlog_budget: None,

@@ -85,7 +85,7 @@ inspect! { m;
     },
     v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
     v1::GetRoutingRequest | v1::ListReviewRequest => table(&m.table),
-    v1::WaitForPeerRequest | v1::TrackWritesRequest => table(&m.table),
+    v1::WaitForPeerRequest | v1::ResendRequest | v1::TrackWritesRequest => table(&m.table),
     v1::ReadBackupPageRequest => table(&m.table).read_at(m.as_of_micros),
     v1::DigestRequest | v1::LoadRequest => table(&m.table),
     v1::UndoRequest => table(&m.table).action_if(

@@ -83,7 +83,7 @@ macro_rules! rules {
 
 rules! {
     "tidemark.v1" Data {
-        Write | WaitForPeer | TrackWrites => on_table(&[WRITE]),
+        Write | WaitForPeer | Resend | TrackWrites => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
         Read => on_table(&[READ]),
         Scan | Aggregate | Count | DigestRanges | ReadBackupPage => watched(on_table(&[READ])),

@@ -14,6 +14,7 @@ pub mod partition;
 pub mod peer_wait;
 pub mod query;
 pub mod read;
+mod resend;
 pub mod scan;
 pub mod scan_message;
 mod scan_position;
@@ -104,6 +105,12 @@ crate::service!(
             let (metadata, message) = authorize(request).await?;
             let work = |call| async move { peer_wait::wait_for_peer(&self.context, &call, message).await };
             handle(&self.context, "Data.WaitForPeer", &metadata, DATA_TIMEOUT, work).await
+        }
+
+        async fn resend(&self, request: Request<v1::ResendRequest>) -> RpcResult<v1::ResendResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { resend::resend(&self.context, &call, message).await };
+            handle(&self.context, "Data.Resend", &metadata, DATA_TIMEOUT, work).await
         }
 
         async fn track_writes(&self, request: Request<v1::TrackWritesRequest>) -> RpcResult<v1::TrackWritesResponse> {

@@ -17,12 +17,14 @@ use crate::data::history::commit_interval;
 use crate::data::new_columns::Findings;
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::data::peer_wait::{PeerWait, confirm};
+use crate::data::resend::sign;
 use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::admission::Admission;
 use crate::rpc::call::{Call, record_leader_time};
 use crate::rpc::errors::{Failure, from_wire, row_failures};
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request, hint, tablet_split};
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message;
@@ -45,6 +47,8 @@ pub struct Plan {
     /// The tablet that the sender expected to hold the rows, if it no longer exists.
     outdated: Option<TabletId>,
     expanded_bytes: usize,
+    /// Set if the response has signed commits: the request's packed batch, which they need not repeat.
+    signed_request: Option<Bytes>,
     /// The caller of [`execute`] takes this, and waits once it has released what the write holds.
     pub peer_wait: Option<PeerWait>,
 }
@@ -139,13 +143,15 @@ async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Resu
             .tablets
             .keys()
             .filter_map(|tablet| table.view.tablets.get(tablet));
+        let signs = request.sign_commits && !table.schema.peers.is_empty();
         let peer_wait = PeerWait::prepare(
             table,
-            request.wait_for_peer_ms,
+            request.wait_for_peer_ms.or(signs.then_some(0)),
             written.map(|tablet| tablet.range.clone()),
         )?;
         Ok(Plan {
             peer_wait,
+            signed_request: signs.then(|| request.packed.clone()),
             expanded_bytes,
             table: table.clone(),
             partitioned,
@@ -183,6 +189,7 @@ pub async fn execute(
         partitioned,
         options,
         outdated,
+        signed_request,
         ..
     } = plan;
     // This node may lead only some of the children, and cannot forward the rest.
@@ -191,6 +198,7 @@ pub async fn execute(
     }
     let (turn, mut slots) = order.unzip();
     let committed = Mutex::new(None);
+    let commits = Mutex::new(Vec::new());
     let parts = partitioned.tablets.iter().map(|(tablet, sub_batches)| {
         let slot = slots
             .as_mut()
@@ -209,6 +217,7 @@ pub async fn execute(
             },
             turn,
             committed: &committed,
+            commits: signed_request.is_some().then_some(&commits),
         };
         tablet_write.write(sub_batches, slot)
     });
@@ -223,6 +232,12 @@ pub async fn execute(
     }
     let mut response = merge(&partitioned, parts)?;
     response.committed = committed.into_inner();
+    response.commits = commits.into_inner();
+    if let [commit] = &mut response.commits[..]
+        && signed_request.as_ref() == Some(&commit.packed)
+    {
+        commit.packed = Bytes::new();
+    }
     // A redirect to a tablet that the client does not know makes it refresh its routing.
     if outdated.is_some() && response.redirect.is_none() {
         let child = partitioned.tablets.keys().find_map(|tablet| hint(context, *tablet));
@@ -253,6 +268,8 @@ struct TabletWrite<'a> {
     turn: Option<&'a Turn>,
     /// See [`v1::WriteResponse::committed`]. All tablets of the request share it.
     committed: &'a Mutex<Option<v1::TimestampRange>>,
+    /// Likewise [`v1::WriteResponse::commits`], if they are wanted.
+    commits: Option<&'a Mutex<Vec<v1::SignedCommit>>>,
 }
 
 /// The failed rows of a sub-batch by their index in it, and the node that served it if it was forwarded.
@@ -318,6 +335,7 @@ impl TabletWrite<'_> {
                 // The request has been admitted already.
                 expanded_bytes: 0,
                 peer_wait: None,
+                signed_request: self.commits.is_some().then(|| sub_batch.batch.bytes().clone()),
                 partitioned: partition_packed(sub_batch.batch.clone(), &table)?,
                 table,
                 options: self.options,
@@ -325,6 +343,7 @@ impl TabletWrite<'_> {
             };
             let response = execute(self.context, self.call, plan, None).await?;
             self.note_committed(response.committed);
+            self.note_commits(sub_batch, response.commits);
             Ok((failed_rows(response.failures), response.redirect))
         })
     }
@@ -334,6 +353,17 @@ impl TabletWrite<'_> {
         let mut committed = self.committed.lock();
         let all = committed.get_or_insert(interval);
         (all.start, all.end) = (all.start.min(interval.start), all.end.max(interval.end));
+    }
+
+    /// Takes over the commits of a request that had only `sent`.
+    fn note_commits(&self, sent: &SubBatch, commits: Vec<v1::SignedCommit>) {
+        let Some(all) = self.commits else { return };
+        for mut commit in commits {
+            if commit.packed.is_empty() {
+                commit.packed = sent.batch.bytes().clone();
+            }
+            all.lock().push(commit);
+        }
     }
 
     async fn write_sub_batch(
@@ -363,6 +393,9 @@ impl TabletWrite<'_> {
                     .first_commit_ts
                     .filter(|_| self.table.schema.history_ms.is_some());
                 self.note_committed(first.map(|first| commit_interval(first.hlc, sub_batch.batch.rows_len())));
+                if let Some(commits) = self.commits {
+                    commits.lock().extend(sign(self.table, &outcome));
+                }
                 let failures = outcome.failures.into_iter();
                 let rows = sub_batch.batch.rows_len().saturating_sub(failures.len()) as u64;
                 self.context
@@ -382,6 +415,7 @@ impl TabletWrite<'_> {
                 // This node has checked the client's request.
                 all_rows: true,
                 wait_for_peer_ms: None,
+                sign_commits: self.commits.is_some(),
                 epoch: self.options.epoch,
                 partial_retries: self.options.partial_retries,
                 commit_deadline_ms: self.options.commit_deadline_ms.unwrap_or(0),
@@ -398,6 +432,7 @@ impl TabletWrite<'_> {
                     .inspect_err(|status| record_leader_time(self.context, status))?
                     .into_inner();
                 self.note_committed(response.committed);
+                self.note_commits(sub_batch, response.commits);
                 Ok(failed_rows(response.failures))
             }
         };
@@ -465,6 +500,7 @@ fn merge(partitioned: &Partitioned, parts: Vec<TabletResult>) -> Result<v1::Writ
         redirect,
         peer: None,
         committed: None,
+        commits: Vec::new(),
     })
 }
 
@@ -519,103 +555,5 @@ fn listed(names: &[String]) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn part(tablet: u64, rows: &[u32], tablet_failure: bool) -> TabletResult {
-        failed_part(tablet, rows, tablet_failure, ErrorKind::NotLeader)
-    }
-
-    fn failed_part(tablet: u64, rows: &[u32], tablet_failure: bool, kind: ErrorKind) -> TabletResult {
-        let error = Error::new(kind, Reason::from_name(kind.name()), "m");
-        TabletResult {
-            tablet: TabletId(tablet),
-            failures: rows.iter().map(|row| (*row, error.clone())).collect(),
-            tablet_failure: tablet_failure.then(|| error.into()),
-            redirect: None,
-        }
-    }
-
-    /// Builds a partitioned request of `rows` rows from the request indexes of each tablet.
-    fn partitioned(rows: u32, tablets: &[(u64, &[u32])]) -> Partitioned {
-        let sub_batch = |rows: &[u32]| {
-            let mut builder = tidemark_base::BatchBuilder::new();
-            for _ in rows {
-                let all = tidemark_base::TimestampRange::ALL;
-                builder.push_range_delete(&tidemark_base::RowRange::all(), all).unwrap();
-            }
-            SubBatch {
-                batch: builder.finish().unwrap(),
-                indexes: Some(rows.to_vec()),
-            }
-        };
-        Partitioned {
-            tablets: tablets
-                .iter()
-                .map(|(tablet, rows)| (TabletId(*tablet), vec![sub_batch(rows)]))
-                .collect(),
-            failures: BTreeMap::new(),
-            rows,
-        }
-    }
-
-    #[test]
-    fn a_row_applied_on_only_some_tablets_is_partially_applied() {
-        use ErrorKind::{DeadlineExceeded, NotLeader, UnknownOutcome};
-        let (done, row) = (None, [0]);
-        for (kinds, kind, reason) in [
-            ([Some(NotLeader), Some(NotLeader)], NotLeader, Reason::NotLeader),
-            ([Some(NotLeader), done], UnknownOutcome, Reason::PartiallyApplied),
-            ([done, Some(NotLeader)], UnknownOutcome, Reason::PartiallyApplied),
-            ([done, Some(UnknownOutcome)], UnknownOutcome, Reason::PartiallyApplied),
-            (
-                [Some(NotLeader), Some(DeadlineExceeded)],
-                UnknownOutcome,
-                Reason::PartiallyApplied,
-            ),
-            (
-                [Some(UnknownOutcome), Some(DeadlineExceeded)],
-                UnknownOutcome,
-                Reason::UnknownOutcome,
-            ),
-        ] {
-            let parts = kinds.iter().zip([2, 3]).map(|(kind, tablet)| match kind {
-                Some(kind) => failed_part(tablet, &row, true, *kind),
-                None => part(tablet, &[], false),
-            });
-            let response = merge(&partitioned(1, &[(2, &row), (3, &row)]), parts.collect()).unwrap();
-            let error = from_wire(response.failures[0].error.as_ref().unwrap());
-            assert_eq!((error.kind(), error.reason()), (kind, reason), "{kinds:?}");
-            if kinds[1].is_none() {
-                assert_eq!(
-                    error.message(),
-                    "applied in tablet-3; not applied in tablet-2 (NOT_LEADER)"
-                );
-            }
-            assert_eq!(response.rows_written, 0);
-        }
-    }
-
-    #[test]
-    fn a_single_tablet_failure_fails_the_whole_request() {
-        let request = partitioned(2, &[(2, &[0, 1])]);
-        let failure = merge(&request, vec![part(2, &[0, 1], true)]).unwrap_err();
-        assert_eq!(failure.error.kind(), ErrorKind::NotLeader);
-    }
-
-    #[test]
-    fn one_failed_tablet_fails_its_rows_only_and_a_row_counts_once() {
-        let request = partitioned(5, &[(2, &[0, 3]), (3, &[1, 2, 3, 4])]);
-        let response = merge(&request, vec![part(2, &[0, 3], true), part(3, &[3], false)]).unwrap();
-        assert_eq!(response.rows_written, 3);
-        assert_eq!(response.failures.iter().map(|f| f.index).collect::<Vec<_>>(), [0, 3]);
-        let mut request = partitioned(2, &[(2, &[0])]);
-        request.failures.insert(1, Error::invalid(Reason::FamilyNotFound, "m"));
-        let response = merge(&request, vec![part(2, &[0], true)]).unwrap();
-        assert_eq!((response.rows_written, response.failures.len()), (0, 2));
-        assert_eq!(
-            response.failures[1].error.as_ref().unwrap().reason,
-            Reason::FamilyNotFound.name()
-        );
-    }
-}
+#[path = "write_tests.rs"]
+mod tests;

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! state key   := 'b' | order u64 be
-//! state value := 0x01 | id(16) | expiry_ms u64 | first key slice | last key slice | fingerprint
+//! state value := 0x01 | id(16) | expiry_ms u64 | first key slice | last key slice | fingerprint | [origin]
+//! origin      := first commit_ts(14) | xxh3 of the batch u64
 //! ```
 //! A request ID alone would not do, because regions split a table differently: a tablet may have received only some of
 //! the rows of a retry. Every request with an ID holds all outstanding rows of its batch between its smallest and its
@@ -14,11 +15,12 @@
 
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestId;
-use crate::command::codec::expect_end;
+use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::state_keys::PREFIX_BATCH_REQUEST_ID;
 use std::collections::{BTreeMap, VecDeque};
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{RowRange, RowRef, limits};
+use tidemark_base::{CommitTs, PackedBatch, RowRange, RowRef, limits};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// How long an interval is kept after its commit timestamp, in log time: four default retry deadlines.
 pub(crate) const RETENTION_MS: u64 = 120_000;
@@ -72,6 +74,30 @@ impl KeyInterval {
     }
 }
 
+/// The local write that has stored a whole batch. An identical retry learns its commit timestamps from this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    first: CommitTs,
+    batch_hash: u64,
+}
+
+impl Origin {
+    pub(crate) fn of(first: CommitTs, batch: &PackedBatch) -> Origin {
+        let batch_hash = xxh3_64(batch.bytes());
+        Origin { first, batch_hash }
+    }
+
+    fn get(r: &mut Reader<'_>) -> Result<Option<Origin>, Malformed> {
+        if r.remaining() == 0 {
+            return Ok(None);
+        }
+        Ok(Some(Origin {
+            first: get_commit_ts(r)?,
+            batch_hash: r.u64()?,
+        }))
+    }
+}
+
 /// The record that a tablet holds every row of a batch within an interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WrittenInterval {
@@ -80,6 +106,7 @@ pub(crate) struct WrittenInterval {
     pub(crate) expiry_ms: u64,
     pub(crate) keys: KeyInterval,
     pub(crate) fingerprint: Fingerprint,
+    pub(crate) origin: Option<Origin>,
 }
 
 impl WrittenInterval {
@@ -91,6 +118,10 @@ impl WrittenInterval {
         put_slice(&mut out, &self.keys.first);
         put_slice(&mut out, &self.keys.last);
         self.fingerprint.put(&mut out);
+        if let Some(origin) = self.origin {
+            put_commit_ts(&mut out, origin.first);
+            out.extend_from_slice(&origin.batch_hash.to_le_bytes());
+        }
         out
     }
 
@@ -107,6 +138,7 @@ impl WrittenInterval {
                 last: r.slice(limits::ROW_BYTES_MAX, "row key too long")?.into(),
             },
             fingerprint: Fingerprint::get(&mut r)?,
+            origin: Origin::get(&mut r)?,
         };
         expect_end(&r)?;
         Ok(written)
@@ -120,7 +152,7 @@ pub(crate) fn key(order: u64) -> Vec<u8> {
 /// The in-memory copy of a tablet's intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchRequestIds {
-    by_request_id: BTreeMap<(RequestId, u64), (KeyInterval, Fingerprint)>,
+    by_request_id: BTreeMap<(RequestId, u64), (KeyInterval, Fingerprint, Option<Origin>)>,
     /// Order, request ID and expiry, oldest first.
     queue: VecDeque<(u64, RequestId, u64)>,
     bytes: usize,
@@ -128,16 +160,28 @@ pub(crate) struct BatchRequestIds {
 
 impl BatchRequestIds {
     /// The intervals in which the tablet holds the rows of the request ID's batch.
-    pub(crate) fn intervals(&self, request_id: RequestId) -> impl Iterator<Item = &(KeyInterval, Fingerprint)> {
+    pub(crate) fn intervals(
+        &self,
+        request_id: RequestId,
+    ) -> impl Iterator<Item = &(KeyInterval, Fingerprint, Option<Origin>)> {
         let of_request_id = self.by_request_id.range((request_id, 0)..=(request_id, u64::MAX));
         of_request_id.map(|(_, written)| written)
+    }
+
+    /// The first commit timestamp of the earlier attempt that wrote exactly this batch here.
+    pub(crate) fn stored_at(&self, request_id: RequestId, batch: &PackedBatch) -> Option<CommitTs> {
+        let batch_hash = xxh3_64(batch.bytes());
+        let mut origins = self.intervals(request_id).filter_map(|(.., origin)| *origin);
+        origins
+            .find(|origin| origin.batch_hash == batch_hash)
+            .map(|origin| origin.first)
     }
 
     /// The order under which to store the interval. `None` if it adds nothing, or if its request ID has too many.
     pub(crate) fn order_for(&self, written: &WrittenInterval) -> Option<u64> {
         let mut known = self.intervals(written.request_id).enumerate();
         let needless =
-            known.any(|(at, (keys, _))| at + 1 >= INTERVALS_PER_REQUEST_ID_MAX || keys.includes(&written.keys));
+            known.any(|(at, (keys, ..))| at + 1 >= INTERVALS_PER_REQUEST_ID_MAX || keys.includes(&written.keys));
         (!needless).then(|| self.queue.back().map_or(1, |(order, ..)| order + 1))
     }
 
@@ -145,8 +189,10 @@ impl BatchRequestIds {
     pub(crate) fn insert(&mut self, order: u64, written: WrittenInterval) {
         self.bytes += written.keys.charge();
         self.queue.push_back((order, written.request_id, written.expiry_ms));
-        self.by_request_id
-            .insert((written.request_id, order), (written.keys, written.fingerprint));
+        self.by_request_id.insert(
+            (written.request_id, order),
+            (written.keys, written.fingerprint, written.origin),
+        );
     }
 
     /// Removes the oldest intervals while they are expired or exceed the memory limit, and returns their orders.
@@ -161,7 +207,7 @@ impl BatchRequestIds {
             self.bytes -= self
                 .by_request_id
                 .remove(&(request_id, order))
-                .map_or(0, |(keys, _)| keys.charge());
+                .map_or(0, |(keys, ..)| keys.charge());
             evicted.push(order);
         }
         evicted
@@ -181,6 +227,7 @@ mod tests {
                 last: last.into(),
             },
             fingerprint: Fingerprint::default(),
+            origin: None,
         }
     }
 

@@ -9,7 +9,7 @@
 //! large. Each commit includes the position of its last complete entry, so replay after a crash resumes at exactly the
 //! right place. Only [`ApplyContext::commit_retention`] commits a part of an entry.
 
-use crate::apply::batch_request_ids::{self, KeyInterval, WrittenInterval};
+use crate::apply::batch_request_ids::{self, KeyInterval, Origin, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
 use crate::apply::state::{TabletState, fault};
@@ -408,7 +408,13 @@ impl<'a> ApplyContext<'a> {
 
     /// Records that the tablet holds all rows of a request ID's batch between the smallest and the greatest key of
     /// `batch`, which was committed at `first`. A backlog from a peer is too old to be retried, and is not recorded.
-    pub(crate) fn store_batch_request_id(&mut self, request_id: RequestId, first: CommitTs, batch: &PackedBatch) {
+    pub(crate) fn store_batch_request_id(
+        &mut self,
+        request_id: RequestId,
+        first: CommitTs,
+        batch: &PackedBatch,
+        origin: Option<Origin>,
+    ) {
         let expiry_ms = first.ms().saturating_add(batch_request_ids::RETENTION_MS);
         if expiry_ms <= self.state.apply_state.hlc_max.ms() {
             return;
@@ -421,6 +427,7 @@ impl<'a> ApplyContext<'a> {
             expiry_ms,
             keys,
             fingerprint: Fingerprint::of(batch.rows()),
+            origin,
         };
         if let Some(order) = self.state.batch_request_ids.order_for(&written) {
             self.batch.put_state(&batch_request_ids::key(order), &written.encode());
@@ -453,7 +460,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes the entries of one normalised row (R5) with a single commit timestamp, skipping the families in
     /// `dropped` (sorted). The entries of a late row are also listed.
-    fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId], is_late: bool) {
+    pub(crate) fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId], is_late: bool) {
         match row {
             RowRef::Mutation { row, mutations } => {
                 self.state.note_cells(commit_ts);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! command := kind u8 | body
-//!            1 write · 2 conditional · 3 cold · 4 remote · 11 import · 20 load
+//!            1 write · 2 conditional · 3 cold · 4 remote · 11 import · 20 load · 21 resend
 //! ```
 //! A command that carries rows has a hand-written body, documented in its module in [`operation`], so that apply shares
 //! the memory of the log entry. All other commands are protobuf messages of kind 3: see [`cold`].
@@ -23,7 +23,7 @@ use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, load, pin,
-    record_backup, record_copy, remote, replay, retire, set_schema, write,
+    record_backup, record_copy, remote, replay, resend, retire, set_schema, write,
 };
 use crate::peer::late;
 use crate::retirement::Split;
@@ -48,6 +48,7 @@ pub(crate) enum Command {
     RecordCopy(record_copy::RecordCopy),
     RecordBackup(RecordBackup),
     Load(load::Load),
+    Resend(resend::Resend),
     Pin(pin::Pin),
     ClearSalvage(u64),
     ClearLate(u64),
@@ -66,6 +67,7 @@ impl Command {
             remote::KIND => Command::Remote(remote::decode(bytes, &mut r)?),
             import::KIND => Command::Import(import::decode(bytes, &mut r)?),
             load::KIND => Command::Load(load::decode(bytes, &mut r)?),
+            resend::KIND => Command::Resend(resend::decode(bytes, &mut r)?),
             cold::KIND => Command::from_cold(cold::decode(&mut r)?)?,
             _ => return Err(Malformed::NEWER),
         };
@@ -118,6 +120,7 @@ impl Command {
             Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
             Command::RecordBackup(backup) => record_backup::apply(backup, ctx),
             Command::Load(command) => load::apply(command, ctx),
+            Command::Resend(command) => resend::apply(command, ctx),
             Command::Pin(command) => pin::apply(command, ctx),
             Command::ClearSalvage(expected) => Ok(clear_salvage::apply(expected, ctx)),
             Command::ClearLate(expected) => Ok(clear_late::apply(expected, ctx)),
@@ -150,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_decoder_never_panics(kind in 0u8..21, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn the_decoder_never_panics(kind in 0u8..22, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut command = vec![kind];
             command.extend_from_slice(&bytes);
             let _ = Command::decode(&command.into());

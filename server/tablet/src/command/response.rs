@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! response := 0x00 | body | 0x01 | error
-//! write    := batches varint, n x (failures varint, n x (row varint, error))
+//! write    := batches varint, n x (failures varint, n x (row varint, error), stored_at commit_ts(14))
 //! matched  := u8
 //! cells    := varint n, n x (family u32, qualifier slice, timestamp i64, value slice)
 //! guarded  := nothing (changed) | 0x01 (applied without a mutation) | cells     mutate-if-unchanged
@@ -12,11 +12,11 @@
 //! `CommandError` and the bodies of cold commands are declared in proto/tidemark/storage/v1/commands.proto. Other
 //! operations have an empty body, or document theirs in their own module.
 
-use crate::command::codec::{expect_end, truncate};
+use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts, truncate};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result, limits};
+use tidemark_base::{CommitTs, Error, ErrorKind, FamilyId, Reason, Result, limits};
 use tidemark_records::{CommandError, NumberResponse};
 
 /// A cell that a conditional write has written.
@@ -45,6 +45,14 @@ pub enum Unchanged {
 
 /// The rejected rows of one batch: row index and error.
 pub(crate) type Failures = Vec<(u32, Error)>;
+
+/// What apply has done with one batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BatchOutcome {
+    pub(crate) failures: Failures,
+    /// Set if the rows have consecutive commit timestamps from this one on. `None` is encoded as the minimum.
+    pub(crate) stored_at: Option<CommitTs>,
+}
 
 pub(crate) fn ok(body: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(body.len() + 1);
@@ -85,20 +93,21 @@ pub(crate) fn decode_number(body: &[u8]) -> Result<u64> {
     Ok(response.value)
 }
 
-pub(crate) fn encode_write(batches: &[Failures]) -> Vec<u8> {
+pub(crate) fn encode_write(batches: &[BatchOutcome]) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, batches.len() as u64);
-    for failures in batches {
+    for BatchOutcome { failures, stored_at } in batches {
         put_varint(&mut out, failures.len() as u64);
         for (row, error) in failures {
             put_varint(&mut out, u64::from(*row));
             put_error(&mut out, error);
         }
+        put_commit_ts(&mut out, stored_at.unwrap_or(CommitTs::MIN));
     }
     out
 }
 
-pub(crate) fn decode_write(body: &[u8]) -> std::result::Result<Vec<Failures>, Malformed> {
+pub(crate) fn decode_write(body: &[u8]) -> std::result::Result<Vec<BatchOutcome>, Malformed> {
     let mut r = Reader::new(body);
     let mut batches = Vec::new();
     for _ in 0..r.length(body.len(), "too many batches")? {
@@ -107,7 +116,8 @@ pub(crate) fn decode_write(body: &[u8]) -> std::result::Result<Vec<Failures>, Ma
             let row = r.length(limits::BATCH_ROWS_MAX, "row index too large")?;
             failures.push((row as u32, get_error(&mut r)?));
         }
-        batches.push(failures);
+        let stored_at = Some(get_commit_ts(&mut r)?).filter(|first| *first != CommitTs::MIN);
+        batches.push(BatchOutcome { failures, stored_at });
     }
     expect_end(&r)?;
     Ok(batches)
@@ -182,8 +192,14 @@ mod tests {
     #[test]
     fn responses_round_trip() {
         let failures = vec![
-            vec![],
-            vec![(3, Error::invalid(Reason::FamilyNotFound, "no such family"))],
+            BatchOutcome {
+                failures: vec![],
+                stored_at: Some(CommitTs::MAX),
+            },
+            BatchOutcome {
+                failures: vec![(3, Error::invalid(Reason::FamilyNotFound, "no such family"))],
+                stored_at: None,
+            },
         ];
         let response = ok(&encode_write(&failures));
         assert_eq!(decode_write(&body(&response).unwrap()).unwrap(), failures);

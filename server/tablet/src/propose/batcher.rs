@@ -3,11 +3,9 @@
 //! Writes are held while the tablet's previous write entry is in flight, and then until the node grants a slot
 //! ([`Group::request_batch_slot`]). On a quiet node neither takes any time. Writes that fill an entry wait for nothing.
 
-use crate::command::response::Failures;
-use crate::propose::proposal::{QueuedWrite, Responder};
+use crate::propose::proposal::{AppliedBatch, QueuedWrite, Responder};
 use std::pin::Pin;
 use std::time::Duration;
-use tidemark_base::CommitTs;
 use tidemark_consensus::{BatchSlot, Group};
 use tidemark_runtime::Permit;
 use tokio::sync::oneshot;
@@ -19,7 +17,7 @@ const FULL_BYTES: usize = 64 << 10;
 const HOLD_MAX: Duration = Duration::from_millis(150);
 
 /// A write that waits for its entry, with its result channel and its queue permit.
-pub(super) type HeldWrite = (QueuedWrite, Responder<(CommitTs, Failures)>, Permit);
+pub(super) type HeldWrite = (QueuedWrite, Responder<AppliedBatch>, Permit);
 
 /// The held writes of one tablet. Their permits bound them.
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! Proposals: the requests that the tablet handle queues for the proposer, with the channels for their results.
 
 use crate::apply::idempotency::RequestId;
-use crate::command::response::Failures;
+use crate::command::response::BatchOutcome;
 use crate::conditional::Attempt;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
@@ -27,6 +27,16 @@ pub(crate) struct QueuedWrite {
     pub(crate) commit_deadline_ms: Option<u64>,
 }
 
+/// The result of a [`QueuedWrite`].
+#[derive(Default)]
+pub(crate) struct AppliedBatch {
+    /// The commit timestamp that this attempt gave its first row.
+    pub(crate) first: CommitTs,
+    /// The rows with their final timestamps. `None` if a derived write had none.
+    pub(crate) batch: Option<PackedBatch>,
+    pub(crate) outcome: BatchOutcome,
+}
+
 /// A conditional write that waits for its round.
 #[derive(Clone)]
 pub(crate) struct QueuedConditional {
@@ -48,13 +58,13 @@ pub(crate) type Derive = Box<dyn FnOnce() -> Result<Option<PackedBatch>> + Send>
 
 /// An operation for the proposer, with the channel for its result.
 pub(crate) enum Proposal {
-    /// The result is the first row's commit timestamp and the rows that apply rejected.
-    Write(QueuedWrite, Responder<(CommitTs, Failures)>),
+    /// A client's batch.
+    Write(QueuedWrite, Responder<AppliedBatch>),
     /// The result is the body of the response, or `None` if the write must be evaluated again.
     Conditional(Box<QueuedConditional>, Responder<Option<Bytes>>),
     /// A write that is computed from the tablet's latest state; see [`Derive`].
-    Derived(Derive, Responder<(CommitTs, Failures)>),
-    /// An encoded remote batch.
+    Derived(Derive, Responder<AppliedBatch>),
+    /// An encoded command with a peer's rows.
     Remote(Bytes, Foreign, Responder<Bytes>),
     /// A schema from the catalog.
     SetSchema(Arc<TableSchema>, Responder<Bytes>),

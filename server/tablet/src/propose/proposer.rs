@@ -26,12 +26,12 @@ use crate::command::cold;
 use crate::command::expansion;
 use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
-use crate::command::operation::{closed_timestamp, remote, set_schema, write};
-use crate::command::response::{self, Failures};
+use crate::command::operation::{closed_timestamp, set_schema, write};
+use crate::command::response;
 use crate::propose::batcher::Batcher;
 use crate::propose::close_schedule::{CloseInputs, CloseSchedule};
 use crate::propose::deadline::commit_ts_by;
-use crate::propose::proposal::{Proposal, QueuedWrite, Request, Responder, reject, reply};
+use crate::propose::proposal::{AppliedBatch, Proposal, QueuedWrite, Request, Responder, reject, reply};
 use crate::propose::timestamps::TimestampAllocator;
 use crate::shared::Shared;
 use crate::{clock_lead, error, mutants};
@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
-use tidemark_base::{CommitTs, Error, Hlc, Result, TableSchema};
+use tidemark_base::{Error, Hlc, Result, TableSchema};
 use tidemark_consensus::{BatchSlot, Group, LeaderStatus, LogStore, Pending, ProposeError, Role};
 use tidemark_records::cold_command::Operation;
 use tidemark_runtime::{ByteBudget, CancellationToken, Permit, TimeKind, mutant};
@@ -295,12 +295,11 @@ impl Proposer {
                 Ok(None) => reply(responder, Ok(Default::default())),
                 Err(error) => reply(responder, Err(error)),
             },
-            Proposal::Remote(batch, foreign, responder) => {
+            Proposal::Remote(command, foreign, responder) => {
                 let greatest_hlc = mutant!(HlcNotMerged => Hlc::MIN, else foreign.greatest_hlc);
                 if let Err(error) = self.timestamps.observe_remote(greatest_hlc) {
                     return reply(responder, Err(error));
                 }
-                let command = remote::encode(self.shared.settings.quarantine_bytes_max, &batch);
                 let submission = Submission::untimed(command, foreign.expanded_bytes);
                 self.submit_and_reply(term, submission, responder, Some(permit)).await;
             }
@@ -380,7 +379,7 @@ impl Proposer {
                         let full = (std::mem::take(&mut batches), std::mem::take(&mut responders));
                         self.submit_writes(term, full.0, full.1).await;
                     }
-                    responders.push((assigned.first, responder, permit));
+                    responders.push((assigned.clone(), responder, permit));
                     batches.push(assigned);
                 }
                 Err(error) => reply(responder, Err(error)),
@@ -511,15 +510,20 @@ async fn outcome(shared: &Shared, log: &dyn LogStore, pending: Pending) -> Resul
     }
 }
 
-/// A proposed write: its first commit timestamp, its result channel and its queue permit.
-type ProposedWrite = (CommitTs, Responder<(CommitTs, Failures)>, Permit);
+/// A proposed write: its batch, its result channel and its queue permit.
+type ProposedWrite = (ClientBatch, Responder<AppliedBatch>, Permit);
 
 fn reply_to_writes(responders: Vec<ProposedWrite>, outcome: Result<Bytes>) {
     let decoded = outcome.and_then(|body| response::decode_write(&body).map_err(response::decode_error));
     match decoded {
-        Ok(failures) if failures.len() == responders.len() => {
-            for ((first, responder, _permit), failures) in responders.into_iter().zip(failures) {
-                reply(responder, Ok((first, failures)));
+        Ok(outcomes) if outcomes.len() == responders.len() => {
+            for ((proposed, responder, _permit), outcome) in responders.into_iter().zip(outcomes) {
+                let applied = AppliedBatch {
+                    first: proposed.first,
+                    batch: Some(proposed.batch),
+                    outcome,
+                };
+                reply(responder, Ok(applied));
             }
         }
         Ok(_) => responders.into_iter().for_each(|(_, responder, _)| {

@@ -149,7 +149,7 @@ impl Received {
 pub(crate) struct PeerHistory {
     pub(crate) common: Agreement,
     pub(crate) received: Received,
-    /// The greatest hlc of its cells in the copies so far.
+    /// The greatest hlc of its cells that copies and clients have brought so far.
     pub(crate) copied_hlc: Hlc,
     /// The first feed record that is meant for the peer. The copy covers earlier ones.
     pub(crate) feed_start: u64,

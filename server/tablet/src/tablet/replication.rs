@@ -3,7 +3,7 @@
 
 use super::Tablet;
 use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
-use crate::command::operation::discard;
+use crate::command::operation::{discard, remote, resend};
 use crate::command::response;
 use crate::error;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{Error, Hlc, Reason, RegionId, Result};
+use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Reason, RegionId, Result};
 use tokio::sync::{oneshot, watch};
 
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -66,6 +66,7 @@ impl Tablet {
             greatest_hlc: batch.greatest_hlc(),
             expanded_bytes: self.expanded_bytes(rows, batch.entries.iter().map(|(_, entry_batch)| entry_batch))?,
         };
+        let command = remote::encode(shared.settings.quarantine_bytes_max, &command);
         let body = self
             .propose_and_wait(command.len(), |responder| Proposal::Remote(command, foreign, responder))
             .await?;
@@ -75,6 +76,23 @@ impl Tablet {
             shared.counters.remote_duplicates.inc();
         }
         Ok(body)
+    }
+
+    /// Stores this tablet's part of a batch that a peer has committed at `first`, and that a client has brought. The
+    /// caller has checked its signature for `link`. Leader only. Calls may be repeated and reordered (INV-124).
+    pub async fn apply_resent(&self, link: u64, first: CommitTs, batch: &PackedBatch) -> Result<()> {
+        let Some(part) = resend::Resend::part(link, first, batch, &self.descriptor().range) else {
+            return Ok(());
+        };
+        self.inner.shared.check_settled(first)?;
+        let foreign = Foreign {
+            greatest_hlc: first.hlc + (batch.rows_len() as u64 - 1),
+            expanded_bytes: part.batch.expanded_bytes(),
+        };
+        let command = resend::encode(&part);
+        self.propose_and_wait(command.len(), |responder| Proposal::Remote(command, foreign, responder))
+            .await
+            .map(drop)
     }
 
     /// Records that `peer` has every feed record up to `seq` over `link`, of which `quarantine` describes the

@@ -79,7 +79,7 @@ impl Tablet {
         });
         let (responder, outcome) = oneshot::channel();
         self.enqueue(bytes, Proposal::Derived(derive, responder))?;
-        if let Some((_, error)) = self.wait(outcome).await?.1.into_iter().next() {
+        if let Some((_, error)) = self.wait(outcome).await?.outcome.failures.into_iter().next() {
             return Err(error);
         }
         reported

@@ -42,6 +42,11 @@ pub struct WriteOutcome {
     pub rows_written: u32,
     /// The commit timestamp of the first proposed row; `None` if no row passed validation.
     pub first_commit_ts: Option<CommitTs>,
+    /// The written rows, normalised and with their final timestamps.
+    pub stored: Option<PackedBatch>,
+    /// Row `i` of `stored` has this commit timestamp plus `i`. For a retry, it is that of the attempt that wrote them.
+    /// `None` if no single local attempt has.
+    pub stored_at: Option<CommitTs>,
 }
 
 /// A conditional write of one row.
@@ -126,6 +131,8 @@ impl Tablet {
                 failures,
                 rows_written: 0,
                 first_commit_ts: None,
+                stored: None,
+                stored_at: None,
             });
         };
         shared.sampler.lock().offer(&batch);
@@ -138,7 +145,13 @@ impl Tablet {
             commit_deadline_ms: options.commit_deadline_ms,
         };
         self.enqueue(write.batch.bytes().len(), Proposal::Write(write, responder))?;
-        let (first, rejected) = self.wait(outcome).await?;
+        let applied = self.wait(outcome).await?;
+        let rejected = applied.outcome.failures;
+        let mut stored = applied.batch;
+        if !rejected.is_empty() {
+            let is_written = |index: usize| rejected.binary_search_by_key(&(index as u32), |(row, _)| *row).is_err();
+            stored = stored.and_then(|batch| batch.subset(is_written));
+        }
         let original = |row: u32| kept.as_ref().map_or(row, |kept| kept[row as usize]);
         failures.extend(rejected.into_iter().map(|(row, error)| (original(row), error)));
         failures.sort_by_key(|(row, _)| *row);
@@ -147,7 +160,9 @@ impl Tablet {
         Ok(WriteOutcome {
             failures,
             rows_written,
-            first_commit_ts: Some(first),
+            first_commit_ts: Some(applied.first),
+            stored,
+            stored_at: applied.outcome.stored_at,
         })
     }
 

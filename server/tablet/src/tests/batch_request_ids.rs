@@ -31,7 +31,7 @@ fn attempt_with(replica: &mut Replica, step: u64, n: u8, partial: bool, batch: P
         batch,
     };
     let body = replica.apply(write::encode_batches(&[batch])).unwrap();
-    response::decode_write(&body).unwrap().remove(0)
+    response::decode_write(&body).unwrap().remove(0).failures
 }
 
 fn receive(replica: &mut Replica, seq: u64, n: u8, batch: PackedBatch) {
@@ -193,8 +193,11 @@ fn a_different_batch_under_a_known_request_id_is_rejected() {
     };
     let body = replica.apply(write::encode_batches(&[retry])).unwrap();
     assert_eq!(
-        (response::decode_write(&body).unwrap(), values(&replica)),
-        (vec![vec![]], "1".into())
+        (
+            response::decode_write(&body).unwrap().remove(0).failures,
+            values(&replica)
+        ),
+        (vec![], "1".into())
     );
 }
 
@@ -215,7 +218,7 @@ fn a_retried_delete_through_the_servers_time_is_recognized() {
             batch: normalize(&delete, NOW + step as i64 * 1_000).unwrap(),
         };
         let body = replica.apply(write::encode_batches(&[batch])).unwrap();
-        assert_eq!(response::decode_write(&body).unwrap().remove(0), []);
+        assert_eq!(response::decode_write(&body).unwrap().remove(0).failures, []);
         assert_eq!(values(&replica), if step == 1 { "" } else { "1" });
         replica.write(step + 1, rows("a", "1"));
     }

@@ -390,7 +390,7 @@ fn a_child_recognizes_its_part_of_a_retried_batch() {
             batch,
         };
         let body = replica.apply(write::encode_batches(&[batch])).unwrap();
-        response::decode_write(&body).unwrap().remove(0)
+        response::decode_write(&body).unwrap().remove(0).failures
     };
     let mut parent = Replica::with(&[], &["f"]);
     assert!(send(&mut parent, 1, puts(&[("a", "f", "old"), ("x", "f", "old")])).is_empty());

@@ -42,7 +42,7 @@ fn write_batch(replica: &mut Replica, step: u64, rows: &[(&str, &str, &str)]) ->
         batch: puts(rows),
     };
     let body = replica.apply(write::encode_batches(&[batch])).unwrap();
-    response::decode_write(&body).unwrap().remove(0)
+    response::decode_write(&body).unwrap().remove(0).failures
 }
 
 /// Three local rows and two of a peer, on both sides of `m`, where it is retired by its fifth entry.

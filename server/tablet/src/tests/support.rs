@@ -240,7 +240,7 @@ impl Replica {
 
     pub fn write(&mut self, step: u64, batch: PackedBatch) -> Failures {
         let body = self.apply(write::encode(&[(commit_ts(step), batch)])).unwrap();
-        response::decode_write(&body).unwrap().remove(0)
+        response::decode_write(&body).unwrap().remove(0).failures
     }
 
     /// Applies a schema at the next commit timestamp.

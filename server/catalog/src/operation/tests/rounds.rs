@@ -26,6 +26,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
     let peers = peers.iter().map(|(name, region)| member(name, *region, name));
     RoundPlan {
         history: "h".into(),
+        signing_key: None,
         resync: false,
         request: None,
         ownership: None,

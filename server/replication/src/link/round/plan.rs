@@ -278,6 +278,7 @@ impl Survey {
         };
         RoundPlan {
             history: self.history().to_owned(),
+            signing_key: None,
             resync: self.resync,
             request: None,
             ownership: None,

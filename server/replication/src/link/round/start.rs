@@ -10,7 +10,9 @@ use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
 use tidemark_base::ClusterVersion;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
-use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies, TableRecord};
+use tidemark_catalog::{
+    CatalogView, Command, MergeMode, PeerRecord, RoundPlan, SigningKey, Stamp, TableFamilies, TableRecord,
+};
 use tidemark_proto::replication::StatusRequest;
 
 /// A round that has been planned. Nothing has changed yet.
@@ -147,17 +149,21 @@ impl LinkAdmin {
             mode: MergeMode::Newest,
         };
         self.catalog.execute(merge).await?;
+        let with_key = |signing_key| RoundPlan {
+            signing_key,
+            ..proposal.plan.clone()
+        };
         let join = Command::JoinRound {
             table: table.clone(),
             round,
-            plan: Box::new(proposal.plan.clone()),
+            plan: Box::new(with_key(Some(SigningKey::random()))),
             create: None,
         };
         self.catalog.execute(join).await?;
         let view = self.catalog.view();
         // Concurrent commands in one region choose the same ID, and only the first has an effect.
         let joined = view.table_or_error(table)?.sync.as_ref();
-        if joined.is_some_and(|joined| joined.id == round && joined.plan != proposal.plan) {
+        if joined.is_some_and(|joined| joined.id == round && joined.plan != with_key(joined.plan.signing_key.clone())) {
             let message = "another command has started a sync round of the table at the same time";
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message);
             return Err(error.action("run the command again"));

@@ -49,7 +49,7 @@ const PEERS: &[Role] = &[GrantedPeer, OtherTablePeer, Impostor];
 const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     (
         "Data",
-        "Write WriteStream WaitForPeer TrackWrites",
+        "Write WriteStream WaitForPeer Resend TrackWrites",
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),

@@ -246,6 +246,7 @@ async fn no_call_or_copy_reaches_another_table() {
     };
     let plan = tidemark_catalog::RoundPlan {
         history: "h".into(),
+        signing_key: None,
         resync: true,
         request: None,
         ownership: None,

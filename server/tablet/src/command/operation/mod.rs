@@ -19,6 +19,7 @@ pub(crate) mod record_backup;
 pub(crate) mod record_copy;
 pub(crate) mod remote;
 pub(crate) mod replay;
+pub(crate) mod resend;
 pub(crate) mod retire;
 pub(crate) mod set_schema;
 pub(crate) mod write;

@@ -18,7 +18,7 @@ use crate::peer::write_request_id::WriteRequestId;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{Error, Hlc, Reason, TableSchema};
+use tidemark_base::{Error, Hlc, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
@@ -56,7 +56,10 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         quarantine_bytes_max,
         batch,
     } = command;
-    let schema = match ctx.schema().and_then(|s| linked(&s, &batch).map(|()| s)) {
+    let schema = match ctx
+        .schema()
+        .and_then(|s| linked(&s, batch.stream.region, batch.link).map(|()| s))
+    {
         Ok(schema) => schema,
         Err(error) => {
             mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
@@ -128,17 +131,13 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
 
 /// Accepts rows only from a current peer, because the GC safe point depends on knowing every source of writes (R12).
 /// INV-42: the link must be the current one too. A batch accepted under an earlier link may belong to a dropped table.
-fn linked(schema: &TableSchema, batch: &RemoteBatch) -> Result<(), Error> {
-    let stream = batch.stream;
-    if schema.link(stream.region) == Some(batch.link) {
+pub(super) fn linked(schema: &TableSchema, peer: RegionId, link: u64) -> Result<(), Error> {
+    if schema.link(peer) == Some(link) {
         return Ok(());
     }
     Err(Error::unavailable(
         Reason::TabletBehind,
-        format!(
-            "the table is not replicated with {} over this link, or this tablet has not applied the link yet",
-            stream.region
-        ),
+        format!("the table is not replicated with {peer} over this link, or this tablet has not applied the link yet"),
         Duration::from_millis(100),
     ))
 }
@@ -222,7 +221,7 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
     match part.request_id {
         // INV-23: a quarantined row is not visible, so a retry must write it.
         Some(WriteRequestId::Batch(request_id)) if rows == part.batch.rows_len() as u64 => {
-            ctx.store_batch_request_id(request_id, part.first, &part.batch);
+            ctx.store_batch_request_id(request_id, part.first, &part.batch, None);
         }
         // INV-78: also for a quarantined row. Writing a put twice is harmless, but an increment would count twice.
         Some(WriteRequestId::Conditional(request_id)) => {

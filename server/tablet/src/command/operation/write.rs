@@ -10,12 +10,12 @@
 //! If the tablet holds different rows under the request ID, the whole batch fails. If the tablet is fenced, the whole
 //! command fails (`fence.rs`).
 
-use crate::apply::batch_request_ids::KeyInterval;
+use crate::apply::batch_request_ids::{KeyInterval, Origin};
 use crate::apply::context::ApplyContext;
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestId;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
-use crate::command::response::{self, Failures};
+use crate::command::response::{self, BatchOutcome, Failures};
 use crate::error::{family_not_found, request_id_reused};
 use crate::peer::feed::at_offset;
 use crate::peer::quarantine::family_not_live;
@@ -133,9 +133,12 @@ fn reject(command: &Write, error: &Error, ctx: &mut ApplyContext<'_>) -> Result<
     Ok(response::failed(error))
 }
 
-fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Result<Failures, StateMachineFault> {
+fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Result<BatchOutcome, StateMachineFault> {
     let (first, request_id, batch) = (client.first, client.request_id, &client.batch);
-    let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
+    let all = |error: Error| BatchOutcome {
+        failures: (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect(),
+        stored_at: None,
+    };
     let schema = match ctx.schema() {
         Ok(schema) => schema,
         Err(error) => return Ok(all(error)),
@@ -157,11 +160,14 @@ fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Result<Failu
     }
     // INV-23: the interval would cover the rejected rows, and their retry would be acknowledged without effect.
     let request_id = request_id.filter(|_| failures.is_empty());
+    let mut stored_at = omitted.is_empty().then_some(first);
     if let Some(request_id) = request_id {
-        ctx.store_batch_request_id(request_id, first, batch);
+        let origin = stored_at.map(|first| Origin::of(first, batch));
+        stored_at = stored_at.or_else(|| ctx.state.batch_request_ids.stored_at(request_id, batch));
+        ctx.store_batch_request_id(request_id, first, batch, origin);
     }
     feed(ctx, first, request_id, batch, &omitted);
-    Ok(failures)
+    Ok(BatchOutcome { failures, stored_at })
 }
 
 /// True if the batch has rows in an interval of its request ID that differ from those that the tablet holds there.
@@ -170,7 +176,7 @@ fn is_request_id_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
         .request_id
         .into_iter()
         .flat_map(|request_id| ctx.state.batch_request_ids.intervals(request_id));
-    known.any(|(keys, written)| {
+    known.any(|(keys, written, _)| {
         let sent = Fingerprint::of(client.batch.rows().filter(|row| keys.contains(row)));
         // An interval that was inherited in a split also counts the sibling's rows.
         let partial = client.partial || !keys.lies_in(&ctx.state.range);
@@ -185,7 +191,7 @@ fn repeated_rows(ctx: &ApplyContext<'_>, request_id: RequestId, batch: &PackedBa
         .state
         .batch_request_ids
         .intervals(request_id)
-        .map(|(keys, _)| keys)
+        .map(|(keys, ..)| keys)
         .collect();
     if written.is_empty() {
         return Vec::new();

@@ -1,0 +1,26 @@
+//! The secret with which the two regions of a link sign the commits that clients may resend (ADR 81).
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A key for HMAC. Only the catalogs of a table's regions have it, and it is never shown.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SigningKey(String);
+
+impl SigningKey {
+    /// A new key of 256 bits.
+    pub fn random() -> SigningKey {
+        SigningKey(hex::encode(tidemark_runtime::random_secret()))
+    }
+
+    /// The key material.
+    pub fn as_bytes(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+}
+
+impl fmt::Debug for SigningKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SigningKey(..)")
+    }
+}

@@ -1,0 +1,95 @@
+//! INV-124: a resent row has exactly the effect of the peer's feed record.
+
+use super::remote_support::*;
+use super::support::*;
+use crate::command::operation::resend::{self, Resend};
+use crate::command::operation::write::{self, ClientBatch};
+use crate::command::response;
+use tidemark_base::{BatchBuilder, PackedBatch, Reason, Result, RowRange, TimestampRange};
+use tidemark_engine::Engine;
+
+fn original() -> PackedBatch {
+    puts(&[("a", "f", "1"), ("b", "f", "1"), ("c", "f", "1"), ("d", "f", "1")])
+}
+
+fn resend(replica: &mut Replica, link: u64, batch: &PackedBatch) -> Result<()> {
+    let part = Resend::part(link, remote_ts(1), batch, &replica.state.range).unwrap();
+    replica.apply(resend::encode(&part)).map(drop)
+}
+
+#[test]
+fn a_resent_row_undoes_nothing_and_counts_once() {
+    let [resent, control] = [true, false].map(|resends| {
+        let mut replica = Replica::with(&[REMOTE], &["f"]);
+        let mut delete = BatchBuilder::new();
+        delete
+            .push_range_delete(&RowRange::prefix(b"c"), TimestampRange::ALL)
+            .unwrap();
+        replica.write(10, delete.finish().unwrap());
+        replica.write(11, puts(&[("d", "f", "3")]));
+        if resends {
+            resend(&mut replica, 0, &original()).unwrap();
+            resend(&mut replica, 0, &original()).unwrap();
+            let values = ["a", "b", "c", "d"].map(|row| replica.value(row, "f").unwrap_or_default());
+            assert_eq!(values, ["1", "1", "", "3"], "INV-124");
+        }
+        deliver_batch(&mut replica, &message(1, original())).unwrap();
+        deliver_batch(&mut replica, &message(2, puts(&[("b", "f", "2")]))).unwrap();
+        replica
+    });
+    assert_eq!(resent.content().row_entries, control.content().row_entries);
+    assert_eq!(resent.content().feed, control.content().feed);
+    assert_eq!(resent.state.rows_reported(), control.state.rows_reported());
+}
+
+#[test]
+fn each_tablet_keeps_the_commit_timestamps_of_its_own_rows() {
+    let [mut resent, mut shipped] = [(); 2].map(|()| {
+        let mut replica = Replica::of(RowRange::prefix(b"c"));
+        replica.set_schema(schema(1, &[REMOTE], &["f"]));
+        replica
+    });
+    resend(&mut resent, 0, &original()).unwrap();
+    deliver_batch(&mut shipped, &message(1, original())).unwrap();
+    assert_eq!(resent.view().len(), 1);
+    assert_eq!(resent.content().row_entries, shipped.content().row_entries);
+}
+
+#[test]
+fn a_row_below_the_watermark_is_not_stored_again() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    // As if the rows had been deleted, and purged with their tombstone.
+    deliver_batch(&mut replica, &message(1, puts(&[("z", "f", "1")]))).unwrap();
+    resend(&mut replica, 0, &original()).unwrap();
+    assert_eq!(replica.value("b", "f"), None);
+}
+
+#[test]
+fn rows_of_another_link_or_an_unknown_family_are_refused() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    resend(&mut replica, 7, &original()).unwrap_err();
+    let unknown = resend(&mut replica, 0, &puts(&[("a", "f", "1"), ("b", "g", "1")]));
+    assert_eq!(unknown.unwrap_err().reason(), Reason::FamilyNotFound);
+    assert_eq!(replica.view(), []);
+}
+
+#[test]
+fn only_an_identical_retry_learns_the_first_commit_timestamps() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    let mut attempt = |step, batch| {
+        let batch = ClientBatch {
+            first: commit_ts(step),
+            request_id: Some(request_id(1)),
+            server_timestamps: false,
+            partial: true,
+            batch,
+        };
+        let body = replica.apply(write::encode_batches(&[batch])).unwrap();
+        replica.engine.flush().unwrap();
+        replica.crash();
+        response::decode_write(&body).unwrap()[0].stored_at
+    };
+    assert_eq!(attempt(1, original()), Some(commit_ts(1)));
+    assert_eq!(attempt(2, original()), Some(commit_ts(1)));
+    assert_eq!(attempt(3, puts(&[("c", "f", "1")])), None);
+}
