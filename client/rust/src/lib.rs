@@ -25,15 +25,17 @@
 //!
 //! | Task | Start with |
 //! |---|---|
-//! | Connect; configure timeouts, retries and failover | [`Client`], [`ClientOptions`] |
+//! | Connect; configure timeouts, retries and failover | [`Client`], [`ConnectionString`], [`ClientOptions`] |
+//! | Write and read structs | [`ReadingFormat`] |
 //! | Read and write single rows | [`Table`], [`RowMutation`], [`Row`] |
 //! | Ingest at high throughput | [`Writer`] and `examples/ingest.rs` |
 //! | Scan and aggregate | [`ScanRequest`], [`Filter`], [`AggregateRequest`] and `examples/scan.rs` |
 //! | Manage tables and replication | `Admin`, with the feature `admin` |
 //! | Return tables to their region after a failover | `failback`, with the feature `admin` |
-//! | Handle errors | [`ClientError`] |
+//! | Handle errors | [`ClientError`], [`FailedWrites`] |
+//! | Test a service | `testing`, with the feature of that name |
 //!
-//! The README has a short guide, and lists the features `tls`, `admin`, `serde`, `backup` and `dialer`.
+//! The README has a short guide, and lists the features, spans and metrics.
 //!
 //! # Status reports
 //!
@@ -82,9 +84,9 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `client`, `options`, `secret`, `error` | The entry point, its configuration and its errors |
-//! | `model` | Mutations, rows and filters |
+//! | `model`, `readings` | Mutations, rows and filters; their mapping to structs |
 //! | `table` | Single-row operations, scans, aggregates, counts and digests |
-//! | `writer` | Write batching with bounded memory and per-row ordering |
+//! | `writer` | Write batching with bounded memory and per-row ordering; resending after the loss of a region |
 //! | `admin` | Table, replication and cluster administration |
 //! | `rpc` | Retry loop, routing cache, connection pool, credentials and the cluster check |
 //! | `failover` | Region selection, health probes, failback, table owners and weights |
@@ -95,13 +97,17 @@
 #[cfg(feature = "admin")]
 mod admin;
 mod client;
+mod connection_string;
 mod error;
 mod failover;
 mod model;
 mod options;
+mod readings;
 mod rpc;
 mod secret;
 mod table;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod writer;
 
 #[cfg(feature = "admin")]
@@ -124,13 +130,15 @@ pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, Switchove
 #[cfg(feature = "admin")]
 pub use admin::{ProcedureError, ProcedureErrorKind, failback};
 pub use client::Client;
-pub use error::{ClientError, Result};
+pub use connection_string::ConnectionString;
+pub use error::{ClientError, FailedWrite, FailedWrites, FailureCount, Result};
 pub use model::filter::{CompareOp, Filter};
 pub use model::mutation::{RowMutation, Written};
 pub use model::row::{Cell, Row};
 pub use model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
+pub use readings::ReadingFormat;
 pub use rpc::request_id::RequestId;
 pub use secret::Secret;
 pub use table::Table;
@@ -164,7 +172,7 @@ pub use tidemark_proto::v1::{
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 #[cfg(feature = "tls")]
 pub use tidemark_tls::TlsFiles;
-pub use writer::{WriteTicket, Writer, WriterOptions};
+pub use writer::{WhenFull, WriteTicket, Writer, WriterOptions, WriterStats};
 
 /// Compiles the examples of the README.
 #[cfg(doctest)]

@@ -6,6 +6,7 @@ pub(crate) mod mutation;
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) mod ownership;
 pub(crate) mod row;
+pub(crate) mod time_types;
 pub(crate) mod timestamp;
 pub(crate) mod timestamp_range;
 pub(crate) mod value;

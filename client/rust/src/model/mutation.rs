@@ -2,13 +2,14 @@
 
 use crate::error::ClientError;
 use crate::model::family_view::FamilyView;
+use crate::model::row::{Cell, Row};
 use crate::model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 use crate::model::timestamp_range::TimestampRange;
 use crate::model::value::wire_put;
 use bytes::Bytes;
 use tidemark_base::codec::same_name;
 use tidemark_base::value::{Value, ValueType};
-use tidemark_base::{BatchBuilder, MutationRef, Reason, Scope};
+use tidemark_base::{BatchBuilder, MutationRef, Reason, RowRef, Scope};
 
 /// Puts and deletes on one row, applied in order and atomically, in peer regions too.
 ///
@@ -122,7 +123,7 @@ impl RowMutation {
         self
     }
 
-    fn push_put(&mut self, family: &str, qualifier: &[u8], timestamp: Timestamp, value: &Value) {
+    pub(crate) fn push_put(&mut self, family: &str, qualifier: &[u8], timestamp: Timestamp, value: &Value) {
         let op = Op::Put {
             family: self.family(family),
             qualifier_bytes: self.append(qualifier),
@@ -135,6 +136,17 @@ impl RowMutation {
         };
         self.is_idempotent &= timestamp != SERVER_TIMESTAMP;
         self.ops.push(op);
+    }
+
+    /// Sets the key and the timestamp of all puts, for a caller that learns them after the values.
+    pub(crate) fn place(&mut self, row: Bytes, time: Timestamp) {
+        self.row = row;
+        self.is_idempotent &= time != SERVER_TIMESTAMP;
+        for op in &mut self.ops {
+            if let Op::Put { timestamp, .. } = op {
+                *timestamp = time.as_micros();
+            }
+        }
     }
 
     /// Deletes the cell of a column that has this timestamp.
@@ -180,6 +192,34 @@ impl RowMutation {
     /// The row key.
     pub fn row(&self) -> &Bytes {
         &self.row
+    }
+
+    /// The cells that the mutation puts, for example to log one that has failed.
+    pub fn puts(&self) -> Row {
+        let mut rest = Bytes::copy_from_slice(&self.data);
+        let mut take = |len: u32| rest.split_to((len as usize).min(rest.len()));
+        let mut cells = Vec::new();
+        for op in &self.ops {
+            match *op {
+                Op::Put {
+                    family,
+                    qualifier_bytes,
+                    value_bytes,
+                    value_type,
+                    timestamp,
+                } => cells.push(Cell {
+                    family: self.family_name(family).into(),
+                    qualifier: take(qualifier_bytes),
+                    timestamp: Timestamp::from_micros(timestamp),
+                    value: take(value_bytes),
+                    value_type,
+                }),
+                Op::DeleteColumn { qualifier_bytes, .. } => drop(take(qualifier_bytes)),
+                Op::DeleteFamily { .. } | Op::DeleteRow { .. } => {}
+            }
+        }
+        cells.sort_by(|a, b| (&a.family, &a.qualifier, b.timestamp).cmp(&(&b.family, &b.qualifier, a.timestamp)));
+        Row::new(self.row.clone(), cells)
     }
 
     /// The number of puts and deletes.
@@ -318,6 +358,43 @@ impl RowMutation {
         batch.end_row().map_err(reject)
     }
 
+    /// The inverse of [`RowMutation::encode`], for a row that has its final timestamps.
+    pub(crate) fn decode(row: RowRef<'_>, known: &[FamilyView]) -> Option<RowMutation> {
+        let RowRef::Mutation { row, mutations } = row else {
+            return None;
+        };
+        let view = |id| known.iter().find(|family| family.id == id);
+        let mut decoded = RowMutation::new(row);
+        let mut buffer = Vec::new();
+        for mutation in mutations {
+            decoded = match mutation {
+                MutationRef::Put {
+                    family,
+                    qualifier,
+                    timestamp,
+                    value,
+                } => {
+                    let family = view(family)?;
+                    let (value_type, plain) = family.types.column(qualifier).read(value, &mut buffer);
+                    let value = value_type.decode(&Bytes::copy_from_slice(plain))?;
+                    decoded.put(&family.name, qualifier, Timestamp::from_micros(timestamp), value)
+                }
+                MutationRef::Delete { scope, timestamps } => {
+                    let timestamps = TimestampRange::from_micros(timestamps.from..=timestamps.to);
+                    match scope {
+                        Scope::Column { family, qualifier } => {
+                            decoded.delete_column_timestamps(&view(family)?.name, qualifier, timestamps)
+                        }
+                        Scope::Family { family } => decoded.delete_family(&view(family)?.name, timestamps),
+                        Scope::Row => decoded.delete_row(timestamps),
+                        Scope::RowRange { .. } => return None,
+                    }
+                }
+            };
+        }
+        Some(decoded)
+    }
+
     /// Converts to protobuf mutations, for requests that do not accept packed batches.
     pub(crate) fn to_wire(&self) -> Vec<tidemark_proto::v1::Mutation> {
         use tidemark_proto::v1::{self, mutation::Mutation as M};
@@ -379,84 +456,5 @@ pub(crate) fn family_not_found(table: &str, family: &str) -> ClientError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use tidemark_base::{ColumnTypes, FamilyId, RowRef};
-
-    fn family(types: ColumnTypes) -> [FamilyView; 1] {
-        [FamilyView {
-            id: FamilyId(7),
-            name: "m".into(),
-            types,
-        }]
-    }
-
-    #[test]
-    fn a_mistyped_put_fails_only_its_own_mutation() {
-        let known = family(ColumnTypes::all(ValueType::Float64).with("state", ValueType::String));
-        let mut batch = BatchBuilder::default();
-        let row = || {
-            RowMutation::new("r").put("m", "a", Timestamp::from_micros(5), 2).put(
-                "m",
-                "state",
-                Timestamp::from_micros(5),
-                "on",
-            )
-        };
-        row().encode(&known, &mut batch).unwrap();
-        for bad in [
-            row().put("m", "b", Timestamp::from_micros(5), "21.50000"),
-            row().put("m", "state", Timestamp::from_micros(6), 1.5),
-        ] {
-            let Err(EncodeError::Invalid(error)) = bad.encode(&known, &mut batch) else {
-                panic!("{bad:?} was accepted");
-            };
-            assert_eq!(error.reason(), Reason::TypeMismatch);
-        }
-        row().encode(&known, &mut batch).unwrap();
-        let packed = batch.finish().unwrap();
-        assert_eq!(packed.rows_len(), 2);
-        let Some(RowRef::Mutation { mut mutations, .. }) = packed.rows().next() else {
-            panic!("a row mutation");
-        };
-        assert!(matches!(mutations.next(), Some(MutationRef::Put { value, .. }) if value == 2f64.to_be_bytes()));
-    }
-
-    #[test]
-    fn a_row_is_encoded_in_order_and_a_rejected_one_leaves_no_trace() {
-        let ids = family(ColumnTypes::default());
-        let mut batch = BatchBuilder::default();
-        let row = RowMutation::new("r")
-            .delete_row(TimestampRange::ALL)
-            .put("m", "a", Timestamp::from_micros(5), "x")
-            .delete_column("m", "b")
-            .put("m", "c", Timestamp::from_micros(6), "yz");
-        row.encode(&ids, &mut batch).unwrap();
-        assert!(matches!(
-            RowMutation::new("r").put("n", "a", Timestamp::from_micros(5), "x").encode(&ids, &mut batch),
-            Err(EncodeError::FamilyNotFound(name)) if name == "n"
-        ));
-        assert!(matches!(
-            RowMutation::new("")
-                .put("m", "a", Timestamp::from_micros(5), "x")
-                .encode(&ids, &mut batch),
-            Err(EncodeError::Invalid(_))
-        ));
-        let packed = batch.finish().unwrap();
-        let rows: Vec<RowRef<'_>> = packed.rows().collect();
-        assert_eq!(rows.len(), 1);
-        let RowRef::Mutation { row, mutations } = &rows[0] else {
-            panic!("a row mutation");
-        };
-        assert_eq!(*row, b"r");
-        let last = mutations.clone().last();
-        let expected = MutationRef::Put {
-            family: FamilyId(7),
-            qualifier: b"c",
-            timestamp: 6,
-            value: b"yz",
-        };
-        assert_eq!(last, Some(expected));
-        assert_eq!(mutations.clone().count(), 4);
-    }
-}
+#[path = "mutation_tests.rs"]
+mod tests;

@@ -9,7 +9,8 @@ pub const SERVER_TIMESTAMP: Timestamp = Timestamp(tidemark_base::batch::SERVER_T
 
 /// A time since the Unix epoch, with a resolution of one microsecond. It is displayed as its microseconds.
 ///
-/// Conversions and arithmetic saturate. A cell's timestamp must not be negative.
+/// Conversions and arithmetic saturate. A cell's timestamp must not be negative. It converts from and to `SystemTime`,
+/// and the types of `chrono`, `time` and `jiff` with the features of those names. In JSON, it is text in RFC 3339.
 ///
 /// ```
 /// use std::time::{Duration, UNIX_EPOCH};
@@ -51,6 +52,16 @@ impl Timestamp {
     /// The microseconds since the Unix epoch.
     pub const fn as_micros(self) -> i64 {
         self.0
+    }
+
+    /// The milliseconds since the Unix epoch, rounded down.
+    pub const fn as_millis(self) -> i64 {
+        self.0.div_euclid(1_000)
+    }
+
+    /// The seconds since the Unix epoch, rounded down.
+    pub const fn as_secs(self) -> i64 {
+        self.0.div_euclid(1_000_000)
     }
 
     /// The next timestamp, unless this is the last.

@@ -11,6 +11,7 @@
 //! ```
 
 use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::rpc::observe::{Observed, call_span};
 use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::{
     Idempotency, OWNER_CHANGE_PAUSE, RejectedView, RetryDecision, decide_retry, jitter, pause_after,
@@ -24,6 +25,7 @@ use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::erased::{Erased, Slot};
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// How long to wait for a leader's response before checking with the other nodes whether it still leads. Most calls
 /// finish much sooner, and an election completes about 750 ms after a leader stops responding.
@@ -81,7 +83,8 @@ impl Shared {
     /// Boxed, so that the loop is compiled here and not again in each crate that uses the client.
     #[inline(never)]
     fn call_erased<'a>(&'a self, call: Call<'a>, attempt: Attempt<'a>) -> Erased<'a, ClientError> {
-        Box::pin(self.retry(call, attempt))
+        let span = call_span(call.table, call.idempotency);
+        Box::pin(self.retry(call, attempt).instrument(span))
     }
 
     async fn retry(&self, call: Call<'_>, attempt: Attempt<'_>) -> Result<()> {
@@ -236,12 +239,14 @@ impl Shared {
                 tokio::time::sleep(LEADER_CHANGE_GRACE).await;
             }
         };
+        let observed = Observed::begin(self, target, table, idempotency);
         let outcome = tokio::select! {
             biased;
-            outcome = target.with_timeout(rpc) => outcome,
+            outcome = target.with_timeout(rpc).instrument(observed.span.clone()) => outcome,
             () = lost, if route.via != Via::Pinned => Err(Failure::failed_over()),
             () = replaced, if target.is_leader => Err(Failure::leader_replaced()),
         };
+        observed.end(outcome.as_ref().err().map(|failure| &failure.error));
         let outcome = outcome.map_err(|failure| {
             if has_alternative {
                 self.retry_full_disk(failure)

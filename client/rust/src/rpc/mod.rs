@@ -8,6 +8,7 @@ pub(crate) mod connections;
 pub(crate) mod contact;
 pub(crate) mod credentials;
 pub(crate) mod expectation;
+mod observe;
 pub(crate) mod outbox;
 pub(crate) mod placement;
 pub(crate) mod region;

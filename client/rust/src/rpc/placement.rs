@@ -92,6 +92,11 @@ impl Placement {
         }
     }
 
+    /// Whether some rows go to this region.
+    pub(crate) fn includes(&self, region: usize) -> bool {
+        self.table.region == region || self.shares.iter().any(|share| share.region == region)
+    }
+
     pub(crate) fn is_weighted(&self) -> bool {
         !self.shares.is_empty()
     }

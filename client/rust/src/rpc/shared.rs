@@ -157,6 +157,8 @@ impl Shared {
         if from != to {
             let name = |region: usize| self.regions[region].name();
             tracing::warn!(from = %name(from), to = %name(to), "switching the active region");
+            #[cfg(feature = "metrics")]
+            metrics::counter!("tidemark_client_region_switches_total", "region" => name(to).to_string()).increment(1);
             // Read the region again, so that concurrent changes cannot be published out of order.
             self.active_name
                 .send_modify(|active| *active = name(self.active()).to_string());

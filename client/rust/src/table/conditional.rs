@@ -196,7 +196,7 @@ impl Table {
                 };
                 let mut response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
                 target.apply_redirect(response.redirect.take());
-                self.record_receipt(&target, response.peer.take());
+                self.record_receipt(&target, response.peer.as_ref());
                 if compares_cells && !response.matched {
                     self.refresh_types(&target);
                 }
@@ -293,7 +293,7 @@ impl Table {
                 };
                 let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
                 target.apply_redirect(response.redirect);
-                self.record_receipt(&target, response.peer);
+                self.record_receipt(&target, response.peer.as_ref());
                 Ok(response.row.unwrap_or_default())
             }
         };

@@ -63,6 +63,8 @@ pub struct Table {
     receipts: Option<Arc<parking_lot::Mutex<peer_wait::Receipts>>>,
     /// The request ID of this handle's conditional writes, if the caller has chosen it.
     request_id: Option<RequestId>,
+    /// Whether writes ask for what is needed to resend them.
+    pub(crate) signs_commits: bool,
 }
 
 impl Table {
@@ -74,6 +76,7 @@ impl Table {
             consistency: scan::Consistency::default(),
             receipts: None,
             request_id: None,
+            signs_commits: false,
         }
     }
 
@@ -418,6 +421,7 @@ pub(crate) async fn write(
         let request = v1::WriteRequest {
             table: table.name.to_string(),
             wait_for_peer_ms: table.wait_for_peer_ms(),
+            sign_commits: table.signs_commits,
             packed: batch.bytes().clone(),
             tablet,
             epoch: target.epoch,
@@ -446,7 +450,7 @@ pub(crate) async fn write(
     let mut response = target.commit_deadline.run(target.timeout, rpc, is_final).await?;
     target.apply_redirect(response.redirect.take());
     if response.rows_written > 0 {
-        table.record_receipt(target, response.peer.take());
+        table.record_receipt(target, response.peer.as_ref());
     }
     Ok(response)
 }

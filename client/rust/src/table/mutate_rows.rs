@@ -2,7 +2,7 @@
 //!
 //! The rows of a tablet are sent and retried together. `Attempts` derives each row's result from their responses.
 
-use crate::error::{ClientError, Result, leaves_outcome_unknown};
+use crate::error::{ClientError, Result, Tally, leaves_outcome_unknown};
 use crate::model::mutation::RowMutation;
 use crate::rpc::call::Call;
 use crate::rpc::outbox::Outbox;
@@ -12,6 +12,7 @@ use crate::rpc::target::Target;
 use crate::table::{Sending, Table, first_failure, write};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
@@ -26,9 +27,12 @@ pub struct RowResults {
 }
 
 impl RowResults {
-    /// `Ok` if every row was written, and otherwise the error of the first row that failed.
+    /// `Ok` if every row was written, and otherwise the most urgent error, with [counts](ClientError::failed_writes) of
+    /// all.
     pub fn into_result(self) -> Result<()> {
-        self.failures.into_values().next().map_or(Ok(()), Err)
+        let mut tally = Tally::default();
+        self.failures.values().for_each(|error| tally.add(error, 1));
+        tally.into_result(Vec::new())
     }
 
     /// The position and the error of each row that failed, in order. The other rows were written.
@@ -131,7 +135,10 @@ impl Table {
             })?;
             attempts.lock().record_request();
             let sending = Sending::Batch(outbox, Some(request_id));
-            let response = write(&target, sending, self, target.tablet_id(), &batch).await?;
+            let mut response = write(&target, sending, self, target.tablet_id(), &batch).await?;
+            // The first failure decides about a retry, which an invalid row must not deny to the others.
+            let urgency = |row: &v1::RowFailure| row.error.clone().map(|error| ClientError::from_wire(error).urgency());
+            response.failures.sort_by_cached_key(|row| Reverse(urgency(row)));
             attempts.lock().record_response(group, &response.failures);
             first_failure(response)
         };

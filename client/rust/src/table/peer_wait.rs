@@ -37,6 +37,19 @@ pub struct Durable<T> {
     pub peer: Result<()>,
 }
 
+/// Why a region has not confirmed receipts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// It may still do so.
+    Pending,
+    /// It never will, for example because it has been replaced as the owner, or has no link any more.
+    Permanent,
+    /// It has restarted or has a new link, and cannot vouch for earlier writes.
+    Forgotten,
+}
+
+type Confirmation = std::result::Result<(), (Doubt, ClientError)>;
+
 /// The receipts that can share a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Origin {
@@ -72,6 +85,42 @@ impl Receipts {
         self.is_incomplete |= other.is_incomplete;
         for (origin, written) in other.written {
             self.add(origin, written.issued_ms, written.ranges);
+        }
+    }
+
+    /// Adds the receipt in a response of the region with this index.
+    pub(crate) fn record(&mut self, region_index: usize, status: Option<&v1::PeerStatus>) {
+        let Some(receipt) = status.and_then(|status| status.receipt.as_ref()) else {
+            self.is_incomplete = true;
+            return;
+        };
+        let origin = Origin {
+            region_index,
+            region: receipt.region,
+            table_id: receipt.table_id,
+            epoch: receipt.epoch,
+            owner_epoch: receipt.owner_epoch,
+            link: receipt.link,
+        };
+        let ranges = receipt
+            .ranges
+            .iter()
+            .map(|range| (range.start.clone(), range.end.clone()));
+        self.add(origin, receipt.issued_ms, ranges);
+    }
+
+    /// Makes the receipts outlast restarts and new links. They then confirm only that the peers have whatever the
+    /// region has in their ranges.
+    pub(crate) fn renew(&mut self) {
+        for (origin, written) in std::mem::take(&mut self.written) {
+            self.add(
+                Origin {
+                    link: u64::MAX,
+                    ..origin
+                },
+                u64::MAX,
+                written.ranges,
+            );
         }
     }
 
@@ -143,23 +192,10 @@ impl Table {
     }
 
     /// Keeps the receipt of a write that `target` has acknowledged.
-    pub(crate) fn record_receipt(&self, target: &Target, status: Option<v1::PeerStatus>) {
-        let Some(receipts) = &self.receipts else { return };
-        let mut receipts = receipts.lock();
-        let Some(receipt) = status.and_then(|status| status.receipt) else {
-            receipts.is_incomplete = true;
-            return;
-        };
-        let origin = Origin {
-            region_index: target.region,
-            region: receipt.region,
-            table_id: receipt.table_id,
-            epoch: receipt.epoch,
-            owner_epoch: receipt.owner_epoch,
-            link: receipt.link,
-        };
-        let ranges = receipt.ranges.into_iter().map(|range| (range.start, range.end));
-        receipts.add(origin, receipt.issued_ms, ranges);
+    pub(crate) fn record_receipt(&self, target: &Target, status: Option<&v1::PeerStatus>) {
+        if let Some(receipts) = &self.receipts {
+            receipts.lock().record(target.region, status);
+        }
     }
 
     /// Waits up to `timeout` (at most a day) until every peer region has the writes. The wait can be repeated.
@@ -169,8 +205,13 @@ impl Table {
     /// Every error has the reason `PEER_PENDING`. Its kind is `UNKNOWN_OUTCOME` if the region has restarted or was
     /// resynced since the writes: it may have lost them, and these receipts are never confirmed.
     pub async fn confirm(&self, receipts: Receipts, timeout: Duration) -> Result<()> {
+        self.ask_origin(receipts, timeout).await.map_err(|(_, error)| error)
+    }
+
+    /// Like [`Table::confirm`], and also says what waiting longer could bring.
+    pub(crate) async fn ask_origin(&self, receipts: Receipts, timeout: Duration) -> Confirmation {
         if receipts.is_incomplete {
-            return Err(self.pending("the server returned no receipt"));
+            return Err((Doubt::Permanent, self.pending("the server returned no receipt")));
         }
         let deadline = Instant::now() + timeout.min(WAIT_MAX);
         for (origin, Written { ranges, issued_ms }) in receipts.written {
@@ -187,13 +228,14 @@ impl Table {
                     .collect(),
             };
             let confirmed = self.confirm_in(origin.region_index, &receipt, deadline).await;
-            confirmed.map_err(|error| error.at(&self.shared.regions[origin.region_index].name(), ""))?;
+            confirmed
+                .map_err(|(doubt, error)| (doubt, error.at(&self.shared.regions[origin.region_index].name(), "")))?;
         }
         Ok(())
     }
 
     /// Asks the region that took the writes, until the deadline.
-    async fn confirm_in(&self, region: usize, receipt: &v1::WriteReceipt, deadline: Instant) -> Result<()> {
+    async fn confirm_in(&self, region: usize, receipt: &v1::WriteReceipt, deadline: Instant) -> Confirmation {
         loop {
             let until = deadline.min(Instant::now() + REQUEST_WAIT_MAX);
             let attempt = |target: Target| async move {
@@ -219,15 +261,19 @@ impl Table {
                         Reason::PeerPending,
                         error.message().to_owned(),
                     );
-                    return Err(lost.with_action("read the rows to check, or repeat the write if it is idempotent"));
+                    let action = "read the rows to check, or repeat the write if it is idempotent";
+                    return Err((Doubt::Forgotten, lost.with_action(action)));
                 }
                 Err(error) => {
                     let may_pass = error.kind().is_retryable() || error.kind() == ErrorKind::DeadlineExceeded;
                     (format!("the region cannot be asked: {}", error.message()), !may_pass)
                 }
             };
-            if is_permanent || Instant::now() + PAUSE >= deadline {
-                return Err(self.pending(&cause));
+            if is_permanent {
+                return Err((Doubt::Permanent, self.pending(&cause)));
+            }
+            if Instant::now() + PAUSE >= deadline {
+                return Err((Doubt::Pending, self.pending(&cause)));
             }
             tokio::time::sleep(PAUSE).await;
         }

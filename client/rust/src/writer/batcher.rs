@@ -22,6 +22,8 @@
 use super::WriterOptions;
 use super::flushes::Flushes;
 use super::linger::Linger;
+use super::outcomes::Outcomes;
+use super::resend::Lost;
 use super::rows::Rows;
 use crate::error::{ClientError, Failure, Result};
 use crate::options::RetryPolicy;
@@ -30,6 +32,7 @@ use crate::rpc::retry::{Idempotency, RetryDecision, decide_retry, pause_after, s
 use crate::rpc::routing::RoutingView;
 use crate::writer::pending::{Batch, BatchResult, Flush, PendingWrite, RequestId};
 use crate::writer::unconfirmed::DurableWrite;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,6 +73,7 @@ pub(crate) struct Batcher {
     in_flight: BTreeMap<(usize, u64), InFlight>,
     linger: Linger,
     flushes: Flushes,
+    pub(super) outcomes: Arc<Mutex<Outcomes>>,
     /// With `wait_for_peer`: the written rows that the task has not taken yet.
     durable: Vec<DurableWrite>,
     /// No batch is due before this time.
@@ -86,6 +90,7 @@ impl Batcher {
     pub(crate) fn new(options: WriterOptions, retry: RetryPolicy, region: usize) -> Batcher {
         Batcher {
             linger: Linger::new(options.linger, retry.deadline),
+            outcomes: Arc::new(Mutex::new(Outcomes::new(options.buffer_bytes_max))),
             options,
             retry,
             region,
@@ -454,6 +459,7 @@ impl Batcher {
             all.merge(permit);
             all
         }));
+        let mut outcomes = self.outcomes.lock();
         for (pending, result) in writes {
             let result = result.map_err(|error| {
                 if pending.uncertain {
@@ -463,9 +469,27 @@ impl Batcher {
                 }
             });
             let error = result.as_ref().err().cloned();
+            if let Some(error) = &error {
+                outcomes.rows_failed += 1;
+                outcomes.keep(pending.flush, pending.mutation, error);
+            } else {
+                outcomes.rows_written += 1;
+            }
             // The caller may have dropped the ticket.
             let _ = pending.done.send(result);
-            self.flushes.complete_write(pending.flush, error);
+            self.flushes.complete_write(pending.flush, error.as_ref());
+        }
+    }
+
+    /// Makes the next flush report rows that were acknowledged by a region that is lost.
+    pub(super) fn report_lost(&mut self, lost: Lost) {
+        let flush = self.flushes.add_lost(&lost.error, lost.rows);
+        let mut outcomes = self.outcomes.lock();
+        outcomes.rows_failed += lost.rows;
+        if outcomes.has_room_for(&lost.error) {
+            for mutation in lost.mutations() {
+                outcomes.keep(flush, mutation, &lost.error);
+            }
         }
     }
 }

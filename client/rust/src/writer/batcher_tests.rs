@@ -2,13 +2,13 @@
 
 use super::WriterOptions;
 use super::batcher::Batcher;
-use super::task::encode;
+use super::send::encode;
 use crate::Timestamp;
 use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::model::mutation::{RowMutation, family_not_found};
 use crate::options::RetryPolicy;
 use crate::rpc::routing::RoutingView;
-use crate::writer::pending::{Batch, BatchResult, Flush, FlushResult, PendingWrite};
+use crate::writer::pending::{Batch, BatchResult, FlushResult, PendingWrite};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
@@ -95,10 +95,9 @@ impl Harness {
         }
     }
 
-    /// Flushes as a caller that has seen the result of flush number `acknowledged` (0 for none).
-    fn flush(&mut self, acknowledged: u64) -> oneshot::Receiver<FlushResult> {
+    fn flush(&mut self) -> oneshot::Receiver<FlushResult> {
         let (done, flushed) = oneshot::channel();
-        self.batcher.push_flush(Flush { acknowledged, done }, self.now());
+        self.batcher.push_flush(done, self.now());
         flushed
     }
 
@@ -144,13 +143,11 @@ impl Harness {
     }
 }
 
-/// A flush's state: `+` succeeded, `-` error, `.` pending.
+/// A flush's state: the number of writes that have ever failed before it, or `.` if it is pending.
 fn flush_state(flushed: &mut oneshot::Receiver<FlushResult>) -> char {
-    match flushed.try_recv() {
-        Ok(FlushResult { result: Ok(()), .. }) => '+',
-        Ok(_) => '-',
-        Err(_) => '.',
-    }
+    let Ok(result) = flushed.try_recv() else { return '.' };
+    let error = result.failed.into_result(Vec::new()).err();
+    char::from(b'0' + error.map_or(0, |error| error.failed_writes().unwrap().rows() as u8))
 }
 
 /// The row keys of each batch, concatenated.
@@ -253,17 +250,17 @@ fn expired_writes_distinguish_lost_from_unsent() {
 fn a_flush_reports_on_earlier_writes() {
     let mut harness = Harness::new();
     harness.write("a1");
-    let mut flushed = harness.flush(0);
+    let mut flushed = harness.flush();
     harness.write("b1");
     let mut batches = harness.poll_at(0);
     assert_eq!(rows(&batches), ["ab"], "a flush skips the linger time");
     assert_eq!(flush_state(&mut flushed), '.');
     harness.complete_batch(batches.pop().unwrap(), "-~");
-    assert_eq!(flush_state(&mut flushed), '-', "the first error since the last flush");
-    let mut flushed = harness.flush(1);
+    assert_eq!(flush_state(&mut flushed), '1');
+    let mut flushed = harness.flush();
     let batch = harness.poll_at(50).pop().unwrap();
     harness.complete_batch(batch, "+");
-    assert_eq!(flush_state(&mut flushed), '+');
+    assert_eq!(flush_state(&mut flushed), '1');
 }
 
 #[test]
@@ -271,28 +268,26 @@ fn a_flush_ignores_errors_of_later_writes() {
     let mut harness = Harness::new();
     harness.write("a1");
     let first = harness.poll_at(5).pop().unwrap();
-    let mut before = harness.flush(0);
+    let mut before = harness.flush();
     harness.write("b1");
-    let mut behind = harness.flush(0);
+    let mut behind = harness.flush();
     let second = harness.poll_at(5).pop().unwrap();
     harness.complete_batch(second, "-");
     assert_eq!([flush_state(&mut before), flush_state(&mut behind)], ['.', '.']);
     harness.complete_batch(first, "+");
-    assert_eq!([flush_state(&mut before), flush_state(&mut behind)], ['+', '-']);
+    assert_eq!([flush_state(&mut before), flush_state(&mut behind)], ['0', '1']);
 }
 
 #[test]
-fn each_caller_sees_a_flush_error_once() {
+fn a_flush_has_the_totals_of_all_earlier_ones() {
     let mut harness = Harness::new();
-    // Flushes 1 to 3, then 4 to 6.
-    for last in [0, 3] {
+    for total in ['1', '2'] {
         harness.write("a1");
         let now = harness.now_ms + 5;
         let batch = harness.poll_at(now).pop().unwrap();
         harness.complete_batch(batch, "-");
-        assert_eq!(flush_state(&mut harness.flush(last)), '-');
-        assert_eq!(flush_state(&mut harness.flush(0)), '-', "another caller");
-        assert_eq!(flush_state(&mut harness.flush(last + 1)), '+', "the first one again");
+        assert_eq!(flush_state(&mut harness.flush()), total);
+        assert_eq!(flush_state(&mut harness.flush()), total);
     }
 }
 
@@ -521,7 +516,7 @@ fn a_steady_stream_over_many_tablets_leaves_in_few_rounds() {
 fn writes_after_a_pending_flush_still_linger() {
     let mut harness = Harness::new();
     harness.write("a1");
-    let _flushed = harness.flush(0);
+    let _flushed = harness.flush();
     assert_eq!(rows(&harness.poll_at(0)), ["a"]);
     harness.write("b1");
     assert!(harness.poll_at(4).is_empty());

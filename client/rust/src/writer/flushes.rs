@@ -1,50 +1,50 @@
-//! Counts incomplete writes and completes the flushes that wait for them.
+//! Counts incomplete and failed writes, and completes the flushes that wait for them.
 //!
-//! Every write carries the number of the next flush, and its error is stored under that number. So a flush reports on
-//! exactly the writes before it, regardless of their completion order.
+//! Every write carries the number of the next flush, and its failure is counted under that number. So a flush reports
+//! on exactly the writes before it, regardless of their completion order. Its result has the totals since the writer
+//! began, from which each caller subtracts those that it has seen.
 
-use crate::error::ClientError;
+use crate::error::{ClientError, Tally};
 use crate::writer::pending::{Flush, FlushResult};
-use std::collections::{BTreeMap, VecDeque};
-use tidemark_base::Reason;
+use std::collections::VecDeque;
+
+/// The writes between two flushes.
+#[derive(Debug, Default)]
+struct Interval {
+    incomplete: usize,
+    failed: Tally,
+}
 
 /// The pending flushes of one writer. They are numbered from 1.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
-    /// The number of the last completed flush.
-    completed: u64,
-    /// Each pending flush, with the number of incomplete writes since the flush before it.
-    pending: VecDeque<(Flush, usize)>,
-    /// The number of incomplete writes since the last flush.
-    unflushed: usize,
-    /// The first error of each pending flush, plus the most recent one among the completed flushes.
-    errors: BTreeMap<u64, ClientError>,
+    completed: FlushResult,
+    pending: VecDeque<(Flush, Interval)>,
+    unflushed: Interval,
 }
 
 impl Flushes {
     /// Counts a new write, and returns the number of the flush that will cover it.
     pub(super) fn add_write(&mut self) -> u64 {
-        self.unflushed += 1;
-        self.completed + self.pending.len() as u64 + 1
+        self.unflushed.incomplete += 1;
+        self.completed.number + self.pending.len() as u64 + 1
     }
 
     /// Records the completion of a write that flush `number` covers.
-    pub(super) fn complete_write(&mut self, number: u64, error: Option<ClientError>) {
+    pub(super) fn complete_write(&mut self, number: u64, error: Option<&ClientError>) {
+        let interval = self.interval(number);
+        interval.incomplete -= 1;
         if let Some(error) = error {
-            // A write that failed matters more than one that the peers have not confirmed.
-            if self
-                .errors
-                .get(&number)
-                .is_none_or(|first| first.reason() == Reason::PeerPending)
-            {
-                self.errors.insert(number, error);
-            }
-        }
-        match self.pending.get_mut((number - self.completed - 1) as usize) {
-            Some((_, incomplete)) => *incomplete -= 1,
-            None => self.unflushed -= 1,
+            interval.failed.add(error, 1);
         }
         self.complete_flushes();
+    }
+
+    /// Counts rows that have failed after their acknowledgement. Returns the flush that reports them: the next to end.
+    pub(super) fn add_lost(&mut self, error: &ClientError, rows: u64) -> u64 {
+        let number = self.completed.number + 1;
+        self.interval(number).failed.add(error, rows);
+        number
     }
 
     pub(super) fn push(&mut self, flush: Flush) {
@@ -54,29 +54,33 @@ impl Flushes {
 
     /// Whether a flush is waiting, and flush `number` has been requested.
     pub(super) fn is_awaited(&self, number: u64) -> bool {
-        !self.pending.is_empty() && number <= self.completed + self.pending.len() as u64
+        !self.pending.is_empty() && number <= self.completed.number + self.pending.len() as u64
     }
 
     /// Whether all writes have completed.
     pub(super) fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.unflushed == 0
+        self.pending.is_empty() && self.unflushed.incomplete == 0
+    }
+
+    fn interval(&mut self, number: u64) -> &mut Interval {
+        match self.pending.get_mut((number - self.completed.number - 1) as usize) {
+            Some((_, interval)) => interval,
+            None => &mut self.unflushed,
+        }
     }
 
     fn complete_flushes(&mut self) {
-        while self.pending.front().is_some_and(|(_, incomplete)| *incomplete == 0)
-            && let Some((flush, _)) = self.pending.pop_front()
+        while self
+            .pending
+            .front()
+            .is_some_and(|(_, interval)| interval.incomplete == 0)
+            && let Some((flush, mut interval)) = self.pending.pop_front()
         {
-            self.completed += 1;
-            let number = self.completed;
-            let unseen = self.errors.range(..=number).filter(|(at, _)| **at > flush.acknowledged);
-            let unseen = unseen.min_by_key(|(_, error)| error.reason() == Reason::PeerPending);
-            let result = unseen.map_or(Ok(()), |(_, error)| Err(error.clone()));
+            interval.failed.include(&self.completed.failed);
+            self.completed.failed = interval.failed;
+            self.completed.number += 1;
             // The caller may have stopped waiting.
-            let _ = flush.done.send(FlushResult { number, result });
-            // Keep only the newest of these errors: a later flush that covers any of them also covers that one.
-            while self.errors.range(..=number).nth(1).is_some() {
-                self.errors.pop_first();
-            }
+            let _ = flush.send(self.completed.clone());
         }
     }
 }

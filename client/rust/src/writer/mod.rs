@@ -5,125 +5,50 @@
 //!     ▲                                              │  an in-flight row holds back its later mutations
 //!     └── ticket: one result per write ◀─────────────┘  failed writes are retried, failed over or reported
 //! ```
-//! `batcher`, with `rows`, `linger` and `flushes`, is a state machine without I/O. `task` owns it and sends the RPCs.
-//! `unconfirmed` holds the written rows that wait for the peer regions.
+//! `batcher`, with `rows`, `linger` and `flushes`, is a state machine without I/O. `task` owns it, and `send` makes the
+//! RPCs. `unconfirmed` holds the writes that wait for the peer regions, and `resend` the rows of those that do not.
 
 mod batcher;
 #[cfg(test)]
 mod batcher_tests;
 mod flushes;
 mod linger;
+mod options;
+mod outcomes;
 mod pending;
 #[cfg(test)]
 mod random_tests;
+mod resend;
 mod rows;
+mod send;
+mod stats;
 mod task;
 mod unconfirmed;
+
+pub use options::{WhenFull, WriterOptions};
+pub use stats::WriterStats;
 
 use crate::error::{ClientError, Result};
 use crate::model::mutation::{RowMutation, Written};
 use crate::table::Table;
 use crate::writer::pending::{Flush, FlushResult, PendingWrite};
+use batcher::Batcher;
+use parking_lot::Mutex;
+use resend::Resender;
+use stats::Gauges;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tidemark_base::{ErrorKind, Reason, limits};
+use task::Task;
+use tidemark_base::{ErrorKind, Reason};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Capacity of the channel to the writer's task. Memory is bounded separately, by `buffer_bytes_max`.
 const INBOX_WRITES: usize = 4_096;
-
-/// The batching and buffering limits of a [`Writer`]. Out-of-range values are clamped.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct WriterOptions {
-    /// The maximum size of queued and in-flight mutations, above which [`Writer::write`] waits. Default: 64 MiB; range:
-    /// 1 KiB to 4 GiB. Encoded in-flight batches can use as much memory again.
-    pub buffer_bytes_max: usize,
-    /// The target batch size. A larger row is sent alone. Default: 256 KiB; maximum: 16 MiB.
-    pub batch_bytes: usize,
-    /// The maximum number of rows per batch. Default: 1,000; maximum: 65,536.
-    pub batch_rows: usize,
-    /// How long a partial batch waits for more rows. Default: 5 ms; maximum: 10 s.
-    ///
-    /// While writes keep arriving for many tablets, or the servers are slow, it waits up to 100 times as long: each
-    /// batch costs the servers a log entry. A flush ends the wait.
-    pub linger: Duration,
-    /// The maximum number of in-flight batches per tablet. They never share a row. Default: 4; range: 1 to 64.
-    pub in_flight_max: usize,
-    /// Completes a write only when every peer region has it, and waits this long for that. Default: `None`.
-    ///
-    /// The wait does not delay later batches, but the write stays in the buffer. If it ends without a confirmation, the
-    /// ticket and the next flush fail with the reason `PEER_PENDING`: the write is durable in its region and is still
-    /// being replicated. On a table without a live link, writes fail with `NOT_REPLICATED` and have no effect.
-    pub wait_for_peer: Option<Duration>,
-}
-
-impl Default for WriterOptions {
-    fn default() -> WriterOptions {
-        WriterOptions {
-            buffer_bytes_max: 64 << 20,
-            batch_bytes: 256 << 10,
-            batch_rows: 1_000,
-            linger: Duration::from_millis(5),
-            in_flight_max: 4,
-            wait_for_peer: None,
-        }
-    }
-}
-
-impl WriterOptions {
-    /// Sets [`buffer_bytes_max`](field@Self::buffer_bytes_max).
-    pub fn buffer_bytes_max(mut self, buffer_bytes_max: usize) -> WriterOptions {
-        self.buffer_bytes_max = buffer_bytes_max;
-        self
-    }
-
-    /// Sets [`batch_bytes`](field@Self::batch_bytes).
-    pub fn batch_bytes(mut self, batch_bytes: usize) -> WriterOptions {
-        self.batch_bytes = batch_bytes;
-        self
-    }
-
-    /// Sets [`batch_rows`](field@Self::batch_rows).
-    pub fn batch_rows(mut self, batch_rows: usize) -> WriterOptions {
-        self.batch_rows = batch_rows;
-        self
-    }
-
-    /// Sets [`linger`](field@Self::linger).
-    pub fn linger(mut self, linger: Duration) -> WriterOptions {
-        self.linger = linger;
-        self
-    }
-
-    /// Sets [`in_flight_max`](field@Self::in_flight_max).
-    pub fn in_flight_max(mut self, in_flight_max: usize) -> WriterOptions {
-        self.in_flight_max = in_flight_max;
-        self
-    }
-
-    /// Sets [`wait_for_peer`](field@Self::wait_for_peer).
-    pub fn wait_for_peer(mut self, wait_for_peer: impl Into<Option<Duration>>) -> WriterOptions {
-        self.wait_for_peer = wait_for_peer.into();
-        self
-    }
-
-    fn bounded(self) -> WriterOptions {
-        WriterOptions {
-            buffer_bytes_max: self.buffer_bytes_max.clamp(1 << 10, u32::MAX as usize),
-            batch_bytes: self.batch_bytes.clamp(1, limits::ROW_MUTATION_BYTES_MAX),
-            batch_rows: self.batch_rows.clamp(1, limits::BATCH_ROWS_MAX),
-            linger: self.linger.min(Duration::from_secs(10)),
-            in_flight_max: self.in_flight_max.clamp(1, 64),
-            wait_for_peer: self.wait_for_peer,
-        }
-    }
-}
 
 /// Batches writes to one table. Clones are cheap and share the buffer and the ordering guarantee.
 ///
@@ -141,6 +66,11 @@ impl WriterOptions {
 /// **Regions:** the writer follows the table's owner and its [weights](Table::set_region_weights), and keeps the
 /// order of each row's mutations when they change.
 ///
+/// **Loss of a region:** if the client knows several regions, the writer keeps each acknowledged row until the peers
+/// have it. If its region fails before that, the writer sends the row to the others, with its original commit
+/// timestamp. So it undoes no later write or delete, and does not count twice. A row that cannot be resent fails the
+/// next flush with `PEER_PENDING`. See [`WhenFull`] and [`WriterStats`]. A [pinned](Table::in_region) table keeps none.
+///
 /// When the last clone is dropped, accepted writes complete in the background.
 ///
 /// ```no_run
@@ -157,25 +87,29 @@ impl WriterOptions {
 #[derive(Clone, Debug)]
 pub struct Writer {
     inbox: mpsc::Sender<Message>,
-    memory: Arc<Semaphore>,
-    bytes_max: usize,
+    gauges: Gauges,
     deadline: Duration,
-    acknowledged: FlushCursor,
+    seen: FlushCursor,
 }
 
-/// The last flush whose result a clone of the writer has seen. Tracking it per clone reports an error to each clone
+/// The last flush whose result a clone of the writer has seen. Tracking it per clone reports a failure to each clone
 /// exactly once.
 #[derive(Debug, Default)]
 struct FlushCursor {
-    local: AtomicU64,
-    /// The maximum over all clones.
-    global: Arc<AtomicU64>,
+    local: Mutex<Arc<FlushResult>>,
+    /// The latest of all clones.
+    global: Arc<Mutex<Arc<FlushResult>>>,
 }
 
 impl FlushCursor {
-    fn advance(&self, flush: u64) {
-        self.local.fetch_max(flush, Ordering::Relaxed);
-        self.global.fetch_max(flush, Ordering::Relaxed);
+    fn advance(&self, flush: FlushResult) {
+        let flush = Arc::new(flush);
+        for cursor in [&self.local, &*self.global] {
+            let mut seen = cursor.lock();
+            if seen.number < flush.number {
+                *seen = flush.clone();
+            }
+        }
     }
 }
 
@@ -184,7 +118,7 @@ impl Clone for FlushCursor {
     /// would report one old error forever.
     fn clone(&self) -> FlushCursor {
         FlushCursor {
-            local: AtomicU64::new(self.global.load(Ordering::Relaxed)),
+            local: Mutex::new(self.global.lock().clone()),
             global: self.global.clone(),
         }
     }
@@ -210,17 +144,34 @@ impl Table {
 }
 
 impl Writer {
-    fn start(table: Table, options: WriterOptions) -> Writer {
+    fn start(mut table: Table, options: WriterOptions) -> Writer {
         let options = options.bounded();
+        let may_fail_over = table.region.is_none() && table.shared.regions.len() > 1;
+        table.signs_commits = may_fail_over && options.wait_for_peer.is_none() && options.retained_bytes_max > 0;
         let (inbox, messages) = mpsc::channel(INBOX_WRITES);
+        let retry = &table.shared.options.retry;
+        let batcher = Batcher::new(options.clone(), retry.clone(), table.shared.active());
+        let resender = Arc::new(Resender::new(table.clone(), &options));
         let writer = Writer {
             inbox,
-            memory: Arc::new(Semaphore::new(options.buffer_bytes_max)),
-            bytes_max: options.buffer_bytes_max,
-            deadline: table.shared.options.retry.deadline,
-            acknowledged: FlushCursor::default(),
+            gauges: Gauges {
+                memory: Arc::new(Semaphore::new(options.buffer_bytes_max)),
+                bytes_max: options.buffer_bytes_max,
+                outcomes: batcher.outcomes.clone(),
+                resender: resender.clone(),
+            },
+            deadline: retry.deadline,
+            seen: FlushCursor::default(),
         };
-        tokio::spawn(task::run(table, options, messages));
+        let task = Task {
+            table,
+            batcher,
+            resender,
+            inbox: messages,
+            peer_timeout: options.wait_for_peer,
+            closing: Vec::new(),
+        };
+        tokio::spawn(task.run(writer.gauges.clone()));
         writer
     }
 
@@ -231,12 +182,20 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// Fails with the reason `REQUEST_INVALID` if the writer has been closed. The mutation is then not written.
+    /// Fails with the reason `REQUEST_INVALID` if the writer has been closed, and with `RPO_EXCEEDED` as
+    /// [`WhenFull::Wait`] describes. The mutation is then not written.
     pub async fn write(&self, mutation: RowMutation) -> Result<WriteTicket> {
+        let resender = &self.gauges.resender;
+        if resender.is_blocking()
+            && let Err(error) = Box::pin(resender.wait_for_room()).await
+        {
+            return Err(error.giving_back(mutation));
+        }
         // A mutation that is larger than the buffer reserves all of it.
-        let bytes = mutation.bytes_len().min(self.bytes_max);
+        let bytes = mutation.bytes_len().min(self.gauges.bytes_max);
         let permits = u32::try_from(bytes).expect("the buffer is bounded at 4 GiB");
         let memory = self
+            .gauges
             .memory
             .clone()
             .acquire_many_owned(permits)
@@ -252,31 +211,47 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// Returns one of the errors if any of those writes failed. Each existing clone sees the failure once, at its next
-    /// flush. A clone created later sees only errors that no flush has reported yet.
+    /// If any of those writes failed, returns the most urgent error. So [`ClientError::is_invalid_input`] holds only if
+    /// all valid rows are stored. [`ClientError::failed_writes`] has the counts by reason, and the mutations.
+    ///
+    /// Each existing clone sees a failure once, at its next flush, and the first of them gets the mutation. A clone
+    /// created later sees only failures that no flush has reported yet.
     pub async fn flush(&self) -> Result<()> {
-        self.flush_with(Message::Flush).await
+        self.flush_with(Message::Flush)
+            .instrument(tracing::debug_span!("tidemark.flush"))
+            .await
     }
 
     /// Flushes, then closes the writer and all its clones.
+    ///
+    /// It also waits until a peer has the rows: for up to 5 s, or until the retry deadline if their region has failed.
+    /// In that case, rows that no peer has taken fail with `PEER_PENDING`. Otherwise they stay in
+    /// [`WriterStats::rows_at_risk`], and their region ships them when it can.
     pub async fn close(self) -> Result<()> {
-        self.flush_with(Message::Close).await
+        self.flush_with(Message::Close)
+            .instrument(tracing::debug_span!("tidemark.close"))
+            .await
     }
 
     async fn flush_with(&self, message: fn(Flush) -> Message) -> Result<()> {
         let (done, flushed) = oneshot::channel();
-        let acknowledged = self.acknowledged.local.load(Ordering::Relaxed);
-        let flush = message(Flush { acknowledged, done });
-        self.inbox.send(flush).await.map_err(|_| closed())?;
-        let FlushResult { number, result } = flushed.await.map_err(|_| stopped())?;
-        // Acknowledge only after receiving the result, so that a cancelled flush does not swallow an error.
-        self.acknowledged.advance(number);
-        result
+        let seen = self.seen.local.lock().clone();
+        self.inbox.send(message(done)).await.map_err(|_| closed())?;
+        let result = flushed.await.map_err(|_| stopped())?;
+        // Only now, so that a cancelled flush swallows nothing.
+        let mutations = self.gauges.outcomes.lock().take(result.number);
+        self.seen.advance(result.clone());
+        result.failed.since(&seen.failed).into_result(mutations)
     }
 
     /// The size in bytes of the queued and in-flight mutations.
     pub fn buffered_bytes(&self) -> usize {
-        self.bytes_max - self.memory.available_permits()
+        self.stats().buffered_bytes
+    }
+
+    /// The totals so far, and how many rows are at risk.
+    pub fn stats(&self) -> WriterStats {
+        self.gauges.read()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The inputs and outputs of the batcher: pending writes, flushes, batches and their results.
 
-use crate::error::{ClientError, Failure, Result};
+use crate::error::{ClientError, Failure, Result, Tally};
 use crate::model::mutation::RowMutation;
 use crate::rpc::retry::RejectedView;
 use crate::rpc::routing::RoutingView;
@@ -58,20 +58,15 @@ impl PendingWrite {
 }
 
 /// A request to be notified when all earlier writes have completed.
-#[derive(Debug)]
-pub(crate) struct Flush {
-    /// The last flush whose result this caller has seen, or 0. Errors up to that flush are not reported again.
-    pub(crate) acknowledged: u64,
-    pub(crate) done: oneshot::Sender<FlushResult>,
-}
+pub(crate) type Flush = oneshot::Sender<FlushResult>;
 
 /// The result of a flush.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FlushResult {
     /// The flush number, starting at 1.
     pub(crate) number: u64,
-    /// An error from the writes since the caller's last acknowledged flush, if any failed.
-    pub(crate) result: Result<()>,
+    /// The failures of all writes before it, since the writer began.
+    pub(crate) failed: Tally,
 }
 
 /// Rows to send in one request.

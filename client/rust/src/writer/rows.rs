@@ -9,16 +9,21 @@
 use super::WriterOptions;
 use crate::rpc::routing::RoutingView;
 use crate::writer::pending::PendingWrite;
-use bytes::Bytes;
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use hashbrown::{DefaultHashBuilder, HashTable};
+use std::collections::VecDeque;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// The largest key buffer that a free slot keeps.
+const KEY_BYTES_KEPT: usize = 64;
 
 /// A row with incomplete writes.
 #[derive(Debug, Default)]
 struct Row {
-    key: Bytes,
+    /// A copy in a reused allocation, which costs less than sharing the key of the mutation.
+    key: Vec<u8>,
+    hash: u64,
     /// In submission order, which is also deadline order.
     waiting: VecDeque<PendingWrite>,
     /// The size of `waiting`.
@@ -56,7 +61,8 @@ pub(super) struct ReadyQueue {
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     /// Each row's index in `slots`. It is never iterated, so no order depends on hashing.
-    index: HashMap<Bytes, usize>,
+    index: HashTable<usize>,
+    hasher: DefaultHashBuilder,
     slots: Vec<Row>,
     free_slots: Vec<usize>,
     view: Option<Arc<RoutingView>>,
@@ -217,24 +223,30 @@ impl Rows {
     }
 
     /// Finds or allocates the row's slot.
-    fn slot_of(&mut self, key: &Bytes) -> usize {
-        let entry = match self.index.entry(key.clone()) {
-            Entry::Occupied(entry) => return *entry.get(),
-            Entry::Vacant(entry) => entry,
-        };
+    fn slot_of(&mut self, key: &[u8]) -> usize {
+        let hash = self.hasher.hash_one(key);
+        if let Some(slot) = self.index.find(hash, |slot| self.slots[*slot].key == key) {
+            return *slot;
+        }
         let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(Row::default());
             self.slots.len() - 1
         });
-        self.slots[slot].key = key.clone();
+        self.slots[slot].key.extend_from_slice(key);
+        self.slots[slot].hash = hash;
         // In a large fleet, most rows never have a second write.
         self.slots[slot].waiting.reserve_exact(1);
-        *entry.insert(slot)
+        self.index.insert_unique(hash, slot, |slot| self.slots[*slot].hash);
+        slot
     }
 
     fn free(&mut self, slot: usize) {
         let row = &mut self.slots[slot];
-        self.index.remove(&std::mem::take(&mut row.key));
+        if let Ok(entry) = self.index.find_entry(row.hash, |other| *other == slot) {
+            entry.remove();
+        }
+        row.key.clear();
+        row.key.shrink_to(KEY_BYTES_KEPT);
         // The next row reuses the allocation, unless a backlog enlarged it.
         row.waiting.shrink_to(1);
         self.free_slots.push(slot);

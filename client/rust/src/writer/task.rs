@@ -1,26 +1,21 @@
 //! The writer's background task: drives the batcher, sends its batches and looks up routing.
 
+use super::Message;
 use super::batcher::Batcher;
+use super::resend::Resender;
+use super::send::send_all;
+use super::stats::Gauges;
 use super::unconfirmed::Unconfirmed;
-use super::{Message, WriterOptions};
-use crate::error::{ClientError, Delivery, Failure};
-use crate::failover::weights::mix;
-use crate::rpc::call::no_tablet;
-use crate::rpc::outbox::Outbox;
-use crate::rpc::placement::{Placement, Route};
-use crate::rpc::retry::{Idempotency, jitter, suggests_stale_routing};
+use crate::error::{Delivery, Failure};
+use crate::rpc::retry::{Idempotency, jitter};
 use crate::rpc::routing::RoutingView;
+use crate::table::Table;
 use crate::table::peer_wait::Receipts;
-use crate::table::{Sending, Table, encode_failure, write};
-use crate::writer::pending::{Batch, BatchResult, PendingWrite, RequestId};
-use futures::StreamExt;
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
-use std::collections::BTreeMap;
+use crate::writer::pending::{BatchResult, Flush};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch};
-use tokio::sync::mpsc;
+use tidemark_base::ErrorKind;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -29,92 +24,141 @@ const MESSAGES_MAX: usize = 1_024;
 /// The delay after a routing lookup that did not produce a newer view.
 const ROUTING_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Runs until the inbox is closed and all writes have completed.
-pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::Receiver<Message>) {
-    let shared = table.shared.clone();
-    let current_region = || {
-        shared
-            .placement(&table.name, table.region, Idempotency::Idempotent)
-            .table
-            .region
-    };
-    let (peer_timeout, mut unconfirmed) = (options.wait_for_peer, Unconfirmed::default());
-    let mut batcher = Batcher::new(options, shared.options.retry.clone(), current_region());
-    let mut region = table.shared.watch_active();
-    let mut sends: JoinSet<()> = JoinSet::new();
-    let (completions, mut completed) = mpsc::channel(MESSAGES_MAX);
-    let mut results: Vec<(BatchResult, Receipts)> = Vec::new();
-    let mut lookups: JoinSet<std::result::Result<Arc<RoutingView>, Failure>> = JoinSet::new();
-    let mut messages = Vec::new();
-    let mut open = true;
-    let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-    loop {
-        let now = Instant::now();
-        let current = current_region();
-        if current != batcher.region() {
-            batcher.set_region(current, now);
-            // Cancel the old region's lookup: it may hang, and its result says nothing about the new region.
-            lookups = JoinSet::new();
-        }
-        let batches = batcher.poll(now);
-        if !batches.is_empty() {
-            sends.spawn(send_all(
-                table.clone(),
-                batches,
-                peer_timeout.is_some(),
-                completions.clone(),
-            ));
-        }
-        if let Some(timeout) = peer_timeout {
-            unconfirmed.start(&table, timeout);
-        }
-        if let Some(stale) = batcher.needs_view().filter(|_| lookups.is_empty()) {
-            lookups.spawn(lookup_routing(table.clone(), batcher.region(), stale));
-        }
-        if !open && batcher.is_idle() {
+type Lookup = std::result::Result<Arc<RoutingView>, Failure>;
+
+pub(super) struct Task {
+    pub(super) table: Table,
+    pub(super) batcher: Batcher,
+    pub(super) resender: Arc<Resender>,
+    pub(super) inbox: mpsc::Receiver<Message>,
+    pub(super) peer_timeout: Option<Duration>,
+    /// The callers of `close`. The inbox bounds their number.
+    pub(super) closing: Vec<Flush>,
+}
+
+impl Task {
+    /// Runs until the inbox is closed, all writes have completed, and their rows are safe or given up.
+    pub(super) async fn run(mut self, gauges: Gauges) {
+        let mut background = JoinSet::new();
+        self.resender.spawn_watchers(&mut background);
+        background.spawn(gauges.publish(self.table.name.clone()));
+        if self.write().await.is_none() {
             return;
         }
-        let wake_at = batcher.wake_at();
-        if let Some(at) = wake_at.filter(|at| *at != timer.deadline()) {
-            timer.as_mut().reset(at);
+        self.resender.close().await;
+        self.report_lost();
+        background.shutdown().await;
+        for flush in self.closing {
+            self.batcher.push_flush(flush, Instant::now());
         }
-        tokio::select! {
-            count = inbox.recv_many(&mut messages, MESSAGES_MAX), if open => {
-                open = count > 0;
-                let now = Instant::now();
-                for message in messages.drain(..) {
-                    handle_message(&mut batcher, &mut inbox, message, now);
+    }
+
+    /// Returns `None` if the writer must stop with incomplete writes. Their tickets report that.
+    async fn write(&mut self) -> Option<()> {
+        let mut unconfirmed = Unconfirmed::default();
+        let mut region = self.table.shared.watch_active();
+        let mut sends: JoinSet<()> = JoinSet::new();
+        let (completions, mut completed) = mpsc::channel(MESSAGES_MAX);
+        let mut results: Vec<(BatchResult, Receipts)> = Vec::new();
+        let mut lookups: JoinSet<Lookup> = JoinSet::new();
+        let mut messages = Vec::new();
+        let mut open = true;
+        let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        loop {
+            self.follow_region(&mut lookups);
+            let batches = self.batcher.poll(Instant::now());
+            if !batches.is_empty() {
+                let wants_receipts = self.peer_timeout.is_some();
+                let resender = self.resender.clone();
+                let send = send_all(
+                    self.table.clone(),
+                    resender,
+                    batches,
+                    wants_receipts,
+                    completions.clone(),
+                );
+                sends.spawn(send);
+            }
+            if let Some(timeout) = self.peer_timeout {
+                unconfirmed.start(&self.table, timeout);
+            }
+            if lookups.is_empty()
+                && let Some(stale) = self.batcher.needs_view()
+            {
+                lookups.spawn(lookup_routing(self.table.clone(), self.batcher.region(), stale));
+            }
+            if !open && self.batcher.is_idle() {
+                return Some(());
+            }
+            let wake_at = self.batcher.wake_at();
+            if let Some(at) = wake_at.filter(|at| *at != timer.deadline()) {
+                timer.as_mut().reset(at);
+            }
+            tokio::select! {
+                count = self.inbox.recv_many(&mut messages, MESSAGES_MAX), if open => {
+                    open = count > 0;
+                    self.accept(&mut messages);
+                }
+                _ = completed.recv_many(&mut results, MESSAGES_MAX) => {
+                    self.report_lost();
+                    for (result, receipts) in results.drain(..) {
+                        self.batcher.complete_batch(result, Instant::now(), jitter());
+                        unconfirmed.push(self.batcher.take_durable(), receipts);
+                    }
+                }
+                Some(outcomes) = unconfirmed.next() => self.batcher.finish(outcomes),
+                Some(sent) = sends.join_next() => {
+                    if sent.is_err() {
+                        // Per-row order cannot be preserved without the batch's outcome.
+                        tracing::error!(table = %self.table.name, "a batch task failed; stopping the writer");
+                        return None;
+                    }
+                }
+                Some(found) = lookups.join_next() => match found {
+                    Ok(Ok(view)) => self.batcher.set_view(view, Instant::now()),
+                    Ok(Err(failure)) if is_final(&failure) => self.batcher.fail_waiting(&failure.error, Instant::now()),
+                    // The lookup has already backed off. Waiting writes fail at their deadlines.
+                    Ok(Err(failure)) => self.batcher.record_obstacle(&failure.error),
+                    Err(_) => {}
+                },
+                changed = region.changed() => changed.ok()?,
+                () = &mut timer, if wake_at.is_some() => {}
+            }
+        }
+    }
+
+    fn follow_region(&mut self, lookups: &mut JoinSet<Lookup>) {
+        let table = &self.table;
+        let placement = table
+            .shared
+            .placement(&table.name, table.region, Idempotency::Idempotent);
+        if placement.table.region != self.batcher.region() {
+            self.batcher.set_region(placement.table.region, Instant::now());
+            // Cancel the old region's lookup: it may hang, and its result says nothing about the new region.
+            *lookups = JoinSet::new();
+        }
+    }
+
+    fn accept(&mut self, messages: &mut Vec<Message>) {
+        self.report_lost();
+        let now = Instant::now();
+        for message in messages.drain(..) {
+            match message {
+                Message::Write(pending) => self.batcher.push(pending, now),
+                Message::Flush(flush) => self.batcher.push_flush(flush, now),
+                Message::Close(flush) => {
+                    self.inbox.close();
+                    self.closing.push(flush);
+                    // Ends the wait of partial batches.
+                    self.batcher.push_flush(oneshot::channel().0, now);
                 }
             }
-            _ = completed.recv_many(&mut results, MESSAGES_MAX) => {
-                for (result, receipts) in results.drain(..) {
-                    batcher.complete_batch(result, Instant::now(), jitter());
-                    unconfirmed.push(batcher.take_durable(), receipts);
-                }
-            }
-            Some(outcomes) = unconfirmed.next() => batcher.finish(outcomes),
-            Some(sent) = sends.join_next() => {
-                if sent.is_err() {
-                    // Per-row order cannot be preserved without the batch's outcome, so stop. Tickets report it.
-                    tracing::error!(table = %table.name, "a batch task failed; stopping the writer");
-                    return;
-                }
-            }
-            Some(found) = lookups.join_next() => match found {
-                Ok(Ok(view)) => batcher.set_view(view, Instant::now()),
-                Ok(Err(failure)) if is_final(&failure) => {
-                    batcher.fail_waiting(&failure.error, Instant::now());
-                }
-                // The lookup has already backed off. Waiting writes fail at their deadlines.
-                Ok(Err(failure)) => batcher.record_obstacle(&failure.error),
-                Err(_) => {}
-            },
-            changed = region.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-            }
-            () = &mut timer, if wake_at.is_some() => {}
+        }
+    }
+
+    fn report_lost(&mut self) {
+        for lost in self.resender.take_lost() {
+            self.batcher.report_lost(lost);
         }
     }
 }
@@ -124,22 +168,7 @@ fn is_final(failure: &Failure) -> bool {
     failure.error.kind() == ErrorKind::NotFound || (failure.is_refusal() && failure.delivery == Delivery::Local)
 }
 
-fn handle_message(batcher: &mut Batcher, inbox: &mut mpsc::Receiver<Message>, message: Message, now: Instant) {
-    match message {
-        Message::Write(pending) => batcher.push(pending, now),
-        Message::Flush(flush) => batcher.push_flush(flush, now),
-        Message::Close(flush) => {
-            inbox.close();
-            batcher.push_flush(flush, now);
-        }
-    }
-}
-
-async fn lookup_routing(
-    table: Table,
-    region: usize,
-    stale: Option<u64>,
-) -> std::result::Result<Arc<RoutingView>, Failure> {
+async fn lookup_routing(table: Table, region: usize, stale: Option<u64>) -> Lookup {
     let shared = &table.shared;
     let deadline = shared.deadline();
     let route = table.placement(Idempotency::Idempotent, deadline).await.table;
@@ -155,227 +184,4 @@ async fn lookup_routing(
         shared.back_off(ROUTING_BACKOFF, route).await;
     }
     found
-}
-
-/// A batch in its wire format.
-pub(super) struct Encoded {
-    /// `None` if no row could be encoded.
-    packed: Option<PackedBatch>,
-    /// The indexes of the rows in `packed`.
-    sent: Vec<usize>,
-    /// For each row of the batch, why it could not be encoded.
-    outcomes: Vec<Option<Failure>>,
-    /// The request ID to send. `None` if a row is missing, because a server would skip that row's retry.
-    pub(super) sent_request_id: Option<RequestId>,
-}
-
-pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
-    let mut builder = BatchBuilder::default();
-    let mut outcomes = Vec::with_capacity(batch.rows.len());
-    let mut sent = Vec::with_capacity(batch.rows.len());
-    for (at, pending) in batch.rows.iter().enumerate() {
-        let encoded = pending.mutation.encode(&batch.view.families, &mut builder);
-        if encoded.is_ok() {
-            sent.push(at);
-        }
-        outcomes.push(encoded.err().map(|error| encode_failure(table, error)));
-    }
-    Encoded {
-        packed: builder.finish(),
-        sent_request_id: (sent.len() == batch.rows.len()).then_some(batch.request_id),
-        sent,
-        outcomes,
-    }
-}
-
-/// Sends batches with about one request per node, and reports each one as soon as it completes.
-async fn send_all(
-    table: Table,
-    batches: Vec<Batch>,
-    wants_receipts: bool,
-    completions: mpsc::Sender<(BatchResult, Receipts)>,
-) {
-    let outbox = Outbox::default();
-    let placement = table.placement(Idempotency::Idempotent, table.shared.deadline()).await;
-    let send_one = |batch: Batch| {
-        let (table, outbox, placement) = (&table, &outbox, &placement);
-        async move {
-            if !wants_receipts {
-                return (send_batch(table, outbox, placement, batch).await, Receipts::default());
-            }
-            let table = table.collecting_receipts();
-            let result = send_batch(&table, outbox, placement, batch).await;
-            (result, table.take_receipts())
-        }
-    };
-    let mut sends: FuturesUnordered<_> = batches.into_iter().map(send_one).collect();
-    let report = async {
-        while let Some(result) = sends.next().await {
-            // The writer's task may have stopped.
-            let _ = completions.send(result).await;
-        }
-    };
-    outbox.run(report).await;
-}
-
-/// Writes with the name of the region that acknowledged them, or their failure.
-type Outcomes = Vec<(PendingWrite, std::result::Result<Arc<str>, Failure>)>;
-
-/// Sends each row of a batch to its region. With weights, that divides the batch.
-async fn send_batch(table: &Table, outbox: &Outbox, placement: &Placement, batch: Batch) -> BatchResult {
-    let mut result = BatchResult {
-        region: batch.view.region,
-        tablet_id: batch.view.tablets[batch.tablet].id,
-        revision: batch.view.revision,
-        request_id: batch.request_id,
-        rows: Vec::new(),
-    };
-    if !placement.is_weighted() {
-        result.rows = send_to_region(table, outbox, placement.table, batch).await;
-        return result;
-    }
-    let mut parts: BTreeMap<usize, (Route, Batch)> = BTreeMap::new();
-    for pending in batch.rows {
-        let route = placement.of_row(pending.mutation.row());
-        let part = || Batch {
-            view: batch.view.clone(),
-            tablet: batch.tablet,
-            request_id: part_request_id(result.request_id, placement, route.region),
-            rows: Vec::new(),
-        };
-        let (_, part) = parts.entry(route.region).or_insert_with(|| (route, part()));
-        part.rows.push(pending);
-    }
-    let mut sends = Vec::new();
-    for (route, part) in parts.into_values() {
-        sends.push(send_to_region(table, outbox, route, part));
-    }
-    result.rows = join_all(sends).await.into_iter().flatten().collect();
-    result
-}
-
-/// The request ID of one region's part of a batch. It changes with the placement: a server skips all rows in the key
-/// interval of a request ID that it knows, which would include rows that have since moved to it.
-fn part_request_id(mut request_id: RequestId, placement: &Placement, region: usize) -> RequestId {
-    let salt = mix(placement.fingerprint() ^ region as u64).to_le_bytes();
-    request_id.iter_mut().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
-    request_id
-}
-
-/// Sends a batch to the route's region. If it was formed for another region, it is divided by this one's tablets.
-async fn send_to_region(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Outcomes {
-    if route.region == batch.view.region {
-        return send(table, outbox, route, batch).await;
-    }
-    let shared = &table.shared;
-    let deadline = batch.rows.iter().map(|pending| pending.deadline).max();
-    let deadline = deadline.unwrap_or_else(Instant::now);
-    let view = shared.request_routing(route, &table.name, Idempotency::Idempotent, None, deadline);
-    let fail = |rows: Vec<PendingWrite>, failure: Failure| -> Outcomes {
-        rows.into_iter()
-            .map(|pending| (pending, Err(failure.clone())))
-            .collect()
-    };
-    let view = match view.await {
-        Ok(view) => view,
-        Err(failure) => return fail(batch.rows, failure),
-    };
-    let tablets = batch.rows.iter().map(|pending| view.tablet_of(pending.mutation.row()));
-    let Some(tablets) = tablets.collect::<Option<Vec<usize>>>() else {
-        shared.mark_stale(route.region, &table.name, view.revision);
-        return fail(batch.rows, no_tablet(&table.name));
-    };
-    let mut parts: BTreeMap<usize, Vec<PendingWrite>> = BTreeMap::new();
-    for (tablet, pending) in tablets.into_iter().zip(batch.rows) {
-        parts.entry(tablet).or_default().push(pending);
-    }
-    let mut sends = Vec::new();
-    for (tablet, rows) in parts {
-        let (view, request_id) = (view.clone(), batch.request_id);
-        sends.push(send(
-            table,
-            outbox,
-            route,
-            Batch {
-                view,
-                tablet,
-                request_id,
-                rows,
-            },
-        ));
-    }
-    let outcomes: Outcomes = join_all(sends).await.into_iter().flatten().collect();
-    // The batcher refreshes only its own view.
-    if outcomes
-        .iter()
-        .any(|(_, outcome)| outcome.as_ref().is_err_and(suggests_stale_routing))
-    {
-        shared.mark_stale(route.region, &table.name, view.revision);
-    }
-    outcomes
-}
-
-/// Encodes and sends one batch, and maps the response to per-row outcomes.
-async fn send(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Outcomes {
-    let Encoded {
-        packed,
-        sent,
-        mut outcomes,
-        sent_request_id,
-    } = encode(&table.name, &batch);
-    let Batch { view, tablet, rows, .. } = batch;
-    let (region, tablet_id) = (view.region, view.tablets[tablet].id);
-    let name = table.shared.regions[region].name();
-    if let Some(packed) = packed {
-        // The request may run until the latest deadline of its rows.
-        let last = rows.iter().map(|pending| pending.deadline).max();
-        let remaining = last.map_or(Duration::ZERO, |last| last.saturating_duration_since(Instant::now()));
-        let timeout = table.shared.options.request_timeout.min(remaining);
-        let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
-            Ok(mut target) => {
-                target.epoch = route.epoch;
-                let rpc = write(
-                    &target,
-                    Sending::Batch(outbox, sent_request_id),
-                    table,
-                    tablet_id,
-                    &packed,
-                );
-                let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
-                let idempotency = if is_idempotent {
-                    Idempotency::Idempotent
-                } else {
-                    Idempotency::None
-                };
-                table.shared.run_rpc(&target, route, idempotency, rpc).await
-            }
-            Err(failure) => Err(failure),
-        };
-        match response {
-            Ok(response) => {
-                for failure in response.failures {
-                    let at = sent.get(failure.index as usize);
-                    if let (Some(at), Some(error)) = (at, failure.error) {
-                        outcomes[*at] = Some(table.shared.follow_owner(&table.name, route, row_failure(error, &name)));
-                    }
-                }
-            }
-            Err(failure) => {
-                for at in sent {
-                    outcomes[at] = Some(failure.clone());
-                }
-            }
-        }
-    }
-    let outcome =
-        |(pending, failure): (PendingWrite, Option<Failure>)| (pending, failure.map_or(Ok(name.clone()), Err));
-    rows.into_iter().zip(outcomes).map(outcome).collect()
-}
-
-fn row_failure(error: tidemark_proto::v1::Error, region: &str) -> Failure {
-    Failure {
-        error: ClientError::from_wire(error).at(region, ""),
-        delivery: Delivery::Responded,
-        leader: None,
-    }
 }

@@ -8,6 +8,7 @@ mod canary;
 mod credentials;
 mod fake;
 mod identity;
+mod observed;
 mod owners;
 mod regions;
 mod scans;

@@ -13,7 +13,7 @@ fn quick() -> RetryPolicy {
         .max(Duration::from_millis(50))
 }
 
-async fn client(region: &FakeRegion) -> Client {
+pub(crate) async fn client(region: &FakeRegion) -> Client {
     Client::connect(options(&[region]).retry(quick()).build().expect("valid options"))
         .await
         .expect("the region responds")
@@ -107,7 +107,8 @@ async fn mutate_rows_reports_each_failed_row_and_writes_the_others() {
         [None, Some(Reason::RowTooLarge), Some(Reason::FamilyNotFound), None]
     );
     assert!(region.value("a", "q", 7).is_some() && region.value("c", "q", 7).is_some());
-    assert_eq!(results.into_result().unwrap_err().reason(), Reason::RowTooLarge);
+    // The missing family needs action, so it comes before the earlier row's invalid input.
+    assert_eq!(results.into_result().unwrap_err().reason(), Reason::FamilyNotFound);
 }
 
 #[tokio::test]
@@ -402,6 +403,37 @@ async fn each_clone_of_a_writer_sees_an_error_once() {
     for observer in [&writer, &other, &writer.clone()] {
         observer.flush().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_flood_of_invalid_rows_is_counted_and_displaces_no_other_failure() {
+    let region = FakeRegion::start("east", 1, &[]);
+    region.state.lock().poison.push(b"bad".to_vec());
+    let table = client(&region).await.table("t");
+    let writer = table.writer(WriterOptions::default().buffer_bytes_max(1 << 10));
+    let other = writer.clone();
+    let put = |row, family| RowMutation::new(row).put(family, "q", Timestamp::from_micros(7), "v");
+    for _ in 0..100 {
+        writer.write(put("bad", "m")).await.unwrap();
+    }
+    writer.write(put("good", "missing")).await.unwrap();
+    let error = writer.flush().await.unwrap_err();
+    assert!(
+        error.to_string().ends_with("1 FAMILY_NOT_FOUND, 100 ROW_TOO_LARGE"),
+        "{error}"
+    );
+    let failed = error.failed_writes().unwrap();
+    assert!(!error.is_invalid_input() && failed.omitted() > 50);
+    assert!(
+        failed
+            .mutations
+            .iter()
+            .any(|write| write.mutation == put("good", "missing"))
+    );
+    assert_eq!(other.flush().await.unwrap_err().failed_writes().unwrap().omitted(), 101);
+
+    let results = table.mutate_rows(&[put("bad", "m"), put("good", "missing")]).await;
+    assert_eq!(results.into_result().unwrap_err().reason(), Reason::FamilyNotFound);
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ mod restarts;
 mod scaling;
 mod sensors;
 mod series;
+mod service;
 mod single_node;
 mod splits;
 mod tour;

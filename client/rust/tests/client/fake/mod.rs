@@ -492,10 +492,15 @@ impl v1::data_server::Data for Node {
             redirect,
             peer: None,
             committed: None,
+            commits: Vec::new(),
         }))
     }
 
     async fn wait_for_peer(&self, _: Request<v1::WaitForPeerRequest>) -> Result<Response<v1::PeerStatus>, Status> {
+        Err(Status::unimplemented("the fake has no peers"))
+    }
+
+    async fn resend(&self, _: Request<v1::ResendRequest>) -> Result<Response<v1::ResendResponse>, Status> {
         Err(Status::unimplemented("the fake has no peers"))
     }
 

@@ -271,7 +271,7 @@ pub fn data(name: &str, table: &TableInfo, family_id: u32) -> Option<Vec<Vec<u8>
             cells: loaded_cells(family_id)
         })],
         // It only waits.
-        "WaitForPeer" | "TrackWrites" => Vec::new(),
+        "WaitForPeer" | "Resend" | "TrackWrites" => Vec::new(),
         _ => return None,
     })
 }

@@ -13,6 +13,7 @@ mod lifecycle;
 mod one_address;
 mod promotion;
 mod recovery;
+mod resend;
 mod rpo;
 mod schema;
 mod slow_link;

@@ -1,5 +1,10 @@
 //! The public [`ClientError`], and the classification of failed attempts by how far the request got.
 
+mod failed_writes;
+
+pub(crate) use failed_writes::Tally;
+pub use failed_writes::{FailedWrite, FailedWrites, FailureCount};
+
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
@@ -39,6 +44,7 @@ struct Inner {
     region: String,
     node: String,
     source: Option<Arc<dyn StdError + Send + Sync>>,
+    failed: Option<Arc<FailedWrites>>,
 }
 
 impl ClientError {
@@ -55,6 +61,7 @@ impl ClientError {
             region: String::new(),
             node: String::new(),
             source: None,
+            failed: None,
         }))
     }
 
@@ -191,6 +198,9 @@ impl fmt::Display for ClientError {
         }
         if !e.action.is_empty() {
             write!(f, "; {}", e.action)?;
+        }
+        if let Some(failed) = &e.failed {
+            write!(f, "; {failed}")?;
         }
         Ok(())
     }
