@@ -177,7 +177,8 @@ pub(crate) async fn run(mut import: Import, context: &Context) -> Result<()> {
             loader.load(file, &mut source, &checkpoints[file]).await?;
             unmatched.retain(|name| source.unmatched_columns().any(|other| other == name));
         }
-        checkpoints.iter().try_for_each(ImportCheckpoint::clear)
+        checkpoints.iter().try_for_each(ImportCheckpoint::clear)?;
+        loader.close().await
     };
     let result = load.await;
     let totals = loader.finish(&inputs);

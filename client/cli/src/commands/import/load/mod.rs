@@ -21,7 +21,7 @@ use futures::FutureExt;
 use indicatif::ProgressBar;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
-use tidemark_client::{Client, ClientError, Reason, WriteTicket, Writer, WriterOptions, Written};
+use tidemark_client::{Client, ClientError, ErrorKind, Reason, WriteTicket, Writer, WriterOptions, Written};
 use tidemark_mapping::record::Record;
 use tidemark_mapping::schema::Schema;
 
@@ -90,7 +90,15 @@ impl Loader {
         self.drain(source).await;
         self.print_notes(source);
         self.save(checkpoint);
-        self.progress.stop.take().map_or(result, Err)
+        if let Err(failure) = result {
+            self.progress.stop_with(failure);
+        }
+        self.progress.stop.take().map_or(Ok(()), Err)
+    }
+
+    /// Lets the writer bring the last records to a peer, in case their region has just failed.
+    pub(super) async fn close(&self) -> Result<()> {
+        self.writer.clone().close().await.map_err(not_resent)
     }
 
     /// Reads the records that an earlier run completed, to verify them and to know their cells and times.
@@ -172,9 +180,14 @@ impl Loader {
         // After an outage, waiting for the remaining writes would only repeat the timeout. They may still be applied,
         // but the checkpoint does not cover them.
         if self.progress.stop.as_ref().is_none_or(Failure::is_rejection) {
-            // The tickets report the same errors, with line numbers.
-            let _ = self.writer.flush().await;
+            let flushed = self.writer.flush().await;
             self.settle(source, true).await;
+            // The tickets have reported all errors, with line numbers, except for rows that were lost after them.
+            if let Err(error) = flushed
+                && error.kind() != ErrorKind::InvalidArgument
+            {
+                self.progress.stop_with(not_resent(error));
+            }
         }
     }
 
@@ -254,6 +267,10 @@ impl Loader {
         }
         Ok(self.progress.totals)
     }
+}
+
+fn not_resent(error: ClientError) -> Failure {
+    Failure::from(error).hint("import the files again, without --resume")
 }
 
 fn cause(error: &ClientError) -> String {

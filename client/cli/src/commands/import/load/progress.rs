@@ -90,7 +90,7 @@ impl Progress {
             let (count, places) = self.losses.entry((loss.noun, loss.cause)).or_default();
             (*count, *places) = (*count + loss.count, *places + 1);
             if !is_skipped {
-                self.stop.get_or_insert(loss.failure);
+                self.stop_with(loss.failure);
             } else if self.is_verbose || *places <= LOSSES_SHOWN_MAX {
                 warnings.push(format!("skipped: {}", loss.failure));
             } else if *places == LOSSES_SHOWN_MAX + 1 {
@@ -106,6 +106,17 @@ impl Progress {
             };
         }
         warnings
+    }
+
+    /// Keeps the first failure, unless that is an invalid record and this one is not: it must not hide an outage.
+    pub(super) fn stop_with(&mut self, failure: Failure) {
+        if self
+            .stop
+            .as_ref()
+            .is_none_or(|first| first.is_rejection() && !failure.is_rejection())
+        {
+            self.stop = Some(failure);
+        }
     }
 
     /// One line for each cause of loss.
@@ -153,6 +164,15 @@ mod tests {
             } = progress.completed;
             assert_eq!((records, skipped, digest), (2, 1, 2));
         }
+    }
+
+    #[test]
+    fn an_invalid_record_does_not_hide_an_outage() {
+        let mut progress = Progress::new(OnError::Stop, false);
+        for status in [ExitStatus::Rejected, ExitStatus::Unavailable, ExitStatus::Rejected] {
+            progress.settle(outcome(1, Some(status)));
+        }
+        assert!(!progress.stop.unwrap().is_rejection());
     }
 
     #[test]
