@@ -5,7 +5,7 @@ use crate::profiles::Profiles;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tidemark_client::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, Secret, TlsFiles};
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, ConnectionString, RegionEndpoints, Secret, TlsFiles};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7311";
 const HEADING: &str = "Connection options";
@@ -16,14 +16,22 @@ const HEADING: &str = "Connection options";
 #[command(about = None, long_about = None)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Settings {
-    /// Comma-separated addresses (host:port) of any nodes of the region, or of its load balancer
-    /// [env: TIDEMARK_ADDRESS] [default: 127.0.0.1:7311]
+    /// Comma-separated addresses (host:port) of any nodes of the region, or of its load balancer; or a tidemark://
+    /// connection string [env: TIDEMARK_ADDRESS] [default: 127.0.0.1:7311]
     #[arg(long, global = true, value_delimiter = ',', help_heading = HEADING)]
     pub(crate) address: Vec<String>,
     /// Comma-separated addresses of a second region, for failover of reads and writes [env: TIDEMARK_REGION_ADDRESSES]
     #[arg(long, global = true, value_delimiter = ',', help_heading = HEADING)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) region_addresses: Vec<String>,
+    /// The addresses of a third and later regions, which only a connection string can give.
+    #[arg(skip)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    further_regions: Vec<Vec<String>>,
+    /// The regions are those of a connection string, so no other source adds to them.
+    #[arg(skip)]
+    #[serde(skip)]
+    has_all_regions: bool,
     /// Has no effect; accepted for existing scripts and profiles
     #[arg(long, global = true, hide = true)]
     #[serde(skip_serializing)]
@@ -61,7 +69,6 @@ impl Settings {
         Settings {
             address: list("TIDEMARK_ADDRESS"),
             region_addresses: list("TIDEMARK_REGION_ADDRESSES"),
-            load_balanced: false,
             cluster: variable("TIDEMARK_CLUSTER"),
             expect_region: list("TIDEMARK_EXPECT_REGION"),
             ca: path("TIDEMARK_CA"),
@@ -69,12 +76,41 @@ impl Settings {
             key: path("TIDEMARK_KEY"),
             token_file: path("TIDEMARK_TOKEN_FILE"),
             token: variable("TIDEMARK_TOKEN").map(Secret::from),
+            ..Settings::default()
         }
+    }
+
+    /// Replaces a connection string in `address` by its settings.
+    pub(crate) fn expanded(mut self) -> Result<Settings> {
+        let Some(all) = ConnectionString::detect(&self.address.join(","))? else {
+            return Ok(self);
+        };
+        if !self.region_addresses.is_empty() || !self.expect_region.is_empty() {
+            let failure = Failure::usage("a connection string names all regions");
+            return Err(failure.hint("remove --region-addresses and --expect-region, or their variables"));
+        }
+        complete("cluster", &mut self.cluster, all.cluster)?;
+        complete("ca", &mut self.ca, all.ca)?;
+        complete("cert", &mut self.cert, all.cert)?;
+        complete("key", &mut self.key, all.key)?;
+        complete("token-file", &mut self.token_file, all.token_file)?;
+        self.expect_region = all.regions.iter().filter_map(|region| region.name.clone()).collect();
+        let mut addresses = all.regions.into_iter().map(|region| region.addresses);
+        self.address = addresses.next().unwrap_or_default();
+        self.region_addresses = addresses.next().unwrap_or_default();
+        self.further_regions = addresses.collect();
+        self.has_all_regions = true;
+        Ok(self)
     }
 
     /// Takes what is missing from `lower`. The certificate and the token come from one source, so that a command never
     /// acts under a more powerful identity than the one it was given.
-    pub(crate) fn or(self, lower: Settings) -> Settings {
+    pub(crate) fn or(self, mut lower: Settings) -> Settings {
+        if self.has_all_regions || (lower.has_all_regions && !self.address.is_empty()) {
+            lower.region_addresses.clear();
+            lower.expect_region.clear();
+            lower.further_regions.clear();
+        }
         let list = |own: Vec<String>, lower| if own.is_empty() { lower } else { own };
         let (cert, key, token_file, token) = match (&self.cert, &self.token_file, &self.token) {
             (None, None, None) => (lower.cert, self.key.or(lower.key), lower.token_file, lower.token),
@@ -83,6 +119,12 @@ impl Settings {
         Settings {
             address: list(self.address, lower.address),
             region_addresses: list(self.region_addresses, lower.region_addresses),
+            further_regions: if self.further_regions.is_empty() {
+                lower.further_regions
+            } else {
+                self.further_regions
+            },
+            has_all_regions: self.has_all_regions || lower.has_all_regions,
             load_balanced: false,
             cluster: self.cluster.or(lower.cluster),
             expect_region: list(self.expect_region, lower.expect_region),
@@ -135,7 +177,10 @@ impl Settings {
         } else {
             self.address.clone()
         };
-        let lists = [first, self.region_addresses.clone()].into_iter().enumerate();
+        let lists = [first, self.region_addresses.clone()]
+            .into_iter()
+            .chain(self.further_regions.clone())
+            .enumerate();
         let regions = lists.map(|(at, addresses)| RegionEndpoints::new(self.expect_region.get(at).cloned(), addresses));
         regions.filter(|region| !region.addresses.is_empty()).collect()
     }
@@ -156,6 +201,16 @@ impl Settings {
             (None, None) => options,
         }
     }
+}
+
+/// Takes a connection string's value, unless the same source has another.
+fn complete<T: PartialEq>(name: &str, own: &mut Option<T>, given: Option<T>) -> Result<()> {
+    if own.is_none() {
+        *own = given;
+    } else if given.is_some() && *own != given {
+        return Err(Failure::usage(format!("--{name} differs from the connection string")).hint("remove one of them"));
+    }
+    Ok(())
 }
 
 /// The settings from all sources.
@@ -181,7 +236,10 @@ impl Connection {
         load: impl FnOnce() -> Result<Profiles>,
     ) -> Result<Connection> {
         let mut profile = profile.map(str::to_owned).or_else(|| variable("TIDEMARK_PROFILE"));
-        let mut settings = flags.clone().or(Settings::from_environment(variable));
+        let mut settings = flags
+            .clone()
+            .expanded()?
+            .or(Settings::from_environment(variable).expanded()?);
         let is_redirected = profile.is_some() && flags.address.is_empty() && !settings.address.is_empty();
         // The default profile's credentials are for its own addresses only.
         if profile.is_some() || settings.address.is_empty() {
@@ -255,6 +313,20 @@ mod tests {
         assert_eq!(resolve(at("x:1"), None, &[]).unwrap(), at("x:1"));
         let variables = [("TIDEMARK_ADDRESS", "x:1")];
         assert_eq!(resolve(Settings::default(), None, &variables).unwrap(), at("x:1"));
+    }
+
+    #[test]
+    fn a_connection_string_has_all_regions_and_its_own_identity() {
+        let text = "tidemark://east=a:1,b:1/west=c:1/north=d:1?token_file=t";
+        let variables = [("TIDEMARK_ADDRESS", text)];
+        let settings = resolve(Settings::default(), Some("prod"), &variables).unwrap();
+        assert_eq!(settings.regions(), text.parse::<ConnectionString>().unwrap().regions);
+        assert_eq!((settings.token_file, settings.cert), (Some("t".into()), None));
+        assert_eq!(
+            resolve(at("c:1"), None, &variables).unwrap().regions(),
+            at("c:1").regions()
+        );
+        assert!(resolve(Settings::default(), None, &[variables[0], ("TIDEMARK_TOKEN_FILE", "u")]).is_err());
     }
 
     #[test]

@@ -92,7 +92,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
 
 async fn set(profiles: &Profiles, name: String, offline: bool, context: &Context) -> Result<()> {
     tidemark_base::names::check_name("profile", &name).map_err(|error| Failure::usage(error.to_string()))?;
-    let mut settings = context.global.connection.clone();
+    let mut settings = context.global.connection.clone().expanded()?;
     for path in settings.paths_mut() {
         *path = std::path::absolute(&*path)?;
     }

@@ -2,13 +2,13 @@
 
 use crate::limits::RETRY_DEADLINE;
 use crate::migrate;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::{Args, Parser};
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, RetryPolicy, TlsFiles};
-use tidemark_serving::{Endpoints, ensure_paths};
+use tidemark_serving::{Login, ensure_paths};
 
 const HELP_TEMPLATE: &str = "{about}
 
@@ -82,28 +82,7 @@ pub(crate) struct Serving {
 #[command(about = None, long_about = None)]
 pub(crate) struct Connection {
     #[command(flatten)]
-    endpoints: Endpoints,
-    /// Client certificate to authenticate with
-    #[arg(long, global = true, env = "TIDEMARK_CERT", value_name = "FILE")]
-    cert: Option<PathBuf>,
-    /// Its private key [default: the certificate's path with .key]
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEMARK_KEY",
-        hide_env_values = true,
-        value_name = "FILE"
-    )]
-    key: Option<PathBuf>,
-    /// File with an API token or JWT to authenticate with; or put the token in TIDEMARK_TOKEN
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEMARK_TOKEN_FILE",
-        hide_env_values = true,
-        value_name = "FILE"
-    )]
-    token_file: Option<PathBuf>,
+    login: Login,
 }
 
 /// A host name or IP address, and a port.
@@ -117,27 +96,20 @@ pub(crate) struct Address {
 impl Connection {
     /// The options with the process's own credentials.
     pub(crate) fn options(&self) -> Result<ClientOptions> {
-        let options = match (&self.token_file, token_variable()) {
-            (Some(_), Some(_)) => bail!("both a token file and TIDEMARK_TOKEN are given; remove one"),
-            (Some(path), None) => self.builder()?.token_file(path),
-            (None, Some(token)) => self.builder()?.token(token),
-            (None, None) => self.builder()?,
-        };
-        Ok(options.build()?)
+        Ok(self.builder()?.build()?)
     }
 
     /// The options for one line of the identities file.
     pub(crate) fn options_for(&self, token_file: PathBuf) -> Result<ClientOptions> {
         ensure!(
-            self.token_file.is_none() && token_variable().is_none(),
+            !self.login.has_token()?,
             "with --identities every client has its own token; remove --token-file and TIDEMARK_TOKEN"
         );
         Ok(self.builder()?.token_file(token_file).build()?)
     }
 
     fn builder(&self) -> Result<ClientOptionsBuilder> {
-        ensure_paths(&[&self.token_file])?;
-        let options = self.endpoints.builder(self.cert.clone(), self.key.clone())?;
+        let options = self.login.builder()?;
         Ok(options.retry(RetryPolicy::default().deadline(RETRY_DEADLINE)))
     }
 }
@@ -176,10 +148,6 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.port)
     }
-}
-
-fn token_variable() -> Option<String> {
-    std::env::var("TIDEMARK_TOKEN").ok().filter(|token| !token.is_empty())
 }
 
 fn znode(text: &str) -> Result<String, &'static str> {

@@ -1,12 +1,12 @@
 //! The command line.
 
 use crate::decoder::SchemaOptions;
-use anyhow::{Result, bail, ensure};
-use clap::{Args, Parser, ValueEnum};
+use anyhow::Result;
+use clap::{Parser, ValueEnum};
 use jiff::Timestamp;
 use std::path::PathBuf;
-use tidemark_client::{ClientOptions, RegionEndpoints, TlsFiles};
 use tidemark_mapping::MessageFormat;
+use tidemark_serving::Login;
 
 const HELP_TEMPLATE: &str = "{about}
 
@@ -79,7 +79,7 @@ pub struct Arguments {
     #[command(flatten)]
     pub(crate) mapping: tidemark_mapping::Options,
     #[command(flatten, next_help_heading = "Connection options")]
-    pub(crate) connection: Connection,
+    pub(crate) connection: Login,
 }
 
 impl Arguments {
@@ -98,89 +98,6 @@ pub(crate) enum Commit {
     Peer,
     /// Once one region has them on disk
     Local,
-}
-
-#[derive(Args)]
-#[command(about = None, long_about = None)]
-pub(crate) struct Connection {
-    /// Comma-separated addresses (host:port) of any nodes of the region
-    #[arg(
-        long,
-        env = "TIDEMARK_ADDRESS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7311"
-    )]
-    address: Vec<String>,
-    /// Comma-separated addresses of a second region, for failover
-    #[arg(long, env = "TIDEMARK_REGION_ADDRESSES", value_delimiter = ',')]
-    region_addresses: Vec<String>,
-    /// Has no effect; accepted for existing scripts
-    #[arg(long = "load-balanced", hide = true)]
-    _load_balanced: bool,
-    /// Name of the cluster that the servers must belong to
-    #[arg(long, env = "TIDEMARK_CLUSTER", value_name = "NAME")]
-    cluster: Option<String>,
-    /// Name of the region at --address and, after a comma, of the one at --region-addresses
-    #[arg(long, env = "TIDEMARK_EXPECT_REGION", value_name = "NAME", value_delimiter = ',')]
-    expect_region: Vec<String>,
-    /// CA certificate that the servers' certificates are signed with; turns on TLS
-    #[arg(long, env = "TIDEMARK_CA", value_name = "FILE")]
-    ca: Option<PathBuf>,
-    /// Client certificate to authenticate with
-    #[arg(long, env = "TIDEMARK_CERT", value_name = "FILE", requires = "ca")]
-    cert: Option<PathBuf>,
-    /// Its private key [default: the certificate's path with .key]
-    #[arg(
-        long,
-        env = "TIDEMARK_KEY",
-        hide_env_values = true,
-        value_name = "FILE",
-        requires = "cert"
-    )]
-    key: Option<PathBuf>,
-    /// File with an API token or JWT to authenticate with; or put the token in TIDEMARK_TOKEN
-    #[arg(long, env = "TIDEMARK_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
-    token_file: Option<PathBuf>,
-}
-
-impl Connection {
-    pub(crate) fn options(&self) -> Result<ClientOptions> {
-        let paths = [&self.ca, &self.cert, &self.key, &self.token_file];
-        ensure!(
-            !paths
-                .into_iter()
-                .flatten()
-                .any(|path| tidemark_tls::is_file_contents(path)),
-            "the contents of a key or certificate were given in place of its path; give the file's path"
-        );
-        let mut options = ClientOptions::builder();
-        let mut names = self.expect_region.iter().cloned();
-        for addresses in [&self.address, &self.region_addresses] {
-            if !addresses.is_empty() {
-                let (name, addresses) = (names.next(), addresses.clone());
-                options = options.endpoints(RegionEndpoints::new(name, addresses));
-            }
-        }
-        ensure!(
-            names.next().is_none(),
-            "--expect-region names too many regions; give one name for --address, and one for --region-addresses"
-        );
-        if let Some(cluster) = &self.cluster {
-            options = options.cluster(cluster);
-        }
-        if let Some(ca) = self.ca.clone() {
-            let (cert, key) = (self.cert.clone(), self.key.clone());
-            options = options.tls(TlsFiles { ca, cert, key });
-        }
-        let token = std::env::var("TIDEMARK_TOKEN").ok().filter(|token| !token.is_empty());
-        options = match (&self.token_file, token) {
-            (Some(_), Some(_)) => bail!("both a token file and TIDEMARK_TOKEN are given; remove one"),
-            (Some(path), None) => options.token_file(path),
-            (None, Some(token)) => options.token(token),
-            (None, None) => options,
-        };
-        Ok(options.build()?)
-    }
 }
 
 /// Takes no duration such as `1h`, with which every restart would skip other messages.

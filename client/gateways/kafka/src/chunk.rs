@@ -1,7 +1,7 @@
 //! Consecutive messages that are mapped, written and accounted for together.
 
 use crate::destination::moved_to;
-use crate::failure::{Failure, is_bad_reading};
+use crate::failure::Failure;
 use crate::reader::MessageReader;
 use crate::run::Run;
 use rdkafka::Message;
@@ -142,7 +142,7 @@ impl QueuedChunk {
             match ticket.await {
                 Ok(written) if written.region == run.destination.region => cells += source.cells as u64,
                 Ok(written) => return Err(moved_to(&written.region)),
-                Err(error) if is_bad_reading(error.reason()) => {
+                Err(error) if error.is_invalid_input() => {
                     let cause = format!("{}: {}", error.reason(), error.message());
                     self.rejections.add(source.message, source.line, &cause);
                 }

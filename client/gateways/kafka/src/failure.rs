@@ -3,7 +3,7 @@
 use rdkafka::Offset;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use std::collections::BTreeMap;
-use tidemark_client::{ClientError, ErrorKind, Reason};
+use tidemark_client::{ClientError, ErrorKind};
 use tokio::task::JoinError;
 
 /// Offsets by topic and partition.
@@ -54,19 +54,6 @@ impl From<ClientError> for Failure {
 
 pub(crate) fn panicked(error: JoinError) -> Failure {
     Failure::Fatal(format!("{error}; this is a bug, please report it"))
-}
-
-/// Whether a write failed because of the reading itself. Reasons are listed rather than kinds, so that an error of the
-/// table or the cluster never sends good messages to the dead-letter topic.
-pub(crate) fn is_bad_reading(reason: Reason) -> bool {
-    matches!(
-        reason,
-        Reason::CellExpired
-            | Reason::TimestampInvalid
-            | Reason::TypeMismatch
-            | Reason::RowInvalid
-            | Reason::RowTooLarge
-    )
 }
 
 /// Whether a read failed because a batch is corrupt or has an unknown format.

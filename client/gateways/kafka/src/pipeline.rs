@@ -59,7 +59,8 @@ impl Pipeline {
         Pipeline {
             writer: run
                 .runtime
-                .block_on(async { run.table.writer(WriterOptions::default()) }),
+                // After the loss of a region, Kafka has the rows.
+                .block_on(async { run.table.writer(WriterOptions::default().retained_bytes_max(0)) }),
             reader,
             families,
             until: run

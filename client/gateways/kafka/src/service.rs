@@ -46,7 +46,7 @@ pub fn serve(mut arguments: Arguments) -> Result<()> {
         dead_letter_topic.is_none_or(|topic| !arguments.topics.contains(topic)),
         "dead letters would be read again; give --dead-letter-topic a topic of its own"
     );
-    let (options, config) = (arguments.connection.options()?, properties::load(&arguments)?);
+    let (options, config) = (arguments.connection.builder()?.build()?, properties::load(&arguments)?);
     let runtime = Runtime::new()?;
     if let Some(count) = arguments.dry_run {
         let families = runtime.block_on(preview_families(&arguments, options))?;

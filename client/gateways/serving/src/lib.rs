@@ -1,10 +1,10 @@
-//! What `tidemark-hbase` and `tidemark-sql` both need in order to serve clients (ADR 74).
+//! What the gateways need in order to connect to Tidemark and to serve clients (ADR 74).
 //!
 //! **Must not depend on:** server crates, or the protocol on a connection.
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `endpoints` | The flags that say where Tidemark is |
+//! | `endpoints` | The flags that say where Tidemark is, and as whom to connect |
 //! | `listener` | The accept loop |
 //! | `pages` | `/metrics`, `/healthz` and `/readyz` |
 //! | `process` | The log, and signals |
@@ -15,7 +15,7 @@ mod listener;
 mod pages;
 mod process;
 
-pub use endpoints::{Endpoints, ensure_paths};
+pub use endpoints::{Endpoints, Login, ensure_paths};
 pub use limits::HTTP_CONNECTIONS_MAX;
 pub use listener::{Accepted, Listener, bind};
 pub use pages::Pages;

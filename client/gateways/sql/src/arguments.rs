@@ -61,12 +61,17 @@ pub struct Arguments {
 impl Arguments {
     /// Tidemark controls access exactly if it uses TLS.
     pub fn needs_password(&self) -> bool {
-        self.endpoints.ca.is_some()
+        !self.endpoints.resolve().is_ok_and(|all| all.ca.is_none())
     }
 
     /// The options of a client with the caller's token.
     pub fn client_options(&self, token: Option<&str>) -> Result<ClientOptions> {
-        let mut options = self.endpoints.builder(None, None)?.connections_per_node(1);
+        let mut all = self.endpoints.resolve()?;
+        // Each session acts as its own user, so it must not inherit the credentials of a shared connection string.
+        all.cert = None;
+        all.key = None;
+        all.token_file = None;
+        let mut options = all.into_builder()?.connections_per_node(1);
         if let Some(token) = token {
             options = options.token(token.to_owned());
         }

@@ -9,12 +9,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 import pyarrow as pa
 from pyarrow import flight
 
 from . import _convert as convert
+from ._connection_string import is_connection_string, parse
 from ._convert import Condition, Key, Time
 from ._errors import PeerPendingError, TidemarkError, UnavailableError
 from ._routing import Router, log
@@ -46,7 +48,8 @@ def connect(
 
     Args:
         address: `"host:port"`, several nodes of one region, or `{region: addresses}` in order of preference.
-            The keys must be the regions' real names.
+            The keys must be the regions' real names. Or a connection string, such as
+            `"tidemark://east=HOST:7311/west=HOST:7311?ca=FILE&token_file=FILE"`.
         token: An API token or JWT, or the `pathlib.Path` of a file that is read for each request.
         ca: The file of the CA certificate. It turns on TLS; the nodes' certificates must list the hosts in `address`.
         cert: The file of a client certificate.
@@ -56,8 +59,23 @@ def connect(
     timeout = TIMEOUT if timeout is None else timeout
     if not 0 < timeout < float("inf"):
         raise ValueError("`timeout` is a positive number of seconds")
-    credentials = Credentials(token, ca, cert, key)
-    regions = list(address.items()) if isinstance(address, Mapping) else [(None, address)]
+    regions: Sequence[tuple[str | None, str | Sequence[str]]]
+    settings: dict[str, str] = {}
+    if isinstance(address, str) and is_connection_string(address):
+        regions, settings = parse(address)
+    else:
+        regions = list(address.items()) if isinstance(address, Mapping) else [(None, address)]
+
+    def file(name: str, argument: File | None) -> File | None:
+        if name not in settings:
+            return argument
+        if argument is not None and Path(argument) != Path(settings[name]):
+            raise ValueError(f"an argument differs from `{name}` in the connection string; remove one of them")
+        return Path(settings[name])
+
+    credentials = Credentials(
+        file("token_file", token), file("ca", ca), file("cert", cert), file("key", key), settings.get("cluster")
+    )
     if not regions or not all(addresses for _, addresses in regions):
         raise ValueError("give at least one address for each region")
     nodes = [
@@ -281,6 +299,7 @@ class Table:
         """Writes records in the wide or long form, and returns when they are durable.
 
         A write is not atomic. After an error, some records may be stored; writing them again changes nothing.
+        It stops at the first error, so after an `InvalidArgumentError` the later records must be written again too.
 
         Args:
             data: A pandas or Polars frame, an Arrow table, batch or reader, or an iterable of these. It needs `row`
@@ -302,7 +321,8 @@ class Table:
                 pending = error
             except TidemarkError as error:
                 if records:
-                    error.args = (f"the first {records} records are written; of the rest: {error}",)
+                    written = "written, but not confirmed by a peer (PEER_PENDING)" if pending else "written"
+                    error.args = (f"the first {records} records are {written}; of the rest: {error}",)
                 raise
             records += sum(batch.num_rows for batch in chunk)
             repeated += convert.repeated_records(chunk)

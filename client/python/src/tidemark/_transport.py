@@ -62,12 +62,15 @@ class _DetailsFactory(flight.ClientMiddlewareFactory):  # type: ignore[misc]
 
 
 class Credentials:
-    """The TLS settings and the token."""
+    """The TLS settings, the token, and the cluster that they are meant for."""
 
-    def __init__(self, token: File | None, ca: File | None, cert: File | None, key: File | None) -> None:
+    def __init__(
+        self, token: File | None, ca: File | None, cert: File | None, key: File | None, cluster: str | None = None
+    ) -> None:
         if (cert and not ca) or (key and not cert):
             raise ValueError("`key` needs `cert`, and `cert` needs `ca`")
         self.token = token
+        self.cluster = cluster
         self.tls = {"tls_root_certs": Path(ca).read_bytes()} if ca else {}
         if cert:
             self.tls["cert_chain"] = Path(cert).read_bytes()
@@ -128,6 +131,8 @@ class Node:
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         headers = self._credentials.headers()
+        if self._credentials.cluster is not None:
+            headers.append((b"tidemark-expect-cluster", self._credentials.cluster.encode()))
         if self.region is not None:
             headers.append((b"tidemark-expect-region", self.region.encode()))
         return flight.FlightCallOptions(timeout=timeout, headers=headers)

@@ -26,6 +26,7 @@ from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
 from ._client import Client, Table, connect
+from ._connection_string import is_connection_string
 from ._convert import Condition, parse_time
 
 if TYPE_CHECKING:
@@ -152,8 +153,10 @@ def _names(option: str, text: str) -> list[str]:
     raise ValueError(f"cannot parse the option {option!r}; pass a list or a JSON array of strings")
 
 
-def _addresses(text: str) -> list[str] | dict[str, list[str]]:
-    """Parses ``HOST:PORT,...`` or ``REGION=HOST:PORT,...;REGION=...``."""
+def _addresses(text: str) -> str | list[str] | dict[str, list[str]]:
+    """Parses ``HOST:PORT,...`` or ``REGION=HOST:PORT,...;REGION=...``. A connection string stays as it is."""
+    if is_connection_string(text):
+        return text
     if "=" not in text:
         return _split(text)
     regions = (region.partition("=") for region in _split(text, ";"))

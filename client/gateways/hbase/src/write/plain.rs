@@ -88,7 +88,9 @@ async fn send(table: &Table, mut mutations: Vec<RowMutation>) -> Vec<(usize, Cli
     // Only a writer batches deletes and server-assigned timestamps. One that calls shared would mix up their flushes.
     let options = WriterOptions::default()
         .batch_bytes(WRITER_BATCH_BYTES)
-        .batch_rows(WRITER_BATCH_ROWS);
+        .batch_rows(WRITER_BATCH_ROWS)
+        // It ends with the call, which must not wait for a peer.
+        .retained_bytes_max(0);
     let writer = table.writer(options);
     let mut tickets = Vec::with_capacity(mutations.len());
     for mutation in mutations {

@@ -120,9 +120,10 @@ impl Frontend {
 
 fn load_certificate(arguments: &Arguments) -> Result<Option<Tls>> {
     ensure_paths(&[&arguments.tls_cert, &arguments.tls_key])?;
+    let ca = arguments.endpoints.resolve()?.ca;
     // A client's certificate grants nothing here, so it does not matter which CA it is checked against.
     let files = arguments.tls_cert.as_ref().map(|cert| TlsFiles {
-        ca: arguments.endpoints.ca.as_ref().unwrap_or(cert).clone(),
+        ca: ca.unwrap_or_else(|| cert.clone()),
         cert: Some(cert.clone()),
         key: arguments.tls_key.clone(),
     });
