@@ -203,6 +203,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         Mutant::FenceNotCheckedAtApply | Mutant::SafePointIgnoresEpochs | Mutant::RequestIdNotShipped => {
             epoch_tests(mutant)
         }
+        Mutant::ResentRowRestamped => resend_tests(),
         Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
         Mutant::BootstrapSkipped
         | Mutant::PurgedDeleteForgotten
@@ -572,6 +573,14 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
         _ => return Vec::new(),
     };
     vec![rules(TABLET, name, expected)]
+}
+
+fn resend_tests() -> Vec<Evidence> {
+    let name = "tests::resend::a_resent_row_undoes_nothing_and_counts_once";
+    vec![
+        rules(TABLET, name, &["INV-124"]),
+        scenario("writer-outlives-owner", &["INV-124"]),
+    ]
 }
 
 /// Mutants in what a tablet does across a change of the table's owner.

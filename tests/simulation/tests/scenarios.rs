@@ -49,7 +49,7 @@ mod extended {
         power_loss partitions lost_responses failing_disks damaged_files lost_nodes scale_out decommission
         late_link relink quorum_loss clock_jumps switchovers frozen_owner partitioned_owner
         owner_isolated owner_without_quorum owner_stalled standby_killed link_cut_one_way witness_cut standby_lagging
-        puts_delayed flapping gradual_loss claims series_crashes
+        puts_delayed flapping gradual_loss claims series_crashes writer_outlives_owner
     }
 
     /// They have two regions and three. Runs on RocksDB do not always repeat.

@@ -6,6 +6,7 @@
 //! ```text
 //! story     the faults, and what must follow from each
 //! gradual   a random sequence of partial failures that ends in the loss of the owner
+//! writer    a client that resends what the lost owner has not shipped
 //! witness   object storage, with cuts, delayed puts and slow responses
 //! clients   write in both regions, read as of random times, undo deletes, and fail over
 //! ledger    what was committed, acknowledged, read and promoted; the checks
@@ -16,6 +17,7 @@ mod gradual;
 mod ledger;
 mod story;
 pub(crate) mod witness;
+mod writer;
 
 pub use ledger::{LONG_LEASE_AWAITED, MARKS};
 pub(crate) use ledger::{PAST_DIFFERS, PEER_AWAITED, PROMOTED, TOO_OLD, UNDONE, UNPROTECTED};

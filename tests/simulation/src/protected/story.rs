@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 
 /// The kinds of fault that are also a named scenario.
-pub(crate) const NAMES: [&str; 11] = [
+pub(crate) const NAMES: [&str; 12] = [
     "owner-killed",
     "owner-isolated",
     "owner-without-quorum",
@@ -24,6 +24,7 @@ pub(crate) const NAMES: [&str; 11] = [
     "puts-delayed",
     "flapping",
     "gradual-loss",
+    "writer-outlives-owner",
 ];
 /// The other kinds, which share a named scenario.
 pub(crate) const CLAIMS: [&str; 2] = ["claim-abandoned", "failover-forced"];
@@ -80,6 +81,7 @@ impl Driver {
                 self.run_for(Duration::from_millis(rng.random_range(5_000..9_000)))
             }
             "gradual-loss" => self.lose_owner_gradually(owner, rng),
+            "writer-outlives-owner" => self.lose_owner_of_writer(owner),
             "claim-abandoned" => self.lose_standby_after_its_claim(owner),
             "failover-forced" => self.force_failover_across_cut(owner, rng),
             _ => (0..4).try_for_each(|_| self.flap(rng)),

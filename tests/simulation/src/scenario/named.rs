@@ -249,7 +249,7 @@ fn protected_table(mut scenario: Scenario) -> Scenario {
         "owner-killed" | "owner-isolated" => scenario.requires([protected::PROMOTED]),
         "link-cut-one-way" => scenario.requires([protected::UNPROTECTED, protected::PEER_AWAITED]),
         "witness-cut" => scenario.requires([protected::PAST_DIFFERS, protected::TOO_OLD, protected::UNDONE]),
-        "gradual-loss" => Scenario {
+        "gradual-loss" | "writer-outlives-owner" => Scenario {
             max_rpo: protected::MAX_RPO_LONG,
             ..scenario
         },
