@@ -6,6 +6,7 @@ use crate::report::RegionReport;
 use anyhow::{Context, Result};
 use futures::StreamExt;
 use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
 use tidemark_client::{Client, Row, ScanRequest};
 use tidemark_harness::oracle::{Acknowledged, Coordinate};
 
@@ -92,9 +93,27 @@ impl ScanResult {
     }
 }
 
+/// Scans west until it has all that east has acknowledged, or for `limit`. Returns the number of row mutations that it
+/// still lacks, and when the oldest was acknowledged.
+pub async fn await_resends(
+    west: &Client,
+    shared: &LoadState,
+    probe_rows: &[String],
+    limit: Duration,
+) -> Result<(u64, Option<u64>)> {
+    let began = Instant::now();
+    loop {
+        let is_last = began.elapsed() > limit;
+        let missing = missing_of_east(shared, probe_rows, &scan(west, shared).await?);
+        if missing.0 == 0 || is_last {
+            return Ok(missing);
+        }
+    }
+}
+
 /// Counts the row mutations that east acknowledged but the scan lacks. Also returns when the oldest was acknowledged,
 /// in microseconds since the start of the run.
-pub fn missing_of_east(shared: &LoadState, probe_rows: &[String], scanned: &ScanResult) -> (u64, Option<u64>) {
+fn missing_of_east(shared: &LoadState, probe_rows: &[String], scanned: &ScanResult) -> (u64, Option<u64>) {
     let (mut count, mut oldest) = shared.ledger.lock().missing_of(0, &scanned.check);
     for (probes, row) in shared.probes.iter().zip(probe_rows) {
         let (more, when) = probes.lock().missing(Some(0), &scanned.timestamps(row));

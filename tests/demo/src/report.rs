@@ -28,11 +28,12 @@ pub struct Report {
     pub rto_ms: u64,
     /// Time from killing the owner of a table with a witness to the next increment.
     pub automatic_rto_ms: u64,
-    /// Age of the oldest acknowledged write that west lacked when east was killed.
+    /// Age of the oldest acknowledged write that west lacked while east was down.
     pub rpo_ms: u64,
-    /// Row mutations that east had acknowledged but not replicated when it was killed. They replicate after its
-    /// restart.
+    /// Row mutations that east had acknowledged, and that west lacked before east returned. Any fails the run.
     pub rpo_writes: u64,
+    /// Points that the stalled link had not confirmed, and that the writer has sent to west itself.
+    pub resent_points: u64,
     /// Time from east's restart, under load, until each region has applied all writes that the other had at the
     /// restart. Equality is checked after the load stops; see [`Report::settle_ms`].
     pub converge_ms: u64,
@@ -150,6 +151,12 @@ impl Report {
             self.errors
                 .push(format!("found {unexpected_cells} cells that were never written"));
         }
+        if self.rpo_writes > 0 {
+            self.errors.push(format!(
+                "west lacked {} acknowledged writes while east was down",
+                self.rpo_writes
+            ));
+        }
         if !self.verified {
             self.errors.push("replication verify found a difference".to_owned());
         }
@@ -196,8 +203,11 @@ impl Report {
         line("two zones killed: failover (RTO)", format!("{} ms", self.quorum_rto_ms));
         line("region killed: failover (RTO)", format!("{} ms", self.rto_ms));
         line(
-            "region killed: unreplicated (RPO)",
-            format!("{} writes, the oldest {} ms old", self.rpo_writes, self.rpo_ms),
+            "region killed: west lacked (RPO)",
+            format!(
+                "{} acknowledged writes; the link had stalled, and the writer resent {}",
+                self.rpo_writes, self.resent_points
+            ),
         );
         line("region restarted: ready after", format!("{} ms", self.region_ready_ms));
         line(

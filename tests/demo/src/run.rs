@@ -4,7 +4,7 @@
 //! steady   load, probers, sensor files ─ bootstrap_ms: replication is enabled on the loaded table, and west filled
 //! leader   kill -9 of a tablet leader ── leader_gap_ms: longest probe gap on its tablets
 //! quorum   kill -9 of two zones ──────── quorum_rto_ms: first probe acknowledged by west; restart and failback
-//! region   kill -9 of all of east ────── rpo_ms: immediate scan of west; rto_ms: first probe acknowledged by west
+//! region   the link stalls, east dies ── rto_ms: first probe acknowledged by west; rpo_ms: scan of west alone
 //! restart  east restarts ─────────────── converge_ms: until both regions have all writes from before the restart
 //! audit    scan both regions and compare them with every acknowledged cell
 //! rebuild  east loses its disks ──────── rebuild_ms: resync from west; verify, and audit east again
@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Digest, StreamState, Timestamp, WriterOptions};
+use tidemark_client::{Client, Digest, StreamState, Timestamp, Writer, WriterOptions};
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::wait_for;
 use tokio::sync::watch;
@@ -37,6 +37,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(90);
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Deadline for outstanding writes to complete. It exceeds the client's own deadline.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the link stalls before east is killed.
+const STALL: Duration = Duration::from_secs(2);
 
 /// A run in progress.
 struct Run {
@@ -46,6 +48,8 @@ struct Run {
     progress: Arc<Progress>,
     probe_rows: Vec<String>,
     sensors: Acknowledged,
+    /// That of the fleet.
+    writer: Writer,
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<Result<()>>>,
     report: Report,
@@ -98,6 +102,7 @@ impl Run {
         let plan = options.plan();
         Ok(Run {
             plan,
+            writer: cluster.table().writer(WriterOptions::default()),
             cluster,
             shared,
             progress,
@@ -115,7 +120,7 @@ impl Run {
         let end = Instant::now() + self.plan.steady;
         let table = self.cluster.table();
         let fleet = Fleet::new(options.seed, options.devices);
-        let writer = table.writer(WriterOptions::default());
+        let writer = self.writer.clone();
         self.tasks.push(tokio::spawn(drive(
             self.shared.clone(),
             writer.clone(),
@@ -247,24 +252,29 @@ impl Run {
         Ok(())
     }
 
-    /// Kills all of east under load and measures RPO and RTO.
+    /// Stalls the link, kills all of east under load, and measures RPO and RTO.
     async fn kill_region(&mut self) -> Result<()> {
         self.wait_for_writes_to_east().await?;
+        self.progress.phase("stalling the link from east to west");
+        let east = self.cluster.region_clients[EAST].admin();
+        east.pause_replication(TABLE, REGIONS[WEST]).await?;
+        tokio::time::sleep(STALL).await;
+        let resent_before = self.writer.stats().rows_resent;
         self.progress.phase("killing all nodes in east (kill -9)");
         let end = Instant::now() + self.plan.region_lost;
         let killed_at = self.shared.at_micros();
         self.cluster.world.region(REGIONS[EAST])?.kill_all()?;
         // All processes have exited, so east acknowledges nothing after this time.
         let dead_at = self.shared.at_micros();
-        let scanned = audit::scan(&self.cluster.region_clients[WEST], &self.shared);
-        let (rto, scanned) = tokio::join!(self.wait_for_failover(killed_at), scanned);
-        self.report.rto_ms = (rto? - killed_at).div_ceil(1_000);
-        let (count, oldest) = audit::missing_of_east(&self.shared, &self.probe_rows, &scanned?);
+        self.report.rto_ms = (self.wait_for_failover(killed_at).await? - killed_at).div_ceil(1_000);
+        let west = &self.cluster.region_clients[WEST];
+        let (count, oldest) = audit::await_resends(west, &self.shared, &self.probe_rows, WRITE_TIMEOUT).await?;
+        self.report.resent_points = self.writer.stats().rows_resent - resent_before;
         self.report.rpo_writes = count;
         // The ledger may record an acknowledgement just after `dead_at`, so report at least 1 ms for a missing write.
         self.report.rpo_ms = oldest.map_or(0, |at| dead_at.saturating_sub(at).div_ceil(1_000).max(1));
         self.progress.log(&format!(
-            "failed over to west in {} ms; {count} acknowledged writes were not yet replicated",
+            "failed over to west in {} ms; it lacks {count} acknowledged writes",
             self.report.rto_ms
         ));
         tokio::time::sleep_until(end.into()).await;
@@ -315,6 +325,8 @@ impl Run {
         east.start_all()?;
         east.wait_ready(READY_TIMEOUT).await?;
         self.report.region_ready_ms = millis(began.elapsed());
+        let east = self.cluster.region_clients[EAST].admin();
+        east.resume_replication(TABLE, REGIONS[WEST]).await?;
         self.progress
             .log(&format!("east is ready after {} ms", self.report.region_ready_ms));
         self.wait_caught_up(returned_micros).await?;
