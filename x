@@ -20,6 +20,8 @@ CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuil
 NEXTEST_VERSION=0.9.132
 # For `./x interop helm`, unless helm is on the PATH.
 HELM_VERSION=4.2.0
+# For `./x interop grpcurl`, unless it is on the PATH.
+GRPCURL_VERSION=1.9.3
 # For `./x interop s3`, unless weed is on the PATH.
 SEAWEEDFS_VERSION=4.18
 # For `./x interop pipeline::disaster`. The date pins its dependencies, whose later versions reject Debian 12's Node.js.
@@ -42,7 +44,7 @@ OPTIMIZED_BUILD=(--locked --workspace --profile release)
 ESSENTIAL_TESTS=(conformance groups tablets catalog regions client scenarios)
 # How many commits keep their optimized binaries in the cache.
 BASELINES_MAX=10
-INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline hbase sql upgrade dist)
+INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 systemd python spark kafka pipeline hbase sql upgrade dist)
 # tidemark-sql is a workspace of its own.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
 SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
@@ -91,7 +93,8 @@ Develop
 Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
-           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql, upgrade, dist
+           NAME: prometheus, console, grpcurl, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql,
+                 upgrade, dist
   interop upgrade --from BINARY
            upgrade two regions under load from that tidemarkd, roll back, upgrade again and finalize
   soak --minutes N
@@ -509,7 +512,7 @@ print_stages() {
 run_essential_tests() {
     local failed=0 log="$TARGET/essential-tests.log" targets=("${TEST_BUILD[@]}" "${ESSENTIAL_TESTS[@]/#/--test=}")
     require_linux
-    say "on two slow cores expect about 22 minutes the first time, 6 after ./x demo, and 4 once it is compiled"
+    say "on two slow cores expect about 16 minutes the first time, 4 after ./x demo, and 2 once it is compiled"
     stage "tools"
     setup
     select_test_build
@@ -573,18 +576,12 @@ summarize() {
         }' "${@:2}"
 }
 
-install_helm() {
-    local prefix="$CACHE/helm-$HELM_VERSION"
+# Arguments: a program that Debian lacks, its package in conda-forge, and the version.
+install_program() {
+    local prefix="$CACHE/$2-$3"
     export PATH="$PATH:$prefix/bin"
-    command -v helm >/dev/null || conda_install "kubernetes-helm=$HELM_VERSION" "$prefix" ||
-        die "Debian has no Helm; install helm or micromamba, and run this again"
-}
-
-install_seaweedfs() {
-    local prefix="$CACHE/seaweedfs-$SEAWEEDFS_VERSION"
-    export PATH="$PATH:$prefix/bin"
-    command -v weed >/dev/null || conda_install "seaweedfs=$SEAWEEDFS_VERSION" "$prefix" ||
-        die "Debian has no SeaweedFS; install weed or micromamba, and run this again"
+    command -v "$1" >/dev/null || conda_install "$2=$3" "$prefix" ||
+        die "Debian has no $2; install $1 or micromamba, and run this again"
 }
 
 install_azurite() {
@@ -690,8 +687,9 @@ run_interop() {
             haproxy) packages+=(haproxy) ;;
             systemd) packages+=(systemd strace) ;;
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
-            helm) packages+=(curl jq openssl iproute2 util-linux) && install_helm ;;
-            s3) install_seaweedfs ;;
+            helm) packages+=(curl jq openssl iproute2 util-linux) && install_program helm kubernetes-helm "$HELM_VERSION" ;;
+            s3) install_program weed seaweedfs "$SEAWEEDFS_VERSION" ;;
+            grpcurl) packages+=(jq) && install_program grpcurl grpcurl "$GRPCURL_VERSION" ;;
             python) needs_python=1 ;;
             spark) needs_python=1 && install_java ;;
             kafka) install_kafka_broker && install_mirror_maker ;;

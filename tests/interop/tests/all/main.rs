@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod console;
+mod grpcurl;
 mod haproxy;
 mod hbase;
 mod hbase_rate;
