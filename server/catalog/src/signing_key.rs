@@ -1,4 +1,4 @@
-//! The secret with which the two regions of a link sign the commits that clients may resend (ADR 81).
+//! The secret with which the two regions of a link sign the commits that clients may resend (ADR 82).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! `sign_commits` and `Resend`: a client carries committed rows to a peer that their region cannot reach (ADR 81).
+//! `sign_commits` and `Resend`: a client carries committed rows to a peer that their region cannot reach (ADR 82).
 //!
 //! ```text
 //! signature := HMAC-SHA256(the link's key, first commit_ts(14) | packed batch)

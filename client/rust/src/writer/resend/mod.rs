@@ -1,4 +1,4 @@
-//! Keeps a writer's acknowledged rows until the peers have them, and resends them if their region fails (ADR 81).
+//! Keeps a writer's acknowledged rows until the peers have them, and resends them if their region fails (ADR 82).
 //!
 //! ```text
 //! for each region, while it has rows at risk:

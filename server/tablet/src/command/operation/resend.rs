@@ -1,4 +1,4 @@
-//! The resend command: stores a peer's rows that a client has brought, because that peer may never ship them (ADR 81).
+//! The resend command: stores a peer's rows that a client has brought, because that peer may never ship them (ADR 82).
 //!
 //! ```text
 //! resend := 0x15 | link u64 | feed record of kind 1, with offsets (peer/feed.rs)
