@@ -9,6 +9,7 @@
 //! A message covers a range of sequence numbers and carries the origin's closed timestamp as of the end of that range.
 //! The watermark advances to that hlc and epoch when the range joins the contiguous prefix.
 
+use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Hlc, RegionId, RowRange};
 use tidemark_records as records;
@@ -80,6 +81,13 @@ pub(crate) struct ReceivedRange {
     pub(crate) closed_epoch: u32,
 }
 
+/// A row, and the hlc of its commit timestamp.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ResentRow {
+    pub(crate) row: Bytes,
+    pub(crate) hlc: Hlc,
+}
+
 /// The replicated part of a stream's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
@@ -91,6 +99,8 @@ pub(crate) struct Cursor {
     pub(crate) rows_applied: u64,
     /// The last record that arrived unreadable, so that its hlc is unknown; 0 if there is none.
     pub(crate) unreadable_seq: u64,
+    /// The newest row that a client has resent and that the stream has yet to bring.
+    pub(crate) resent: Option<ResentRow>,
     /// Ascending, with a gap before each range.
     ahead: Vec<ReceivedRange>,
 }
@@ -104,6 +114,7 @@ impl Cursor {
             applied_epoch: 0,
             rows_applied: 0,
             unreadable_seq: 0,
+            resent: None,
             ahead: Vec::new(),
         }
     }
@@ -204,6 +215,10 @@ impl Cursor {
             applied_epoch: self.applied_epoch,
             rows_applied: self.rows_applied,
             unreadable_seq: self.unreadable_seq,
+            resent: self.resent.as_ref().map(|resent| records::stream_cursor::Resent {
+                row: resent.row.clone(),
+                hlc: resent.hlc.0,
+            }),
             ahead: ahead.collect(),
         })
     }
@@ -224,6 +239,10 @@ impl Cursor {
             applied_epoch: record.applied_epoch,
             rows_applied: record.rows_applied,
             unreadable_seq: record.unreadable_seq,
+            resent: record.resent.map(|resent| ResentRow {
+                row: resent.row,
+                hlc: Hlc(resent.hlc),
+            }),
             ahead: ahead.collect(),
         })
     }

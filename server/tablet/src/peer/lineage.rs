@@ -19,7 +19,7 @@ use tidemark_base::{Error, ErrorKind, Reason, RegionId, RowRange};
 use tidemark_runtime::mutant;
 
 impl TabletState {
-    fn cursors_of(&self, region: RegionId) -> impl Iterator<Item = (StreamId, &Cursor)> {
+    pub(crate) fn cursors_of(&self, region: RegionId) -> impl Iterator<Item = (StreamId, &Cursor)> {
         let id = |tablet| StreamId { region, tablet };
         let cursors = self.cursors.range(id(0)..=id(u64::MAX));
         cursors.map(|(stream, cursor)| (*stream, cursor))

@@ -70,7 +70,48 @@ fn rows_of_another_link_or_an_unknown_family_are_refused() {
     resend(&mut replica, 7, &original()).unwrap_err();
     let unknown = resend(&mut replica, 0, &puts(&[("a", "f", "1"), ("b", "g", "1")]));
     assert_eq!(unknown.unwrap_err().reason(), Reason::FamilyNotFound);
-    assert_eq!(replica.view(), []);
+    assert_eq!(replica.view().len(), 1);
+    assert!(replica.value("a", "f").is_some());
+}
+
+#[test]
+fn a_stream_that_skips_a_resent_row_was_rolled_back() {
+    // Records arrive in this order. 0 is the resend of record 3.
+    for order in [[1, 0, 2, 3, 4], [1, 0, 4, 3, 2], [1, 3, 0, 2, 4], [1, 2, 3, 0, 4]] {
+        let mut replica = Replica::with(&[REMOTE], &["f"]);
+        for seq in order {
+            if seq == 0 {
+                resend_third(&mut replica);
+            } else {
+                deliver_batch(&mut replica, &message(seq, original())).unwrap();
+            }
+        }
+    }
+    // The origin has split at "c", and has lost everything after record 1.
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    deliver_batch(&mut replica, &message(1, original())).unwrap();
+    resend_third(&mut replica);
+    let results = [(41, "", Some("c")), (42, "c", None)].map(|(tablet, start, end)| {
+        let mut heartbeat = message(2, original());
+        heartbeat.stream.tablet = tablet;
+        heartbeat.range = RowRange {
+            start: start.into(),
+            end: end.map(Into::into),
+        };
+        heartbeat.parts.clear();
+        heartbeat.closed_hlc = remote_ts(9).hlc;
+        deliver_batch(&mut replica, &heartbeat)
+            .err()
+            .map(|error| error.reason())
+    });
+    assert_eq!(results, [None, Some(Reason::OriginRolledBack)]);
+}
+
+fn resend_third(replica: &mut Replica) {
+    let part = Resend::part(0, remote_ts(3), &original(), &RowRange::all()).unwrap();
+    replica.apply(resend::encode(&part)).unwrap();
+    replica.engine.flush().unwrap();
+    replica.crash();
 }
 
 #[test]

@@ -8,6 +8,7 @@
 //! discarded, since a dropped ID never returns. A rejected batch changes nothing, and the shipper resends it.
 
 use crate::apply::context::ApplyContext;
+use crate::command::operation::resend;
 use crate::command::response;
 use crate::mutants;
 use crate::peer::batch::{REMOTE_BYTES_MAX, RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
@@ -91,7 +92,8 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         closed_hlc: batch.closed_hlc,
         closed_epoch: batch.closed_epoch,
     });
-    if let Err(error) = check_bounds(ctx, &cursor, &quarantined, quarantine_bytes_max) {
+    let checked = resend::check_shipped(&mut cursor, &batch, &ctx.state.range);
+    if let Err(error) = checked.and_then(|()| check_bounds(ctx, &cursor, &quarantined, quarantine_bytes_max)) {
         mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
         return Ok(response::failed(&error));
     }

@@ -20,13 +20,14 @@
 use crate::apply::context::ApplyContext;
 use crate::command::operation::remote::linked;
 use crate::command::response;
-use crate::error::family_not_found;
+use crate::peer::batch::{RemoteBatch, RemotePart};
+use crate::peer::cursor::{Cursor, ResentRow};
 use crate::peer::feed::{FeedEntry, at_offset, encode_write};
+use crate::peer::lineage;
 use crate::peer::quarantine::unknown_family;
 use bytes::Bytes;
-use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{CommitTs, Error, PackedBatch, RowRange, RowRef, TableSchema};
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, PackedBatch, Reason, RowRange, RowRef};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -56,6 +57,11 @@ impl Resend {
             batch,
         })
     }
+
+    fn rows(&self) -> impl Iterator<Item = (RowRef<'_>, CommitTs)> {
+        let commit_ts = |offset: &u32| at_offset(self.first, u64::from(*offset));
+        self.batch.rows().zip(self.offsets.iter().map(commit_ts))
+    }
 }
 
 pub(crate) fn encode(command: &Resend) -> Bytes {
@@ -82,18 +88,25 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Resend, Malfor
 }
 
 pub(crate) fn apply(command: Resend, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
-    let schema = match admit(&command, ctx) {
+    let origin = command.first.region;
+    let schema = match ctx
+        .schema()
+        .and_then(|schema| linked(&schema, origin, command.link).map(|()| schema))
+    {
         Ok(schema) => schema,
         Err(error) => return Ok(response::failed(&error)),
     };
     ctx.settle_before(command.first)?;
-    let origin = command.first.region;
     let received_hlc = ctx.state.publish(0).received_hlc(origin, &ctx.state.range);
     let mut newest = None;
-    for (row, offset) in command.batch.rows().zip(&command.offsets) {
-        let commit_ts = at_offset(command.first, u64::from(*offset));
+    let mut lacks_family = false;
+    for (row, commit_ts) in command.rows() {
         // The feed has brought this row, and a delete of it may have been purged since.
         if commit_ts.hlc <= received_hlc || commit_ts <= ctx.state.apply_state.purge_horizon {
+            continue;
+        }
+        if unknown_family(&schema, &row).is_some() {
+            lacks_family = true;
             continue;
         }
         let commit_ts = mutant!(ResentRowRestamped => crate::mutants::restamp(ctx, commit_ts), else commit_ts);
@@ -108,15 +121,64 @@ pub(crate) fn apply(command: Resend, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         state.rows_applied = state.rows_applied.max(1);
         // INV-51: if these rows are deleted here, a later copy must not take them for ones that never arrived.
         ctx.update_sync(|sync| sync.record_copied([(origin, newest.hlc)].into_iter()));
+        expect_in_streams(&command, ctx);
+    }
+    if lacks_family {
+        let message = "some of them use a family that the peer's table lacks; it has stored the others of their tablet";
+        return Ok(response::failed(&Error::invalid(Reason::FamilyNotFound, message)));
     }
     Ok(response::ok(&[]))
 }
 
-fn admit(command: &Resend, ctx: &ApplyContext<'_>) -> Result<Arc<TableSchema>, Error> {
-    let schema = ctx.schema()?;
-    linked(&schema, command.first.region, command.link)?;
-    match command.batch.rows().find_map(|row| unknown_family(&schema, &row)) {
-        Some(family) => Err(family_not_found(family)),
-        None => Ok(schema),
+/// Notes in each stream's cursor the newest of the rows that it has not brought yet.
+fn expect_in_streams(command: &Resend, ctx: &mut ApplyContext<'_>) {
+    let mut changed = Vec::new();
+    for (stream, cursor) in ctx.state.cursors_of(command.first.region) {
+        // The row may be older than the stream, and come with the copy.
+        if cursor.applied_hlc == Hlc::MIN {
+            continue;
+        }
+        let rows = cursor.range.intersect(&ctx.state.range);
+        let Some((row, commit_ts)) = command.rows().filter(|(row, _)| rows.contains(row.key())).last() else {
+            continue;
+        };
+        let hlc = commit_ts.hlc;
+        let has_newer = cursor
+            .resent
+            .as_ref()
+            .is_some_and(|resent| resent.hlc >= hlc && rows.contains(&resent.row));
+        if hlc > cursor.greatest_hlc() && !has_newer {
+            let mut cursor = cursor.clone();
+            cursor.resent = Some(ResentRow {
+                row: Bytes::copy_from_slice(row.key()),
+                hlc,
+            });
+            changed.push((stream, cursor));
+        }
     }
+    for (stream, cursor) in changed {
+        lineage::store_cursor(ctx, stream, cursor);
+    }
+}
+
+/// INV-46: a stream that passes a resent row without bringing it comes from older disks. An origin loses its newest
+/// rows first, so one row is enough to tell. `cursor` has recorded `batch`, and `tablet` is this tablet's range.
+pub(super) fn check_shipped(cursor: &mut Cursor, batch: &RemoteBatch, tablet: &RowRange) -> Result<(), Error> {
+    let Some(ResentRow { row, hlc }) = &cursor.resent else {
+        return Ok(());
+    };
+    let brings_it = |part: &RemotePart| (part.first.hlc..=part.last_commit_ts().hlc).contains(hlc);
+    // After a split, the sibling has the same note.
+    let is_ours = tablet.contains(row) && cursor.range.contains(row);
+    if !is_ours || batch.parts.iter().any(brings_it) || !batch.unreadable.is_empty() {
+        cursor.resent = None;
+    } else if cursor.applied_hlc >= *hlc {
+        let message = "the origin's feed no longer has rows that it acknowledged, and that a client has resent";
+        return Err(Error::new(
+            ErrorKind::FailedPrecondition,
+            Reason::OriginRolledBack,
+            message,
+        ));
+    }
+    Ok(())
 }
