@@ -3169,8 +3169,8 @@ pub struct WriteRequest {
     /// live link, the request fails with NOT_REPLICATED and writes nothing.
     #[prost(uint32, optional, tag = "10")]
     pub wait_for_peer_ms: ::core::option::Option<u32>,
-    /// If the table has a live link, returns `commits`, and a receipt in `peer`. The response can be as large as the
-    /// request.
+    /// If the table has a link, even an expired one, returns `commits`, and a receipt in `peer`. The response can be as
+    /// large as the request.
     #[prost(bool, tag = "11")]
     pub sign_commits: bool,
 }
@@ -3205,8 +3205,8 @@ pub struct SignedCommit {
     /// The commit timestamp of the first row. Opaque.
     #[prost(bytes = "bytes", tag = "2")]
     pub commit_ts: ::prost::bytes::Bytes,
-    /// One for each link. There is none if the tablet does not know the commit timestamps, because it had some of the rows
-    /// from a different attempt. Such rows cannot be resent.
+    /// One for each live link. There is none if the tablet does not know the commit timestamps, because it had some of the
+    /// rows from a different attempt. Such rows cannot be resent.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub signatures: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -3242,6 +3242,9 @@ pub struct PeerStatus {
     /// For waiting longer with WaitForPeer. Absent if the write is confirmed.
     #[prost(message, optional, tag = "4")]
     pub receipt: ::core::option::Option<WriteReceipt>,
+    /// The table is meant to be replicated, but all of its links have expired. Only a resync can ship the write.
+    #[prost(bool, tag = "5")]
+    pub expired: bool,
 }
 /// Identifies completed writes. Receipts that differ only in `ranges` and `issued_ms` may be combined by joining the
 /// ranges and keeping the earlier time.

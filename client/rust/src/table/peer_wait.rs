@@ -44,6 +44,8 @@ pub(crate) enum Doubt {
     Pending,
     /// It never will, for example because it has been replaced as the owner, or has no link any more.
     Permanent,
+    /// Its links have expired, so only a resync can ship the writes.
+    Expired,
     /// It has restarted or has a new link, and cannot vouch for earlier writes.
     Forgotten,
 }
@@ -254,6 +256,9 @@ impl Table {
             };
             let (cause, is_permanent) = match self.shared.call(call, attempt).await {
                 Ok(status) if status.confirmed => return Ok(()),
+                Ok(status) if status.permanent && status.expired => {
+                    return Err((Doubt::Expired, self.pending(&status.cause)));
+                }
                 Ok(status) => (status.cause, status.permanent),
                 Err(error) if error.reason() == Reason::OriginRolledBack => {
                     let lost = ClientError::new(

@@ -41,6 +41,11 @@ impl PeerWait {
                 ));
             return Err(error.into());
         }
+        Ok(Some(PeerWait::new(table, timeout_ms, ranges)))
+    }
+
+    /// Needs no live link.
+    pub fn new(table: &TableView, timeout_ms: u32, ranges: impl Iterator<Item = RowRange>) -> PeerWait {
         let receipt = Receipt {
             table: table.id,
             epoch: table.schema.epoch,
@@ -51,7 +56,7 @@ impl PeerWait {
             ranges: ranges.collect(),
         };
         let timeout = Duration::from_millis(timeout_ms.into());
-        Ok(Some(PeerWait { receipt, timeout }))
+        PeerWait { receipt, timeout }
     }
 
     /// Like [`PeerWait::prepare`], for a conditional write.
@@ -111,8 +116,11 @@ async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> (v1::P
         };
         return (confirmed, false);
     };
+    let view = context.catalog.view();
+    let table = view.table_by_id(receipt.table);
+    let expired = table.is_some_and(|table| !table.links.is_empty() && table.live_links().next().is_none());
     let receipt = v1::WriteReceipt {
-        region: context.catalog.view().region.0.into(),
+        region: view.region.0.into(),
         table_id: receipt.table.0,
         epoch: receipt.epoch,
         owner_epoch: receipt.owner_epoch,
@@ -125,6 +133,7 @@ async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> (v1::P
         cause: pending.cause,
         permanent: pending.permanent,
         receipt: Some(receipt),
+        expired,
     };
     (status, pending.may_be_lost)
 }

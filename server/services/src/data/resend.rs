@@ -17,6 +17,14 @@ use tidemark_catalog::LinkRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::{Tablet, WriteOutcome};
 
+/// An expired link counts: its rows cannot be resent, but their writer must know that they are at risk.
+pub(super) fn has_links(table: &TableView) -> bool {
+    table
+        .view
+        .table_by_id(table.id)
+        .is_some_and(|record| !record.links.is_empty())
+}
+
 /// The rows that a write has stored, signed for each link whose feed has them. `table` is from before the write.
 pub(super) fn sign(table: &TableView, outcome: &WriteOutcome) -> Option<v1::SignedCommit> {
     let stored = outcome.stored.as_ref()?;
@@ -103,7 +111,7 @@ pub(super) async fn resend(
 }
 
 fn not_signed(table: &str) -> Error {
-    let message = "the rows are not signed for a current link of the table; nothing was written";
+    let message = "the rows are not signed for a current link of the table";
     Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message)
         .object(format!("table {table}"))
         .action("write them again as new rows, unless they have been corrected or deleted since")

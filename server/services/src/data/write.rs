@@ -17,7 +17,7 @@ use crate::data::history::commit_interval;
 use crate::data::new_columns::Findings;
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::data::peer_wait::{PeerWait, confirm};
-use crate::data::resend::sign;
+use crate::data::resend::{has_links, sign};
 use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::admission::Admission;
@@ -143,12 +143,12 @@ async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Resu
             .tablets
             .keys()
             .filter_map(|tablet| table.view.tablets.get(tablet));
-        let signs = request.sign_commits && !table.schema.peers.is_empty();
-        let peer_wait = PeerWait::prepare(
-            table,
-            request.wait_for_peer_ms.or(signs.then_some(0)),
-            written.map(|tablet| tablet.range.clone()),
-        )?;
+        let ranges = written.map(|tablet| tablet.range.clone());
+        let signs = request.sign_commits && has_links(table);
+        let peer_wait = match request.wait_for_peer_ms {
+            None if signs => Some(PeerWait::new(table, 0, ranges)),
+            timeout_ms => PeerWait::prepare(table, timeout_ms, ranges)?,
+        };
         Ok(Plan {
             peer_wait,
             signed_request: signs.then(|| request.packed.clone()),

@@ -23,7 +23,8 @@ pub(super) enum Delivered {
 /// Goes to all regions that work, because any of them may become the owner, and none relays a peer's rows (R14).
 pub(super) async fn deliver(table: &Table, origin: usize, commit: &v1::SignedCommit) -> Delivered {
     if commit.signatures.is_empty() {
-        let message = "their region could not sign them, for example because they were retried across a split";
+        let message =
+            "they cannot be resent, because the link had expired or was new, or they were retried across a split";
         return Delivered::Refused(ClientError::new(
             ErrorKind::FailedPrecondition,
             Reason::LinkBroken,

@@ -45,7 +45,7 @@ const GRACE: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A region that still takes the writes this long after it has ruled out a confirmation has lost only its link.
 const UNLINKED_AFTER: Duration = Duration::from_secs(10);
-/// How long `close` waits for a region that works.
+/// How long `close` waits for a region that seems to work. The probes may need that long to see that it does not.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESENT_BATCHES_MAX: usize = 256;
 const RESENT_BYTES_MAX: usize = 4 << 20;
@@ -80,10 +80,10 @@ impl Standing {
         match doubt {
             _ if self.is_left && self.is_failing => Decision::Report,
             _ if self.is_failing => Decision::Keep,
-            Doubt::Permanent if self.is_left => Decision::Report,
+            Doubt::Permanent | Doubt::Expired if self.is_left => Decision::Report,
             Doubt::Permanent if lasted >= UNLINKED_AFTER => Decision::Forget,
             Doubt::Forgotten => Decision::Renew,
-            Doubt::Permanent | Doubt::Pending => Decision::Keep,
+            Doubt::Permanent | Doubt::Expired | Doubt::Pending => Decision::Keep,
         }
     }
 }
@@ -215,11 +215,8 @@ impl Resender {
     }
 
     fn close_timeout(&self, region: usize) -> Duration {
-        let mut others = self.regions().filter(|other| *other != region);
         if self.when_full == WhenFull::Wait || self.standing(region).is_suspect() {
             self.table.shared.options.retry.deadline.max(CLOSE_TIMEOUT)
-        } else if others.all(|other| self.standing(other).is_failing) {
-            Duration::ZERO
         } else {
             CLOSE_TIMEOUT
         }
@@ -391,10 +388,11 @@ mod tests {
     #[test]
     fn rows_are_forgotten_only_while_their_region_works() {
         let decide = |is_failing, is_left, doubt| Standing { is_failing, is_left }.decide(doubt, UNLINKED_AFTER);
-        for doubt in [Doubt::Pending, Doubt::Permanent, Doubt::Forgotten] {
+        for doubt in [Doubt::Pending, Doubt::Permanent, Doubt::Expired, Doubt::Forgotten] {
             assert_eq!(decide(true, false, doubt), Decision::Keep);
             assert_eq!(decide(true, true, doubt), Decision::Report);
         }
+        assert_eq!(decide(false, false, Doubt::Expired), Decision::Keep);
         assert_eq!(
             decide(false, true, Doubt::Permanent),
             Decision::Report,

@@ -139,6 +139,33 @@ async fn a_writer_reports_what_it_cannot_keep_or_resend() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_are_at_risk_from_the_expiry_of_the_link_until_its_resync() {
+    run_test(async {
+        let cluster = active_passive(WorldOptions::two(1)).await?;
+        let east = cluster.cli(EAST)?;
+        stall(&cluster).await?;
+        east.ok(&["replication", "set", TABLE, "--backlog-budget", "1KiB"])
+            .await?;
+        wait_for("the link to expire", TIMEOUT, || async {
+            cluster.table(EAST).mutate_row(row("backlog")).await?;
+            Ok((cluster.link(EAST).await?.state() == v1::StreamState::Expired).then_some(()))
+        })
+        .await?;
+        let writer = connect(&cluster).await?.writer(WriterOptions::default());
+        writer.write(row("unlinked")).await?.await?;
+        ensure!(writer.stats().rows_at_risk == 1);
+
+        east.ok(&["replication", "set", TABLE, "--backlog-budget", "100MiB"])
+            .await?;
+        eventually(&east, &["replication", "resync", TABLE, "--peer", "west", "--yes"]).await?;
+        wait_safe(&writer).await?;
+        expect_rows(&cluster.table(WEST), "unlinked", 1).await?;
+        Ok(writer.close().await?)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_an_unchanged_commit_of_a_peer_is_taken() {
     run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
