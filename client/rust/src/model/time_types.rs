@@ -12,7 +12,7 @@ pub(crate) const SERDE_NAME: &str = "TidemarkTimestamp";
 
 impl Timestamp {
     fn from_nanos(nanos: i128) -> Timestamp {
-        Timestamp::from_micros(nanos.div_euclid(1_000).clamp(i64::MIN.into(), i64::MAX.into()) as i64)
+        Timestamp::from_clock(nanos.div_euclid(1_000).clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 
     pub(crate) fn from_rfc3339(text: &str) -> Result<Timestamp, jiff::Error> {
@@ -77,7 +77,7 @@ impl From<Timestamp> for SystemTime {
 #[cfg(feature = "chrono")]
 impl<Zone: chrono::TimeZone> From<chrono::DateTime<Zone>> for Timestamp {
     fn from(time: chrono::DateTime<Zone>) -> Timestamp {
-        Timestamp::from_micros(time.timestamp_micros())
+        Timestamp::from_clock(time.timestamp_micros())
     }
 }
 

@@ -64,6 +64,11 @@ impl Timestamp {
         self.0.div_euclid(1_000_000)
     }
 
+    /// From the microseconds of a clock or a date. The last one of 1969 must not turn into [`SERVER_TIMESTAMP`].
+    pub(crate) fn from_clock(micros: i64) -> Timestamp {
+        Timestamp(micros - i64::from(micros == SERVER_TIMESTAMP.0))
+    }
+
     /// The next timestamp, unless this is the last.
     pub(crate) fn successor(self) -> Option<Timestamp> {
         self.0.checked_add(1).map(Timestamp)
@@ -74,7 +79,7 @@ impl From<SystemTime> for Timestamp {
     fn from(time: SystemTime) -> Timestamp {
         match time.duration_since(UNIX_EPOCH) {
             Ok(after) => Timestamp(0) + after,
-            Err(before) => Timestamp(0) - before.duration(),
+            Err(before) => Timestamp::from_clock(-micros(before.duration())),
         }
     }
 }
@@ -115,6 +120,7 @@ mod tests {
         assert_eq!(Timestamp::from_secs(2).as_micros(), 2_000_000);
         assert_eq!(Timestamp::from_millis(1_000) + second, Timestamp::from_secs(2));
         assert_eq!(Timestamp::from(UNIX_EPOCH - second), Timestamp::from_secs(-1));
+        assert!(Timestamp::from(UNIX_EPOCH - Duration::from_micros(1)) < SERVER_TIMESTAMP);
         assert_eq!((Timestamp::from_secs(i64::MAX) + Duration::MAX).as_micros(), i64::MAX);
     }
 }

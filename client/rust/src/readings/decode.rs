@@ -15,13 +15,32 @@ const EXACT_MAX: f64 = (1u64 << 53) as f64;
 
 /// `cells` is not empty.
 pub(super) fn reading<T: DeserializeOwned>(names: Names, key: &Bytes, cells: &[&Cell]) -> Result<T, Error> {
+    let key = || Field::Value(Value::Bytes(key.clone()));
+    let whole = |value| match value {
+        Value::Float64(_) => Field::Value(value).into_integer(),
+        _ => Field::Value(value),
+    };
+    // serde does not tell the type of a flattened field, so integers are offered if nothing else fits.
+    attempt(names, key(), cells, Field::Value).or_else(|error| {
+        attempt(names, key(), cells, whole)
+            .or_else(|_| attempt(names, key().into_integer(), cells, whole))
+            .or(Err(error))
+    })
+}
+
+fn attempt<T: DeserializeOwned>(
+    names: Names,
+    key: Field,
+    cells: &[&Cell],
+    field: fn(Value) -> Field,
+) -> Result<T, Error> {
     let coordinates = [
-        (Cow::Borrowed(names.key), Field::Value(Value::Bytes(key.clone()))),
+        (Cow::Borrowed(names.key), key),
         (Cow::Borrowed(names.time), Field::Time(cells[0].timestamp)),
     ];
     let columns = cells
         .iter()
-        .map(|cell| (String::from_utf8_lossy(&cell.qualifier), Field::Value(cell.typed())));
+        .map(|cell| (String::from_utf8_lossy(&cell.qualifier), field(cell.typed())));
     let fields = Fields {
         rest: coordinates.into_iter().chain(columns),
         current: None,
@@ -59,6 +78,10 @@ enum Field {
 }
 
 impl Field {
+    fn into_integer(self) -> Field {
+        self.integer().map_or(self, |number| Field::Value(Value::Int64(number)))
+    }
+
     fn text(&self) -> Option<&str> {
         match self {
             Field::Value(Value::String(text)) => Some(text),

@@ -256,7 +256,7 @@ impl Serializer for Field {
         !self.is_time
     }
 
-    refuse! { "a cell holds a single value; use #[serde(flatten)] for a struct or a map, and Timestamp for a time":
+    refuse! { "a cell holds one value; flatten a struct or a map, use Timestamp for a time, serde_bytes for Vec<u8>":
         serialize_map(Option<usize>) -> SerializeMap;
         serialize_struct(&str, usize) -> SerializeStruct;
     }

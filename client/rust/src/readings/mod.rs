@@ -39,7 +39,8 @@ use tidemark_base::{ErrorKind, Reason};
 /// | The time | [`Timestamp`](crate::Timestamp), or a type that serializes as RFC 3339. A number has no unit. |
 /// | A column | A number, `bool`, text, bytes, an enum without data, or an `Option` of these. `None` is no cell. |
 ///
-/// serde's `rename`, `skip`, `default` and `flatten` work, the last also with a map for columns that vary.
+/// serde's `rename`, `skip`, `default` and `flatten` work, the last also with a map for columns that vary. To serde, a
+/// `Vec<u8>` is a list: use `bytes::Bytes` or the crate `serde_bytes`.
 #[derive(Debug)]
 pub struct ReadingFormat<T> {
     names: Names,

@@ -83,3 +83,18 @@ fn an_error_names_the_field() {
         assert!(error.message().contains(field), "{error}");
     }
 }
+
+#[test]
+fn flattened_integers_are_read_from_a_key_and_a_float_column() {
+    #[derive(Deserialize)]
+    struct Outer {
+        #[serde(flatten)]
+        pump: Pump,
+    }
+    let row = RowMutation::new("17")
+        .put("m", "t", TIME, 2.0)
+        .put("m", "battery", TIME, 80.0)
+        .puts();
+    let outer = ReadingFormat::<Outer>::new("m").key("id").decode(&row).unwrap();
+    assert_eq!(outer[0].pump, PUMPS.decode(&row).unwrap()[0]);
+}
