@@ -38,7 +38,9 @@ pub struct ConnectionString {
 impl ConnectionString {
     /// Parses a setting that may also be a plain list of addresses, for which it returns `None`.
     pub fn detect(text: &str) -> Result<Option<ConnectionString>> {
-        text.trim().starts_with(SCHEME).then(|| text.parse()).transpose()
+        // With a mistyped scheme too, because the error for an address would quote a password.
+        let is_meant = text.trim().starts_with(SCHEME) || text.contains(['?', '@']);
+        is_meant.then(|| text.parse()).transpose()
     }
 
     /// A builder with these settings, and the defaults of all others.

@@ -11,12 +11,13 @@ Region = tuple[str | None, list[str]]
 
 
 def is_connection_string(text: str) -> bool:
-    return text.strip().startswith(SCHEME)
+    # With a mistyped scheme too, because the error for an address would quote a password.
+    return text.strip().startswith(SCHEME) or "?" in text or "@" in text
 
 
 def parse(text: str) -> tuple[list[Region], dict[str, str]]:
     """The regions with their addresses, and the settings."""
-    if not is_connection_string(text):
+    if not text.strip().startswith(SCHEME):
         raise _invalid(f"must begin with {SCHEME}")
     path, _, query = text.strip().removeprefix(SCHEME).partition("?")
     regions = [_region(region) for region in path.rstrip("/").split("/")]
