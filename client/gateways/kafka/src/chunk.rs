@@ -8,7 +8,7 @@ use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_client::{RowMutation, Timestamp, WriteTicket, Writer};
+use tidemark_client::{ClientError, ErrorKind, Reason, RowMutation, Timestamp, WriteTicket, Writer};
 use tidemark_mapping::Point;
 
 /// The size at which a chunk is written without waiting for more messages.
@@ -127,6 +127,11 @@ fn mutation(point: &Point<'_>) -> RowMutation {
     row
 }
 
+/// The schema may be at fault, but a dead letter can be replayed.
+fn is_wrong_type(error: &ClientError) -> bool {
+    error.kind() == ErrorKind::InvalidArgument && error.reason() == Reason::TypeMismatch
+}
+
 /// A chunk whose rows the writer has accepted.
 pub(crate) struct QueuedChunk {
     messages: Vec<OwnedMessage>,
@@ -142,7 +147,7 @@ impl QueuedChunk {
             match ticket.await {
                 Ok(written) if written.region == run.destination.region => cells += source.cells as u64,
                 Ok(written) => return Err(moved_to(&written.region)),
-                Err(error) if error.is_invalid_input() => {
+                Err(error) if error.is_invalid_input() || is_wrong_type(&error) => {
                     let cause = format!("{}: {}", error.reason(), error.message());
                     self.rejections.add(source.message, source.line, &cause);
                 }

@@ -63,6 +63,7 @@ impl fmt::Display for FailedWrites {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
     InvalidInput,
+    WrongType,
     NotReplicated,
     Misconfigured,
     NotWritten,
@@ -73,15 +74,34 @@ pub(crate) enum Urgency {
 impl ClientError {
     /// For an error that stands for several writes: their counts by reason, and their mutations. The error's own kind
     /// and reason are those of the most urgent failure: an unknown outcome, then an outage, a problem of the set-up, an
-    /// unconfirmed copy, and last invalid input.
+    /// unconfirmed copy, a wrong type, and last invalid input.
     pub fn failed_writes(&self) -> Option<&FailedWrites> {
         self.0.failed.as_deref()
     }
 
-    /// Whether only the written data is at fault, such as a reading that is older than the TTL or has the wrong type.
-    /// After a flush, it means that every other row is stored. A missing family does not count: it fails good rows.
+    /// Whether only the written data is at fault, such as a reading that is older than the TTL. After a flush, it
+    /// means that every other row is stored. A missing family or a `TYPE_MISMATCH` does not count, because a wrong
+    /// schema fails good rows.
     pub fn is_invalid_input(&self) -> bool {
         self.urgency() == Urgency::InvalidInput
+    }
+
+    /// Whether the row was refused for what it holds.
+    pub(crate) fn is_about_data(&self) -> bool {
+        self.urgency() <= Urgency::WrongType
+    }
+
+    /// The error of a write whose retries have run out. A row that was still being retried has not been found invalid:
+    /// it was waiting for the current column types.
+    pub(crate) fn after_last_retry(self) -> ClientError {
+        if !self.is_about_data() {
+            return self;
+        }
+        let message = format!(
+            "the table's column types could not be fetched; with the cached ones, {}",
+            self.message()
+        );
+        ClientError::new(ErrorKind::Unavailable, Reason::NotSent, message).in_call_of(&self)
     }
 
     /// Attaches the one mutation that has failed with this error.
@@ -105,12 +125,9 @@ impl ClientError {
             (kind, _) if kind.is_retryable() || kind == ErrorKind::StorageFull => Urgency::NotWritten,
             (
                 ErrorKind::InvalidArgument,
-                Reason::CellExpired
-                | Reason::TimestampInvalid
-                | Reason::TypeMismatch
-                | Reason::RowInvalid
-                | Reason::RowTooLarge,
+                Reason::CellExpired | Reason::TimestampInvalid | Reason::RowInvalid | Reason::RowTooLarge,
             ) => Urgency::InvalidInput,
+            (ErrorKind::InvalidArgument, Reason::TypeMismatch) => Urgency::WrongType,
             _ => Urgency::Misconfigured,
         }
     }
@@ -174,6 +191,7 @@ mod tests {
     fn the_most_urgent_failure_leads_however_rare_it_is() {
         let ascending = [
             (ErrorKind::InvalidArgument, Reason::CellExpired),
+            (ErrorKind::InvalidArgument, Reason::TypeMismatch),
             (ErrorKind::DeadlineExceeded, Reason::PeerPending),
             (ErrorKind::InvalidArgument, Reason::FamilyNotFound),
             (ErrorKind::Unavailable, Reason::NodeUnreachable),

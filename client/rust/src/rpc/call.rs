@@ -137,6 +137,7 @@ impl Shared {
                 if let Some(table) = call.table {
                     self.defer_refresh(table, view, &failure.failure);
                 }
+                let error = if attempts > 1 { error.after_last_retry() } else { error };
                 return Err(if uncertain { error.into_unknown_outcome() } else { error });
             }
             self.back_off(pause, route).await;

@@ -105,7 +105,9 @@ impl Table {
                 break;
             };
             let attempts = attempts.into_inner();
-            if attempts.was_sent || attempts.invalid.is_empty() {
+            // In an outage, the rows were checked against a schema that may be out of date.
+            let is_outage = error.kind() != ErrorKind::InvalidArgument;
+            if attempts.was_sent || attempts.invalid.is_empty() || is_outage {
                 failures.extend(attempts.failures(&group, &error));
                 break;
             }

@@ -443,7 +443,7 @@ impl Batcher {
                 .outage
                 .clone()
                 .or(pending.last_error.take())
-                .unwrap_or_else(not_sent);
+                .map_or_else(not_sent, ClientError::after_last_retry);
             (pending, Err(error))
         };
         let failed = expired.into_iter().map(fail).collect();

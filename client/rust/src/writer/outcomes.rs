@@ -33,7 +33,7 @@ impl Outcomes {
     }
 
     pub(super) fn has_room_for(&self, error: &ClientError) -> bool {
-        self.bytes[usize::from(error.is_invalid_input())] < self.bytes_max
+        self.bytes[usize::from(error.is_about_data())] < self.bytes_max
     }
 
     /// Keeps a mutation for the flush with this number, if there is room.
@@ -52,7 +52,7 @@ impl Outcomes {
                 Arc::new(error.clone())
             }
         };
-        self.bytes[usize::from(error.is_invalid_input())] += bytes;
+        self.bytes[usize::from(error.is_about_data())] += bytes;
         let write = FailedWrite { mutation, error };
         self.kept.push(Kept { flush, bytes, write });
     }
@@ -61,7 +61,7 @@ impl Outcomes {
     pub(super) fn take(&mut self, flush: u64) -> Vec<FailedWrite> {
         let mut taken = Vec::new();
         for kept in self.kept.extract_if(.., |kept| kept.flush <= flush) {
-            self.bytes[usize::from(kept.write.error.is_invalid_input())] -= kept.bytes;
+            self.bytes[usize::from(kept.write.error.is_about_data())] -= kept.bytes;
             taken.push(kept.write);
         }
         self.kept.shrink_to_fit();

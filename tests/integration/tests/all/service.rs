@@ -5,7 +5,8 @@ use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_client::testing::TestServer;
 use tidemark_client::{
-    Client, Family, ReadingFormat, Reason, ScanRequest, TableSpec, Timestamp, ValueType, WriterOptions,
+    Client, ErrorKind, Family, ReadingFormat, Reason, RowMutation, ScanRequest, TableSpec, Timestamp, ValueType,
+    WriterOptions,
 };
 use tidemark_harness::world::binary;
 use tidemark_integration::cluster::run_test;
@@ -29,7 +30,8 @@ async fn a_wrong_clock_hides_no_outage_and_the_failed_readings_come_back() {
             .admin()
             .create_table(TableSpec::new("t", [family]).if_not_exists(true))
             .await?;
-        let writer = server.client().await?.table("t").writer(WriterOptions::default());
+        let impatient = server.client().await?.table("t");
+        let writer = impatient.writer(WriterOptions::default());
         let reading = |device, time| Reading {
             device,
             time,
@@ -55,6 +57,13 @@ async fn a_wrong_clock_hides_no_outage_and_the_failed_readings_come_back() {
         ensure!(
             failed.counts.last().map(|count| (count.example.reason(), count.rows)) == Some((Reason::CellExpired, 1))
         );
+
+        // The column's type may have changed since the client has fetched it.
+        let text = ["1", "2"].map(|row| RowMutation::new(row).put("m", "battery", Timestamp::now(), "full"));
+        let (ticket, batch) = tokio::join!(writer.write(text[0].clone()).await?, impatient.mutate_rows(&text));
+        for result in [ticket.map(drop), batch.into_result()] {
+            ensure!(result.is_err_and(|error| error.kind() != ErrorKind::InvalidArgument));
+        }
 
         server.restart().await?;
         let table = client.table("t");
