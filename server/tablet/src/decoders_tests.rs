@@ -7,7 +7,7 @@ use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestIdParams;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, discard, pin, record_backup, record_copy,
-    replay, resend, retire, set_schema,
+    replay, retire, set_schema,
 };
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
