@@ -38,9 +38,9 @@ pub(crate) fn early_write_response(command: &Bytes) -> Option<Bytes> {
     Some(response::encode_write(&none_failed).into())
 }
 
-/// `ResentRowRestamped`: a commit timestamp at least as great as all that the tablet has.
+/// `ResentRowRestamped`: a commit timestamp above all that the tablet has.
 pub(crate) fn restamp(ctx: &ApplyContext<'_>, original: CommitTs) -> CommitTs {
-    let hlc = original.hlc.max(ctx.state.apply_state.hlc_max);
+    let hlc = original.hlc.max(ctx.state.apply_state.hlc_max.next());
     ctx.in_current_epoch(CommitTs { hlc, ..original })
 }
 
