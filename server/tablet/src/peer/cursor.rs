@@ -88,6 +88,24 @@ pub(crate) struct ResentRow {
     pub(crate) hlc: Hlc,
 }
 
+impl From<&ResentRow> for records::stream_cursor::Resent {
+    fn from(resent: &ResentRow) -> Self {
+        Self {
+            row: resent.row.clone(),
+            hlc: resent.hlc.0,
+        }
+    }
+}
+
+impl From<records::stream_cursor::Resent> for ResentRow {
+    fn from(record: records::stream_cursor::Resent) -> Self {
+        Self {
+            row: record.row,
+            hlc: Hlc(record.hlc),
+        }
+    }
+}
+
 /// The replicated part of a stream's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
@@ -215,10 +233,7 @@ impl Cursor {
             applied_epoch: self.applied_epoch,
             rows_applied: self.rows_applied,
             unreadable_seq: self.unreadable_seq,
-            resent: self.resent.as_ref().map(|resent| records::stream_cursor::Resent {
-                row: resent.row.clone(),
-                hlc: resent.hlc.0,
-            }),
+            resent: self.resent.as_ref().map(Into::into),
             ahead: ahead.collect(),
         })
     }
@@ -239,10 +254,7 @@ impl Cursor {
             applied_epoch: record.applied_epoch,
             rows_applied: record.rows_applied,
             unreadable_seq: record.unreadable_seq,
-            resent: record.resent.map(|resent| ResentRow {
-                row: resent.row,
-                hlc: Hlc(resent.hlc),
-            }),
+            resent: record.resent.map(Into::into),
             ahead: ahead.collect(),
         })
     }

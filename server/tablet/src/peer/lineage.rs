@@ -63,8 +63,13 @@ impl TabletState {
         if let Some(cursor) = self.cursors.get(&stream) {
             return Ok(cursor.clone());
         }
-        let ancestor = self.nearest_ancestor(stream.region, range);
-        Ok(ancestor.map_or_else(|| Cursor::new(range.clone()), |(_, cursor)| cursor.for_child(range)))
+        if let Some((_, ancestor)) = self.nearest_ancestor(stream.region, range) {
+            return Ok(ancestor.for_child(range));
+        }
+        let mut cursor = Cursor::new(range.clone());
+        let resent = self.sync.resent.get(&stream.region);
+        cursor.resent = resent.filter(|resent| range.contains(&resent.row)).cloned();
+        Ok(cursor)
     }
 }
 

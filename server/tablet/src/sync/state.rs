@@ -15,6 +15,7 @@
 //! stays deleted. East may have had the one with hlc 80, so it stays deleted and is salvaged. East never had the one
 //! with hlc 95, so it is kept, unless east started the resync or the write is late (sync/judge.rs).
 
+use crate::peer::cursor::ResentRow;
 use crate::state_keys::PREFIX_SALVAGE;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -178,6 +179,8 @@ pub(crate) struct SyncState {
     pub(crate) salvage: Salvage,
     pub(crate) peers: BTreeMap<RegionId, PeerHistory>,
     pub(crate) round: Option<Arc<SyncStatus>>,
+    /// Each peer's newest resent row that had no cursor. The first cursor for that row takes it over (INV-46).
+    pub(crate) resent: BTreeMap<RegionId, ResentRow>,
 }
 
 impl SyncState {
@@ -245,6 +248,7 @@ impl SyncState {
                 .map(|(id, history)| (id.0.into(), peer(history)))
                 .collect(),
             round: self.round.as_deref().map(SyncStatus::to_record),
+            resent: self.resent.iter().map(|(id, row)| (id.0.into(), row.into())).collect(),
         })
     }
 
@@ -265,6 +269,10 @@ impl SyncState {
             };
             peers.insert(region(id)?, history);
         }
+        let mut resent = BTreeMap::new();
+        for (id, row) in record.resent {
+            resent.insert(region(id)?, row.into());
+        }
         let sweep =
             |sync_state::Sweep { id, horizon }| CommitTs::try_from(horizon).map(|horizon| Sweep { id, horizon });
         Ok(SyncState {
@@ -277,6 +285,7 @@ impl SyncState {
             salvage: record.salvage,
             peers,
             round: record.round.map(SyncStatus::from_record).transpose()?.map(Arc::new),
+            resent,
         })
     }
 }
@@ -325,6 +334,14 @@ mod tests {
                 had_rows: true,
                 copies: [(west, copy), (north, CopyProgress::default())].into(),
             })),
+            resent: [(
+                west,
+                ResentRow {
+                    row: "row".into(),
+                    hlc: Hlc(13),
+                },
+            )]
+            .into(),
         };
         for state in [state, SyncState::default()] {
             assert_eq!(SyncState::decode(&state.encode()).unwrap(), state);

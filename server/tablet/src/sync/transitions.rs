@@ -26,6 +26,7 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
         let history = sync.peers.entry(*peer).or_default();
         history.received = history.received.max(Received::Nothing);
         sync.relinked = true;
+        sync.resent.remove(peer);
     }
     let round = |schema: &TableSchema| schema.sync.map(|round| round.id);
     if new.has_new_link(old) || round(new).is_some() && round(new) != round(old) {

@@ -5,6 +5,7 @@ use super::support::*;
 use crate::command::operation::resend::{self, Resend};
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::response;
+use crate::peer::batch::RemoteBatch;
 use tidemark_base::{BatchBuilder, PackedBatch, Reason, Result, RowRange, TimestampRange};
 use tidemark_engine::Engine;
 
@@ -91,20 +92,70 @@ fn a_stream_that_skips_a_resent_row_was_rolled_back() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     deliver_batch(&mut replica, &message(1, original())).unwrap();
     resend_third(&mut replica);
-    let results = [(41, "", Some("c")), (42, "c", None)].map(|(tablet, start, end)| {
-        let mut heartbeat = message(2, original());
-        heartbeat.stream.tablet = tablet;
-        heartbeat.range = RowRange {
-            start: start.into(),
-            end: end.map(Into::into),
-        };
-        heartbeat.parts.clear();
-        heartbeat.closed_hlc = remote_ts(9).hlc;
-        deliver_batch(&mut replica, &heartbeat)
-            .err()
-            .map(|error| error.reason())
+    let results = [(41, ("", Some("c"))), (42, ("c", None))].map(|(tablet, rows)| {
+        let delivered = deliver_batch(&mut replica, &heartbeat(tablet, rows, 2, 9));
+        delivered.err().map(|error| error.reason())
     });
     assert_eq!(results, [None, Some(Reason::OriginRolledBack)]);
+}
+
+#[test]
+fn a_rollback_is_detected_in_a_stream_that_had_shipped_nothing() {
+    // Records arrive in this order. 0 is the resend of record 3, which the origin may have lost.
+    for order in [[0, 1, 2, 3], [0, 2, 3, 1], [2, 0, 1, 3], [2, 0, 3, 1]] {
+        for is_lost in [false, true] {
+            let mut replica = Replica::with(&[REMOTE], &["f"]);
+            let mut errors = Vec::new();
+            for seq in order {
+                if seq == 0 {
+                    resend_third(&mut replica);
+                    continue;
+                }
+                let mut record = message(seq, original());
+                if is_lost && seq == 3 {
+                    record.parts[0].first = remote_ts(9);
+                    record.closed_hlc = remote_ts(10).hlc;
+                }
+                errors.extend(deliver_batch(&mut replica, &record).err().map(|error| error.reason()));
+            }
+            assert_eq!(
+                errors,
+                Vec::from_iter(is_lost.then_some(Reason::OriginRolledBack)),
+                "{order:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_stream_that_has_started_does_not_hide_the_rollback_of_another() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    deliver_batch(&mut replica, &heartbeat(42, ("c", None), 1, 1)).unwrap();
+    resend_third(&mut replica);
+    let error = deliver_batch(&mut replica, &heartbeat(41, ("", Some("c")), 1, 9)).unwrap_err();
+    assert_eq!(error.reason(), Reason::OriginRolledBack);
+}
+
+#[test]
+fn a_resent_row_from_before_the_link_is_not_expected_in_its_stream() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    resend_third(&mut replica);
+    let mut first = heartbeat(40, ("", None), 1, 9);
+    first.history.record_hlcs = vec![first.closed_hlc];
+    deliver_batch(&mut replica, &first).unwrap();
+}
+
+/// Record `seq` of the origin's tablet, without rows, and closed at `step`.
+fn heartbeat(tablet: u64, (start, end): (&'static str, Option<&'static str>), seq: u64, step: u64) -> RemoteBatch {
+    let mut heartbeat = message(seq, original());
+    heartbeat.stream.tablet = tablet;
+    heartbeat.range = RowRange {
+        start: start.into(),
+        end: end.map(Into::into),
+    };
+    heartbeat.parts.clear();
+    heartbeat.closed_hlc = remote_ts(step).hlc;
+    heartbeat
 }
 
 fn resend_third(replica: &mut Replica) {

@@ -27,7 +27,7 @@ use crate::peer::lineage;
 use crate::peer::quarantine::unknown_family;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, PackedBatch, Reason, RowRange, RowRef};
+use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, RowRange, RowRef};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -122,6 +122,7 @@ pub(crate) fn apply(command: Resend, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         // INV-51: if these rows are deleted here, a later copy must not take them for ones that never arrived.
         ctx.update_sync(|sync| sync.record_copied([(origin, newest.hlc)].into_iter()));
         expect_in_streams(&command, ctx);
+        expect_in_unknown_streams(&command, ctx);
     }
     if lacks_family {
         let message = "some of them use a family that the peer's table lacks; it has stored the others of their tablet";
@@ -134,10 +135,6 @@ pub(crate) fn apply(command: Resend, ctx: &mut ApplyContext<'_>) -> Result<Bytes
 fn expect_in_streams(command: &Resend, ctx: &mut ApplyContext<'_>) {
     let mut changed = Vec::new();
     for (stream, cursor) in ctx.state.cursors_of(command.first.region) {
-        // The row may be older than the stream, and come with the copy.
-        if cursor.applied_hlc == Hlc::MIN {
-            continue;
-        }
         let rows = cursor.range.intersect(&ctx.state.range);
         let Some((row, commit_ts)) = command.rows().filter(|(row, _)| rows.contains(row.key())).last() else {
             continue;
@@ -161,6 +158,27 @@ fn expect_in_streams(command: &Resend, ctx: &mut ApplyContext<'_>) {
     }
 }
 
+/// Notes the newest of the rows whose stream has shipped nothing yet, so that not even its range is known.
+fn expect_in_unknown_streams(command: &Resend, ctx: &mut ApplyContext<'_>) {
+    let (origin, state) = (command.first.region, &*ctx.state);
+    let lacks_cursor = |row: &[u8]| {
+        let mut cursors = state.cursors_of(origin);
+        state.range.contains(row) && !cursors.any(|(_, cursor)| cursor.range.contains(row))
+    };
+    let Some((row, commit_ts)) = command.rows().filter(|(row, _)| lacks_cursor(row.key())).last() else {
+        return;
+    };
+    let noted = state.sync.resent.get(&origin);
+    if noted.is_some_and(|noted| noted.hlc >= commit_ts.hlc && lacks_cursor(&noted.row)) {
+        return;
+    }
+    let resent = ResentRow {
+        row: Bytes::copy_from_slice(row.key()),
+        hlc: commit_ts.hlc,
+    };
+    ctx.update_sync(|sync| drop(sync.resent.insert(origin, resent)));
+}
+
 /// INV-46: a stream that passes a resent row without bringing it comes from older disks. An origin loses its newest
 /// rows first, so one row is enough to tell. `cursor` has recorded `batch`, and `tablet` is this tablet's range.
 pub(super) fn check_shipped(cursor: &mut Cursor, batch: &RemoteBatch, tablet: &RowRange) -> Result<(), Error> {
@@ -170,7 +188,9 @@ pub(super) fn check_shipped(cursor: &mut Cursor, batch: &RemoteBatch, tablet: &R
     let brings_it = |part: &RemotePart| (part.first.hlc..=part.last_commit_ts().hlc).contains(hlc);
     // After a split, the sibling has the same note.
     let is_ours = tablet.contains(row) && cursor.range.contains(row);
-    if !is_ours || batch.parts.iter().any(brings_it) || !batch.unreadable.is_empty() {
+    // A retry can get a signature for a row from before the link. Such a row comes with the copy.
+    let precedes_stream = batch.first_seq == 1 && batch.history.record_hlcs.first().is_some_and(|first| first >= hlc);
+    if !is_ours || precedes_stream || batch.parts.iter().any(brings_it) || !batch.unreadable.is_empty() {
         cursor.resent = None;
     } else if cursor.applied_hlc >= *hlc {
         let message = "the origin's feed no longer has rows that it acknowledged, and that a client has resent";
