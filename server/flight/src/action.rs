@@ -10,8 +10,8 @@ use tidemark_base::escape::unescape;
 use tidemark_base::value::excerpt;
 use tidemark_base::{CopyUse, Result, WriteKind};
 use tidemark_proto::v1;
-use tidemark_services::admin::writable;
 use tidemark_services::context::TableView;
+use tidemark_services::writable;
 use tidemark_services::{Failure, ServiceContext};
 
 const STATUS: &str = "status";

@@ -10,9 +10,9 @@ use arrow_flight::{
 };
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use tidemark_admin::tables::TablesService;
 use tidemark_base::{Error, Reason};
 use tidemark_services::access::{Authorization, authorize_later};
-use tidemark_services::admin::tables::TablesService;
 use tidemark_services::rpc::call::{ADMIN_TIMEOUT, DATA_TIMEOUT, FORWARDED, QUERY_TIMEOUT, RpcResult, handle};
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
 use tidemark_services::rpc::errors::from_status;

@@ -78,10 +78,14 @@ impl Influx {
     }
 
     /// Serves until the shutdown signal, then lets open requests finish for a bounded time.
-    pub async fn serve(self, socket: TcpListener, listener: Listener, shutdown: CancellationToken) {
-        listener
-            .serve(tcp_connections(socket), Http1(Arc::new(self)), shutdown)
-            .await;
+    pub fn serve(
+        self,
+        socket: TcpListener,
+        listener: Listener,
+        shutdown: CancellationToken,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        // An `async fn` would be compiled in its caller, which is less optimized (ADR 83).
+        Box::pin(listener.serve(tcp_connections(socket), Http1(Arc::new(self)), shutdown))
     }
 
     async fn respond(

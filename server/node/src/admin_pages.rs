@@ -6,12 +6,12 @@ use crate::shared_deps::SharedDeps;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_admin::console::Console;
 use tidemark_base::{Result, WriteKind};
 use tidemark_catalog::access::Permission;
 use tidemark_ops::{AccessRequest, Backend, Hosts, Ops, Query};
 use tidemark_services::ServiceContext;
-use tidemark_services::admin::writable;
-use tidemark_services::console::Console;
+use tidemark_services::writable;
 
 pub(crate) fn build(
     settings: &Settings,

@@ -15,12 +15,12 @@ use crate::tablets::maintenance;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use tidemark_admin::console::Console;
 use tidemark_base::NodeId;
 use tidemark_control::health::HealthMonitor;
 use tidemark_control::{Controller, Healer, Liveness, Mover, Pong, Splitter, schema_delivery};
 use tidemark_influx::Influx;
 use tidemark_ops::Readiness;
-use tidemark_services::console::Console;
 use tidemark_services::data::inline_reads::InlineReads;
 use tidemark_services::rpc::admission::Limits;
 use tidemark_services::{Admission, NodeClients, ServiceContext};
@@ -74,17 +74,17 @@ pub(crate) fn spawn_tasks(
     if let Some((socket, listener)) = sockets.influx.zip(listeners.influx) {
         tasks.spawn("influx-http", influx.serve(socket, listener, stop()));
     }
-    let flight = tidemark_flight::routes(context.clone());
+    let routes = tidemark_admin::add_services(tidemark_flight::routes(context.clone()), &context);
     match sockets.grpc {
         Listener::Socket(socket) => tasks.spawn(
             "grpc",
-            tidemark_services::serve(socket, listeners.grpc, context, flight, stop()),
+            tidemark_services::serve(socket, listeners.grpc, context, routes, stop()),
         ),
         Listener::Connections(accepted) => {
             let accepted = accepted.map_ok(|socket| (socket, None));
             tasks.spawn(
                 "grpc",
-                tidemark_services::serve_connections(accepted, listeners.grpc, context, flight, stop()),
+                tidemark_services::serve_connections(accepted, listeners.grpc, context, routes, stop()),
             );
         }
     }

@@ -165,7 +165,8 @@ impl ServiceContext {
         Err(Error::unavailable(Reason::CatalogNotReady, message, CATALOG_RETRY))
     }
 
-    pub(crate) fn scrubber(&self) -> Result<&tidemark_control::Scrubber> {
+    /// The scrubber of this node's replicas.
+    pub fn scrubber(&self) -> Result<&tidemark_control::Scrubber> {
         self.tablets
             .scrubber()
             .ok_or_else(|| Error::internal("this node has no scrubber"))

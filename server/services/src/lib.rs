@@ -1,7 +1,7 @@
 //! # tidemark-services: the gRPC layer
 //!
 //! Converts protobuf requests to domain types, applies admission control, routes each request to the tablet's leader
-//! and maps errors to and from gRPC statuses.
+//! and maps errors to and from gRPC statuses. The administrative services are in `tidemark-admin`.
 //!
 //! **Must not depend on:** RocksDB, openraft, or the details of storage and consensus.
 //!
@@ -19,8 +19,7 @@
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
 //! | [`rpc`] | HTTP/2, memory limits, deadlines, metrics, admission, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
-//! | [`console`] | The data of the web console, from the same handlers |
-//! | [`admin`] | The `Tables`, `Replication`, `DisasterRecovery`, `Review`, `Cluster` and `Access` services |
+//! | [`writable`] | Whether a load balancer should send a table's writes here |
 //! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
 //! | [`region`] | Server and clients for peer regions |
 //!
@@ -29,8 +28,6 @@
 //! service also goes into the reflection test's list.
 
 pub mod access;
-pub mod admin;
-pub mod console;
 pub mod context;
 pub mod convert;
 pub mod data;
@@ -39,6 +36,7 @@ pub mod node_info;
 pub mod region;
 pub mod rpc;
 pub mod server;
+pub mod writable;
 
 pub use context::{ServiceContext, TabletDirectory};
 pub use internode::client::NodeClients;

@@ -1,33 +1,22 @@
 //! The gRPC server of a node: assembles the services and their layers, and serves them on one listener.
 
-use crate::admin::access::AccessService;
-use crate::admin::cluster::ClusterService;
-use crate::admin::dr::DrService;
-use crate::admin::replication::ReplicationService;
-use crate::admin::review::ReviewService;
-use crate::admin::tables::TablesService;
 use crate::context::ServiceContext;
 use crate::data::DataService;
 use crate::internode::service::InternodeService;
 use crate::region::service::RegionService;
 use crate::rpc::HttpService;
-use crate::rpc::channel::MESSAGE_BYTES_MAX;
 use crate::rpc::http2::Http2;
+use crate::sized;
+use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use tidemark_listener::{Listener, Socket, tcp_connections};
 use tidemark_proto::internal::internode_server::InternodeServer;
 use tidemark_proto::region::region_server::RegionServer;
-use tidemark_proto::v1::access_server::AccessServer;
-use tidemark_proto::v1::cluster_server::ClusterServer;
+use tidemark_proto::v1;
 use tidemark_proto::v1::data_server::DataServer;
-use tidemark_proto::v1::disaster_recovery_server::DisasterRecoveryServer;
-use tidemark_proto::v1::replication_server::ReplicationServer;
-use tidemark_proto::v1::review_server::ReviewServer;
-use tidemark_proto::v1::tables_server::TablesServer;
 use tidemark_runtime::CancellationToken;
 use tokio::net::TcpListener;
 use tokio_stream::Stream;
-use tonic::server::NamedService;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -38,14 +27,21 @@ const NAME_MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Serves until `shutdown` is cancelled, then drains in-flight requests with a timeout.
 ///
 /// `extra` has the services of other crates. They pass the same layers, so their methods need access rules.
-pub async fn serve(
+pub fn serve(
     socket: TcpListener,
     listener: Listener,
     context: ServiceContext,
     extra: Routes,
     shutdown: CancellationToken,
-) {
-    serve_connections(tcp_connections(socket), listener, context, extra, shutdown).await;
+) -> BoxFuture<'static, ()> {
+    // An `async fn` would be compiled in its caller, which is less optimized (ADR 83).
+    Box::pin(serve_connections(
+        tcp_connections(socket),
+        listener,
+        context,
+        extra,
+        shutdown,
+    ))
 }
 
 /// Like [`serve`], for any stream of accepted connections, such as a simulated network's.
@@ -56,13 +52,14 @@ pub async fn serve_connections<S: Socket>(
     extra: Routes,
     shutdown: CancellationToken,
 ) {
-    let (routes, health) = match routes(context.clone(), extra, shutdown.clone()).await {
+    let (routes, health) = match routes(context.clone(), extra, shutdown.clone()) {
         Ok(assembled) => assembled,
         Err(error) => {
             tracing::error!(%error, "cannot set up the gRPC services");
             return;
         }
     };
+    set_health(&health, ServingStatus::Serving).await;
     let serving = listener.serve(accepted, Http2(stack(&context, routes)), shutdown.clone());
     let reporting = async {
         shutdown.cancelled().await;
@@ -83,8 +80,8 @@ fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
     crate::rpc::metrics::layer(context.calls.clone(), context.clock.clone(), service)
 }
 
-/// Builds the routes for all services, including health and reflection.
-async fn routes(
+/// Adds this crate's services, including health and reflection, to `extra`.
+fn routes(
     context: ServiceContext,
     extra: Routes,
     shutdown: CancellationToken,
@@ -96,18 +93,11 @@ async fn routes(
         .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let (health, health_server) = tonic_health::server::health_reporter();
-    set_health(&health, ServingStatus::Serving).await;
     let mut routes = RoutesBuilder::from(extra);
     routes
         .add_service(health_server.max_decoding_message_size(NAME_MESSAGE_BYTES_MAX))
         .add_service(reflection.max_decoding_message_size(NAME_MESSAGE_BYTES_MAX))
         .add_service(sized!(DataServer::new(DataService::new(context.clone()))))
-        .add_service(sized!(TablesServer::new(TablesService::new(context.clone()))))
-        .add_service(sized!(ReplicationServer::new(ReplicationService::new(context.clone()))))
-        .add_service(sized!(DisasterRecoveryServer::new(DrService::new(context.clone()))))
-        .add_service(sized!(ReviewServer::new(ReviewService::new(context.clone()))))
-        .add_service(sized!(AccessServer::new(AccessService::new(context.clone()))))
-        .add_service(sized!(ClusterServer::new(ClusterService::new(context.clone()))))
         .add_service(sized!(InternodeServer::new(InternodeService::new(
             context.clone(),
             shutdown
@@ -120,25 +110,15 @@ async fn routes(
 async fn set_health(health: &HealthReporter, status: ServingStatus) {
     let public = [
         "",
-        DataServer::<DataService>::NAME,
-        TablesServer::<TablesService>::NAME,
-        ReplicationServer::<ReplicationService>::NAME,
-        DisasterRecoveryServer::<DrService>::NAME,
-        ReviewServer::<ReviewService>::NAME,
-        ClusterServer::<ClusterService>::NAME,
-        AccessServer::<AccessService>::NAME,
+        v1::data_server::SERVICE_NAME,
+        v1::tables_server::SERVICE_NAME,
+        v1::replication_server::SERVICE_NAME,
+        v1::disaster_recovery_server::SERVICE_NAME,
+        v1::review_server::SERVICE_NAME,
+        v1::cluster_server::SERVICE_NAME,
+        v1::access_server::SERVICE_NAME,
     ];
     for service in public {
         health.set_service_status(service, status).await;
     }
 }
-
-/// Sets the message size limits of a generated server. A macro, because these servers share no trait.
-macro_rules! sized {
-    ($server:expr) => {
-        $server
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
-    };
-}
-use sized;

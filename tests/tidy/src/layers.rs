@@ -38,7 +38,7 @@ const CONFINEMENTS: &[Confinement] = &[
     Confinement {
         library: "tonic",
         // `compare` uses it to call etcd.
-        crates: &["proto", "services", "flight", "client", "compare"],
+        crates: &["proto", "services", "admin", "flight", "client", "compare"],
     },
     Confinement {
         library: "arrow",

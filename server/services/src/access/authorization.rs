@@ -48,7 +48,7 @@ struct State {
 }
 
 /// Checks the message of a unary request, and splits the request.
-pub(crate) async fn authorize<M: Inspect>(request: Request<M>) -> std::result::Result<(MetadataMap, M), Status> {
+pub async fn authorize<M: Inspect>(request: Request<M>) -> std::result::Result<(MetadataMap, M), Status> {
     let (metadata, authorization, message) = authorize_later(request);
     let checked = authorization.check(&message).await;
     checked.map_err(|error| to_status(&error, None))?;
@@ -97,12 +97,13 @@ impl Authorization {
         Authorization(self.0, Some(running))
     }
 
-    pub(crate) fn of<M>(request: &Request<M>) -> Authorization {
+    /// The rights of the request's caller.
+    pub fn of<M>(request: &Request<M>) -> Authorization {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
     /// The rights of the same caller under the rule of the method with this HTTP path.
-    pub(crate) fn for_method(&self, path: &str) -> Result<Authorization> {
+    pub fn for_method(&self, path: &str) -> Result<Authorization> {
         let method = super::rules::find(path).ok_or_else(|| Error::internal(format!("{path} has no rule")))?;
         let of = |call: &Arc<Checked>| {
             Authorization::new(call.access.clone(), call.clock.clone(), call.caller.clone(), method)
@@ -110,14 +111,15 @@ impl Authorization {
         Ok(self.0.as_ref().map(of).unwrap_or_default())
     }
 
-    pub(crate) fn caller(&self) -> Caller {
+    /// Who has sent the request.
+    pub fn caller(&self) -> Caller {
         self.0
             .as_ref()
             .map_or_else(Caller::anonymous, |call| call.caller.clone())
     }
 
     /// Whether a list may show this table.
-    pub(crate) fn may_see(&self, table: &str) -> bool {
+    pub fn may_see(&self, table: &str) -> bool {
         let call = self.0.as_ref();
         call.is_none_or(|call| call.access.meets(&call.caller, Need::Describe, Some(table)))
     }
@@ -139,7 +141,7 @@ impl Authorization {
     }
 
     /// Checks what a message names, whether or not that exists.
-    pub(crate) async fn check(&self, message: &impl Inspect) -> Result<()> {
+    pub async fn check(&self, message: &impl Inspect) -> Result<()> {
         if let Some(running) = self.1.as_ref().filter(|running| running.table.get().is_none()) {
             running.note_table(&message.subject()?.table.unwrap_or_default());
         }
@@ -220,7 +222,7 @@ impl Authorization {
     }
 
     /// Writes the audit record, if the call is an admin action.
-    pub(crate) async fn finish(&self, outcome: impl FnOnce() -> String) {
+    pub async fn finish(&self, outcome: impl FnOnce() -> String) {
         let Some(call) = &self.0 else { return };
         let Some(action) = call.state.lock().action.take() else {
             return;

@@ -16,9 +16,8 @@ mod layer;
 mod requests;
 mod revocable;
 pub(crate) mod rules;
-pub(crate) mod who_am_i;
 
-pub(crate) use authorization::authorize;
-pub use authorization::{Authorization, authorize_later};
+pub use authorization::{Authorization, authorize, authorize_later};
 pub(crate) use layer::layer;
+pub use requests::{Inspect, Subject};
 pub(crate) use revocable::serve_until;

@@ -9,7 +9,7 @@ use tidemark_replication::call::{PeerCall, known, table_of};
 
 /// The parts of a message that decide whether it is allowed, and how it is audited.
 #[derive(Default)]
-pub(crate) struct Subject<'a> {
+pub struct Subject<'a> {
     /// `None` if the message concerns no single table. The handler then filters its response.
     pub(super) table: Option<Cow<'a, str>>,
     /// The region that the message claims to come from.
@@ -21,7 +21,8 @@ pub(crate) struct Subject<'a> {
 }
 
 /// A request message that a rule looks at.
-pub(crate) trait Inspect: Sync {
+pub trait Inspect: Sync {
+    /// Fails if the message is malformed.
     fn subject(&self) -> Result<Subject<'_>>;
 }
 

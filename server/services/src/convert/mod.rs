@@ -6,7 +6,6 @@
 pub mod access;
 pub mod aggregate;
 pub(crate) mod clock;
-pub(crate) mod dr;
 mod filter;
 mod mutation;
 pub(crate) mod pong;

@@ -109,7 +109,7 @@ impl Activity {
 }
 
 /// This node's part of every table's activity.
-pub(crate) fn report(context: &ServiceContext) -> wire::ActivityResponse {
+pub fn report(context: &ServiceContext) -> wire::ActivityResponse {
     let view = context.catalog.view();
     let exists = |table| view.table_by_id(table).is_some();
     let mut tables = context.activity.report(context.clock.monotonic(), exists);

@@ -231,7 +231,7 @@ impl NodeClients {
     }
 
     /// Fetches what each table has received on a node lately.
-    pub(crate) async fn activity(&self, node: NodeId) -> Result<wire::ActivityResponse> {
+    pub async fn activity(&self, node: NodeId) -> Result<wire::ActivityResponse> {
         let header = self.header(node);
         let mut client = self.bulk_client(node)?;
         call_with_timeout(node, REPORT_TIMEOUT, client.activity(wire::ActivityRequest { header })).await

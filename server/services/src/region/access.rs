@@ -72,9 +72,9 @@ pub(super) fn check_current(revision: u64, voters: &BTreeSet<NodeId>, seen: &Obs
 
 /// How a peer's policy differs from this region's.
 #[derive(Default)]
-pub(crate) struct Difference {
+pub struct Difference {
     /// The next entries to import.
-    pub(crate) missing: SharedPolicy,
+    pub missing: SharedPolicy,
     /// Entries for which the peer's quota has no room.
     refused: usize,
     digest: Bytes,
@@ -82,7 +82,7 @@ pub(crate) struct Difference {
 
 impl Difference {
     /// Fails with `LIMIT_REACHED` if some entries cannot be imported.
-    pub(crate) fn check_room(&self) -> Result<()> {
+    pub fn check_room(&self) -> Result<()> {
         if self.refused == 0 {
             return Ok(());
         }
@@ -93,13 +93,14 @@ impl Difference {
 
 /// Reads the policies of peers.
 #[derive(Clone)]
-pub(crate) struct Puller {
+pub struct Puller {
     context: ServiceContext,
     clients: Arc<RegionClients>,
 }
 
 impl Puller {
-    pub(crate) fn new(context: ServiceContext) -> Puller {
+    /// Creates it without connecting to any peer.
+    pub fn new(context: ServiceContext) -> Puller {
         // Separate connections, so that a revocation does not queue behind ship batches.
         let (identity, dialer) = (context.identity.clone(), context.nodes.dialer().clone());
         let clients = RegionClients::new(identity, dialer, context.clock.clone());
@@ -107,7 +108,7 @@ impl Puller {
     }
 
     /// Compares the peer's policy with that of `view`. Nothing differs if the peer's digest is still `digest`.
-    pub(crate) async fn compare(&self, view: &CatalogView, peer: &PeerRecord, digest: Bytes) -> Result<Difference> {
+    pub async fn compare(&self, view: &CatalogView, peer: &PeerRecord, digest: Bytes) -> Result<Difference> {
         self.context.replicator.check_address()?;
         if peer.cluster_id.is_none() {
             let message = "the regions have not been in contact; enable replication of a table";

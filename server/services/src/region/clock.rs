@@ -91,7 +91,7 @@ fn offset_warning(peer: &str, offset_ms: i64, error_ms: u64) -> Option<String> {
 }
 
 /// The peer's clock offset in milliseconds if it is known, and the clock warnings for a link with that peer.
-pub(crate) fn link_clock_status(verdict: &ClockVerdict, peer: &str) -> (Option<i64>, Vec<String>) {
+pub fn link_clock_status(verdict: &ClockVerdict, peer: &str) -> (Option<i64>, Vec<String>) {
     let reading = verdict.peers().remove(peer);
     let offset = reading.map(|reading| (offset_ms(verdict, &reading), reading.error_ms));
     let held_s = verdict.accepted().map_or(0, |(_, holdback)| holdback.commit_ms / 1_000);
@@ -109,7 +109,7 @@ pub(crate) fn link_clock_status(verdict: &ClockVerdict, peer: &str) -> (Option<i
 
 /// A lag, and whether it is exact, given the state of the clock on which it was measured (INV-43). A lag of 0 does not
 /// depend on any clock.
-pub(crate) fn checked_lag(verdict: &ClockVerdict, lag_ms: u64, exact: bool) -> (u64, bool) {
+pub fn checked_lag(verdict: &ClockVerdict, lag_ms: u64, exact: bool) -> (u64, bool) {
     let held_ms = verdict.accepted().map_or(0, |(_, holdback)| holdback.commit_ms);
     if lag_ms == 0 || (held_ms == 0 && verdict.distrust_reason(MAX_SKEW_MS).is_none()) {
         return (lag_ms, exact);

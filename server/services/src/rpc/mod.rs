@@ -15,6 +15,7 @@ mod message_size;
 pub mod metrics;
 pub(crate) mod off_thread;
 pub(crate) mod registry;
+pub mod requests;
 pub(crate) mod running;
 mod service;
 pub(crate) mod slots;

@@ -42,3 +42,13 @@ macro_rules! service {
         };
     };
 }
+
+/// Sets the message size limits of a generated server. A macro, because these servers share no trait.
+#[macro_export]
+macro_rules! sized {
+    ($server:expr) => {
+        $server
+            .max_decoding_message_size($crate::rpc::channel::MESSAGE_BYTES_MAX)
+            .max_encoding_message_size($crate::rpc::channel::MESSAGE_BYTES_MAX)
+    };
+}

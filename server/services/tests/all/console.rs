@@ -5,7 +5,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
-use tidemark_services::console::Console;
+use tidemark_admin::console::Console;
 use tidemark_services::{NodeInfo, Pong};
 
 struct CountedPings {

@@ -84,6 +84,16 @@ struct Inner {
     shutdown: CancellationToken,
 }
 
+/// Apart from [`Tablet::start`], because an `async fn` is compiled in its caller, which is less optimized (ADR 83).
+fn spawn_tasks(tasks: &Tasks, proposer: Proposer, shared: &Arc<Shared>, shutdown: &CancellationToken) {
+    let tablet = shared.descriptor.tablet;
+    tasks.spawn(format!("proposer {tablet}"), proposer.run());
+    let flusher = run_flusher(shared.clone(), shutdown.child_token());
+    tasks.spawn(format!("flusher {tablet}"), flusher);
+    let sweeper = crate::sync::sweeper::run(shared.clone(), shutdown.child_token());
+    tasks.spawn(format!("sweeper {tablet}"), sweeper);
+}
+
 impl Tablet {
     /// Opens the engine and starts the Raft replica and background tasks. For a new tablet, the caller must then
     /// initialise the Raft group ([`Tablet::group`]).
@@ -146,11 +156,7 @@ impl Tablet {
             initial_schema,
             evaluation_memory,
         );
-        tasks.spawn(format!("proposer {}", shared.descriptor.tablet), proposer.run());
-        let flusher = run_flusher(shared.clone(), shutdown.child_token());
-        tasks.spawn(format!("flusher {}", shared.descriptor.tablet), flusher);
-        let sweeper = crate::sync::sweeper::run(shared.clone(), shutdown.child_token());
-        tasks.spawn(format!("sweeper {}", shared.descriptor.tablet), sweeper);
+        spawn_tasks(&tasks, proposer, &shared, &shutdown);
         Ok(Tablet {
             inner: Arc::new(Inner {
                 shared,

@@ -39,7 +39,7 @@ impl NodeClients {
     }
 
     /// The address currently in use for a node.
-    pub(crate) fn address(&self, node: NodeId) -> Option<String> {
+    pub fn address(&self, node: NodeId) -> Option<String> {
         match self.registered(node) {
             Some(address) if !self.is_stale(node, &address) => Some(address),
             _ => self.seed(node).or_else(|| self.unlisted().remove(&node)),

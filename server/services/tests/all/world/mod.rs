@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_access::AccessControl;
+use tidemark_admin::add_services;
 use tidemark_base::{Error, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogOptions, Command, LeaderCache, Origin, TabletChange, TabletRecord};
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog, Role};
@@ -255,10 +256,9 @@ impl Node {
             node_info: info.clone(),
         };
         let limits = tidemark_listener::Listener::new("grpc", Default::default(), acceptor, &metrics);
-        tasks.spawn(
-            "grpc",
-            serve(listener, limits, context.clone(), Routes::default(), shutdown.clone()),
-        );
+        let routes = add_services(Routes::default(), &context);
+        let serving = serve(listener, limits, context.clone(), routes, shutdown.clone());
+        tasks.spawn("grpc", serving);
         let deps = TabletDeps {
             host,
             factory: Arc::new(MemoryFactory::new()),
@@ -333,7 +333,7 @@ impl Node {
             listener,
             plaintext(&other.metrics),
             other.context.clone(),
-            Routes::default(),
+            add_services(Routes::default(), &other.context),
             other.shutdown.clone(),
         ));
     }

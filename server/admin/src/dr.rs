@@ -1,14 +1,13 @@
 //! The `DisasterRecovery` service: changes of a table's owner and mode, and whether a failover is safe.
 
-use crate::access::{authorize, authorize_later};
-use crate::context::ServiceContext;
-use crate::convert;
-use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, full_scan_timeout, handle};
-use crate::rpc::errors::to_status;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::v1::{self, disaster_recovery_server::DisasterRecovery};
 use tidemark_replication::wire_ownership;
+use tidemark_services::access::{authorize, authorize_later};
+use tidemark_services::context::ServiceContext;
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, RpcResult, full_scan_timeout, handle};
+use tidemark_services::rpc::errors::to_status;
 use tonic::Request;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +27,7 @@ impl DrService {
     }
 }
 
-crate::service!(
+tidemark_services::service!(
     #[async_trait]
     impl DisasterRecovery for DrService {
         async fn switchover(&self, request: Request<v1::SwitchoverRequest>) -> RpcResult<v1::SwitchoverResponse> {
@@ -81,7 +80,7 @@ crate::service!(
         async fn set_mode(&self, request: Request<v1::SetModeRequest>) -> RpcResult<v1::SetModeResponse> {
             let (metadata, message) = authorize(request).await?;
             let work = |_| async move {
-                let mode = convert::dr::mode(message.mode)?;
+                let mode = crate::mode::decode(message.mode)?;
                 let mode = mode.ok_or_else(|| Error::invalid(Reason::MessageMalformed, "the request names no mode"))?;
                 self.context.refresh_catalog(0).await?;
                 let replicator = self.context.replicator.clone();
@@ -173,7 +172,7 @@ fn catch_up_timeout(ms: u64) -> Result<Duration> {
 
 /// Runs a change in a task. A load balancer closes the caller's connection when the table is fenced, and that must not
 /// cancel the work that lifts the fence.
-pub(super) async fn run_to_end<T: Send + 'static>(
+pub(crate) async fn run_to_end<T: Send + 'static>(
     change: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let failed = |_| Error::internal("the change was interrupted; see the server log").action("tidemark dr status");

@@ -1,21 +1,21 @@
 //! Handles `Recover`: previews or runs an unsafe recovery, and describes what it loses.
 
-use crate::context::ServiceContext;
-use crate::convert;
-use crate::rpc::call::Call;
-use crate::rpc::errors::from_status;
-use crate::rpc::forward::forwarded_request;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, Result, RowRange, TabletId};
 use tidemark_catalog::CatalogView;
 use tidemark_control::recovery::{Forced, Preview, Recoverer};
 use tidemark_proto::v1;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert;
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::errors::from_status;
+use tidemark_services::rpc::forward::forwarded_request;
 use tonic::Response;
 
 /// The most addresses in a request, each of which is dialed.
 const ADDRESSES_MAX: usize = 256;
 
-pub(super) async fn recover(
+pub(crate) async fn recover(
     context: &ServiceContext,
     call: &Call,
     request: v1::RecoverRequest,

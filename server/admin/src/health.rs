@@ -1,6 +1,5 @@
 //! Collects fresh inputs for [`tidemark_control::health`]: a round of pings and the status of the links.
 
-use crate::context::ServiceContext;
 use futures::future::{join, join_all};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use tidemark_base::NodeId;
 use tidemark_control::health::{Finding, Health, Inputs, LinkCondition, LinkHealth, assess};
 use tidemark_control::{NodeObservation, Observations, Pong};
 use tidemark_proto::v1::{self, LinkStatus, StreamState};
+use tidemark_services::context::ServiceContext;
 
 /// Timeout of each ping, unless the request's deadline is shorter.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ pub(crate) struct Survey {
 }
 
 /// Handles `ClusterHealth`, within the time that remains.
-pub(super) async fn check(context: &ServiceContext, remaining: Duration) -> v1::ClusterHealthResponse {
+pub(crate) async fn check(context: &ServiceContext, remaining: Duration) -> v1::ClusterHealthResponse {
     survey(context, remaining).await.health
 }
 
@@ -78,7 +78,7 @@ fn may_settle(health: &Health) -> bool {
 }
 
 /// Pings every node now, because the liveness loop's last round may predate a failure.
-pub(super) async fn observe(context: &ServiceContext, time_max: Duration) -> Observations {
+pub(crate) async fn observe(context: &ServiceContext, time_max: Duration) -> Observations {
     let (view, earlier) = (context.catalog.view(), context.region.get());
     let earlier = &earlier;
     let pings = view.nodes.keys().map(|node| async move {

@@ -1,15 +1,15 @@
 //! The `Replication` service: manages peer regions through the catalog and table links through the replicator.
 
-use crate::access::{Authorization, authorize};
-use crate::context::ServiceContext;
-use crate::convert;
-use crate::region::client::RegionClients;
-use crate::region::clock::{checked_lag, link_clock_status};
-use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
 use tidemark_replication::{FamilyQuery, LinkOptions, PeerConnector, RegionIdentity};
+use tidemark_services::access::{Authorization, authorize};
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert;
+use tidemark_services::region::client::RegionClients;
+use tidemark_services::region::clock::{checked_lag, link_clock_status};
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tonic::Request;
 
 /// Implements the `Replication` gRPC service.
@@ -25,7 +25,7 @@ impl ReplicationService {
     }
 }
 
-crate::service!(
+tidemark_services::service!(
     #[async_trait]
     impl Replication for ReplicationService {
         async fn add_peer(&self, request: Request<v1::AddPeerRequest>) -> RpcResult<v1::Peer> {
@@ -343,7 +343,7 @@ fn link_options(options: Option<v1::LinkOptions>) -> Result<LinkOptions, Error> 
     Ok(LinkOptions {
         backlog_budget: options.backlog_budget,
         copy_rate: options.copy_rate,
-        mode: convert::dr::mode(options.mode)?,
+        mode: crate::mode::decode(options.mode)?,
     })
 }
 

@@ -2,20 +2,20 @@
 //!
 //! Tablets go in row order. Stage n of a tablet verifies the files of its n-th replica, and the last compares them.
 
-use crate::context::ServiceContext;
-use crate::rpc::errors::Failure;
-use crate::rpc::forward::{leader_of, not_leader};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{Error, Result, TabletId};
 use tidemark_control::{ScrubCall, ScrubReply};
 use tidemark_proto::v1;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::rpc::errors::Failure;
+use tidemark_services::rpc::forward::{leader_of, not_leader};
 
 /// How long a comparison is retried while the tablet has no leader: a few elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) async fn step(
+pub(crate) async fn step(
     context: &ServiceContext,
     request: v1::ScrubTableRequest,
 ) -> std::result::Result<v1::ScrubTableResponse, Failure> {

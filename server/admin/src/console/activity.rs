@@ -1,11 +1,11 @@
 //! The write rate, the size in memory and the recent rejections of each table, from all nodes.
 
-use crate::context::ServiceContext;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tidemark_base::{NodeId, TableId};
 use tidemark_proto::internal as wire;
+use tidemark_services::context::ServiceContext;
 
 /// The reports of the nodes; `None` for one that has not responded.
 pub(super) struct Reports(Vec<Option<wire::ActivityResponse>>);
@@ -15,7 +15,7 @@ impl Reports {
         let nodes: Vec<NodeId> = context.catalog.view().nodes.keys().copied().collect();
         let ask = |node: NodeId| async move {
             if node == context.identity.node {
-                Some(crate::data::activity::report(context))
+                Some(tidemark_services::data::activity::report(context))
             } else {
                 context.nodes.activity(node).await.ok()
             }

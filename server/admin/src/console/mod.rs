@@ -20,9 +20,8 @@ mod loss;
 mod snapshot;
 mod text;
 
-use crate::admin::health::link_health;
-use crate::admin::replication::with_clock_status;
-use crate::context::ServiceContext;
+use crate::health::link_health;
+use crate::replication::with_clock_status;
 use history::History;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -31,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, Result};
 use tidemark_control::health::LinkHealth;
+use tidemark_services::context::ServiceContext;
 use tokio::sync::Semaphore;
 
 /// A snapshot is reused for this long, so the load does not depend on the number of open consoles.

@@ -2,16 +2,16 @@
 
 use super::Console;
 use super::text::{escape, unescape};
-use crate::convert::{row_key, wire_range};
-use crate::data::{aggregate, scan};
-use crate::rpc::call::Call;
-use crate::rpc::errors::from_status;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use std::ops::Range;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result, RowRange};
 use tidemark_proto::v1;
+use tidemark_services::convert::{row_key, wire_range};
+use tidemark_services::data::{aggregate, scan};
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::errors::from_status;
 use tokio::sync::SemaphorePermit;
 use tonic::Status;
 use tonic::metadata::MetadataMap;

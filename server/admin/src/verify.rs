@@ -1,13 +1,13 @@
 //! `VerifyReplication`: converts one call of a verification for the replicator.
 
-use crate::context::ServiceContext;
-use crate::convert::row_range;
-use crate::rpc::errors::Failure;
 use tidemark_proto::v1;
 use tidemark_replication::verify::{Difference, VerifyRequest};
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert::row_range;
+use tidemark_services::rpc::errors::Failure;
 
 /// Handles `VerifyReplication`.
-pub(super) async fn verify(
+pub(crate) async fn verify(
     context: &ServiceContext,
     request: v1::VerifyReplicationRequest,
 ) -> Result<v1::VerifyReplicationResponse, Failure> {

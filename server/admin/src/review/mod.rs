@@ -7,12 +7,12 @@ mod entries;
 mod pager;
 mod quarantine;
 
-use crate::access::authorize;
-use crate::context::ServiceContext;
-use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
-use crate::rpc::errors::Failure;
 use tidemark_base::{Error, Reason};
 use tidemark_proto::v1::{self, ReviewKind, review_server::Review};
+use tidemark_services::access::authorize;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
+use tidemark_services::rpc::errors::Failure;
 use tonic::Request;
 
 /// Implements the `Review` gRPC service.
@@ -28,7 +28,7 @@ impl ReviewService {
     }
 }
 
-crate::service!(
+tidemark_services::service!(
     #[async_trait]
     impl Review for ReviewService {
         async fn list_review(&self, request: Request<v1::ListReviewRequest>) -> RpcResult<v1::ListReviewResponse> {

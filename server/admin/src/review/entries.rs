@@ -1,11 +1,11 @@
 //! Converts late writes (INV-81) and salvaged cells (INV-51) to entries of the review list.
 
-use crate::convert::wire_cell;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, RegionId, Result, TimestampRange};
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::v1::{self, ReviewKind, review_entry::Content};
 use tidemark_replication::ListEntry;
+use tidemark_services::convert::wire_cell;
 use tidemark_tablet::LateTotals;
 
 /// The origin of the cells that a repair wrote.

@@ -1,16 +1,16 @@
 //! `Tables.SplitTable`: reserves splits in the catalog until every key is a tablet boundary. The tablets' leaders
 //! execute them, so a split that has begun also finishes if the request does not.
 
-use crate::context::ServiceContext;
-use crate::convert;
-use crate::rpc::call::Call;
-use crate::rpc::forward::leader_of;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{CatalogView, Command, Operation, TabletChange, TabletRecord};
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert;
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::forward::leader_of;
 
 /// Splits of one request that run at a time. Each flushes, and opens two engines on each of its nodes.
 const SPLITS_MAX: usize = 8;
@@ -18,7 +18,7 @@ const SPLITS_MAX: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns once each key starts a tablet, and the tablets on both sides of it have a leader.
-pub(super) async fn split_table(context: &ServiceContext, call: &Call, name: &str, keys: &[Bytes]) -> Result<TableId> {
+pub(crate) async fn split_table(context: &ServiceContext, call: &Call, name: &str, keys: &[Bytes]) -> Result<TableId> {
     if keys.len() >= limits::TABLETS_AT_CREATE_MAX {
         let message = format!("{} split keys are too many for one request", keys.len());
         let action = format!("specify at most {}", limits::TABLETS_AT_CREATE_MAX - 1);

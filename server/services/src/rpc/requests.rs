@@ -15,7 +15,8 @@ const LISTED_MAX: usize = 1_000;
 /// How long the other nodes are waited for.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn list(context: &ServiceContext, call: &Call) -> v1::ListRequestsResponse {
+/// The requests of all nodes that respond, oldest first.
+pub async fn list(context: &ServiceContext, call: &Call) -> v1::ListRequestsResponse {
     let mut all = list_own(context);
     let view = context.catalog.view();
     let others = view
@@ -62,7 +63,8 @@ fn list_own(context: &ServiceContext) -> v1::ListRequestsResponse {
     }
 }
 
-pub(super) async fn cancel(
+/// Cancels a listed request on its node. Fails with `OBJECT_NOT_FOUND` if it has ended.
+pub async fn cancel(
     context: &ServiceContext,
     call: &Call,
     request: v1::CancelRequestRequest,

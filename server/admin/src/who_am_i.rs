@@ -1,11 +1,11 @@
 //! `Access.WhoAmI`: tells a caller how this region sees it.
 
-use crate::context::ServiceContext;
-use crate::convert::access::wire_privilege;
 use std::collections::BTreeSet;
 use tidemark_access::{Caller, Permission};
 use tidemark_catalog::access::Privilege;
 use tidemark_proto::v1;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert::access::wire_privilege;
 
 pub(crate) async fn respond(context: &ServiceContext, caller: &Caller) -> v1::WhoAmIResponse {
     // Operators run this right after a grant. It must also work without a quorum, so a failure is ignored.

@@ -3,10 +3,6 @@
 //! Otherwise the next value of such a column would count as its first. One stray `"unavailable"` would turn a month of
 //! temperatures into text, which no numeric filter matches.
 
-use crate::context::{ServiceContext, TableView};
-use crate::data::scan::scan;
-use crate::rpc::call::Call;
-use crate::rpc::errors::{Failure, from_status};
 use bytes::Bytes;
 use futures::StreamExt;
 use std::collections::BTreeSet;
@@ -15,9 +11,13 @@ use tidemark_base::limits::TYPE_OVERRIDES_MAX;
 use tidemark_base::{Error, FamilySettings};
 use tidemark_catalog::FamilyChange;
 use tidemark_proto::v1;
+use tidemark_services::context::{ServiceContext, TableView};
+use tidemark_services::data::scan::scan;
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::errors::{Failure, from_status};
 
 /// If `change` turns on automatic types, adds to it the present type of each column that has a cell.
-pub(super) async fn keep_types(
+pub(crate) async fn keep_types(
     context: &ServiceContext,
     call: &Call,
     table: &str,

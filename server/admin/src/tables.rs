@@ -4,15 +4,9 @@
 //! immediately. That wait has a timeout. A tablet without a leader does not fail the request: the catalog change is
 //! committed, and the first requests to the tablet wait for a leader as usual.
 
-use super::dr::run_to_end;
-use super::existing_columns::keep_types;
-use crate::access::{Authorization, authorize};
-use crate::context::ServiceContext;
-use crate::convert;
-use crate::data::read::replica_choice;
-use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, full_scan_timeout, handle};
-use crate::rpc::errors::Failure;
-use crate::rpc::forward::{ReplicaChoice, leader_of};
+use crate::dr::run_to_end;
+use crate::existing_columns::keep_types;
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,6 +14,13 @@ use tidemark_base::names::check_name;
 use tidemark_base::{Error, NodeId, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{Command, CommandOutput, RequestId};
 use tidemark_proto::v1::{self, tables_server::Tables};
+use tidemark_services::access::{Authorization, authorize};
+use tidemark_services::context::{ServiceContext, TableView};
+use tidemark_services::convert;
+use tidemark_services::data::read::replica_choice;
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, full_scan_timeout, handle};
+use tidemark_services::rpc::errors::Failure;
+use tidemark_services::rpc::forward::{ReplicaChoice, leader_of};
 use tonic::Request;
 
 /// How long create and alter wait for the tablets to apply the schema.
@@ -51,22 +52,23 @@ impl TablesService {
     }
 
     /// Creates a table for a call of another service. It is authorized and audited like `Tables.CreateTable`.
-    pub async fn create_for(
-        &self,
-        caller: &Authorization,
-        call: &Call,
+    pub fn create_for<'a>(
+        &'a self,
+        caller: &'a Authorization,
+        call: &'a Call,
         request: v1::CreateTableRequest,
-    ) -> std::result::Result<(), Failure> {
-        let authorization = caller.for_method("/tidemark.v1.Tables/CreateTable")?;
-        authorization.check(&request).await?;
-        let created = self.create(call, request).await;
-        let outcome = || {
-            created
-                .as_ref()
-                .map_or_else(|failure| failure.error.reason().to_string(), |_| "OK".to_owned())
-        };
-        authorization.finish(outcome).await;
-        created.map(drop)
+    ) -> BoxFuture<'a, std::result::Result<(), Failure>> {
+        Box::pin(async move {
+            let authorization = caller.for_method("/tidemark.v1.Tables/CreateTable")?;
+            authorization.check(&request).await?;
+            let created = self.create(call, request).await;
+            let outcome = || match &created {
+                Ok(_) => "OK".to_owned(),
+                Err(failure) => failure.error.reason().to_string(),
+            };
+            authorization.finish(outcome).await;
+            created.map(drop)
+        })
     }
 
     async fn create(&self, call: &Call, request: v1::CreateTableRequest) -> std::result::Result<v1::Table, Failure> {
@@ -187,7 +189,7 @@ impl TablesService {
     }
 
     async fn table(&self, name: &str) -> std::result::Result<v1::Table, Failure> {
-        let describe = |table: &crate::context::TableView| {
+        let describe = |table: &TableView| {
             let record = table.view.table_or_error(&table.name)?;
             Ok(convert::table(record, &table.view))
         };
@@ -199,7 +201,7 @@ impl TablesService {
         let observed = self.context.region.get();
         let may_respond = |node: &NodeId| observed.nodes.get(node).is_none_or(|seen| seen.pong.is_some());
         let leader = |tablet: TabletId| leader_of(&self.context, tablet).filter(may_respond);
-        let build = |table: &crate::context::TableView| {
+        let build = |table: &TableView| {
             let view = &table.view;
             let record = view.table_or_error(&table.name)?;
             let tablets = view.tablets_of(table.id).map(|tablet| v1::TabletRoute {
@@ -224,7 +226,7 @@ impl TablesService {
     }
 }
 
-crate::service!(
+tidemark_services::service!(
     #[async_trait]
     impl Tables for TablesService {
         async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> RpcResult<v1::Table> {
@@ -277,7 +279,7 @@ crate::service!(
         async fn split_table(&self, request: Request<v1::SplitTableRequest>) -> RpcResult<v1::Table> {
             let (metadata, message) = authorize(request).await?;
             let work = |call| async move {
-                let table = super::split::split_table(&self.context, &call, &message.name, &message.split_at).await?;
+                let table = crate::split::split_table(&self.context, &call, &message.name, &message.split_at).await?;
                 Ok(self.describe(table)?)
             };
             handle(&self.context, "Tables.SplitTable", &metadata, ADMIN_TIMEOUT, work).await
@@ -285,7 +287,7 @@ crate::service!(
 
         async fn scrub_table(&self, request: Request<v1::ScrubTableRequest>) -> RpcResult<v1::ScrubTableResponse> {
             let (metadata, message) = authorize(request).await?;
-            let work = |_| super::scrub::step(&self.context, message);
+            let work = |_| crate::scrub::step(&self.context, message);
             handle(&self.context, "Tables.ScrubTable", &metadata, ADMIN_TIMEOUT, work).await
         }
 

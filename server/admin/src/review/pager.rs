@@ -1,8 +1,6 @@
 //! Pages through a table's review list: kind by kind, and within a kind tablet by tablet in key order.
 
 use super::{entries, quarantine};
-use crate::context::ServiceContext;
-use crate::rpc::errors::Failure;
 use bytes::Bytes;
 use prost::Message;
 use std::sync::Arc;
@@ -11,6 +9,8 @@ use tidemark_catalog::CatalogView;
 use tidemark_proto::replication::ListPosition;
 use tidemark_proto::v1::{self, ReviewKind};
 use tidemark_replication::call::across_splits;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::rpc::errors::Failure;
 
 const KINDS: [ReviewKind; 3] = [ReviewKind::Quarantine, ReviewKind::Late, ReviewKind::Salvage];
 /// A page ends with the first read that finds entries, or after this many that found none.

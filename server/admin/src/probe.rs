@@ -3,9 +3,6 @@
 //! A node's own report comes from its memory, so no other node can delay it. For a client that cannot reach every node,
 //! it also collects the reports of the others. It passes them on unchanged, and the client judges the region (ADR 81).
 
-use crate::context::ServiceContext;
-use crate::convert;
-use crate::rpc::forward::forwarded_request;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,12 +10,15 @@ use std::time::Duration;
 use tidemark_base::{CopyState, CopyUse, NodeId, TabletId};
 use tidemark_catalog::{CatalogView, NodeLiveness, TableRecord};
 use tidemark_proto::v1;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert;
+use tidemark_services::rpc::forward::forwarded_request;
 
 /// The longest wait for another node's report.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Reports on this node and, if the request asks for it, on the others.
-pub(super) async fn respond(
+pub(crate) async fn respond(
     context: &ServiceContext,
     request: v1::ProbeRequest,
     may_see: impl Fn(&str) -> bool,

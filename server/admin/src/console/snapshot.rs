@@ -3,15 +3,15 @@
 use super::activity::Reports;
 use super::loss::{self, Level, TableLinks};
 use super::text::escape;
-use crate::admin::replication::with_clock_status;
-use crate::admin::{cluster, health, nodes};
-use crate::context::ServiceContext;
-use crate::convert;
+use crate::replication::with_clock_status;
+use crate::{cluster, health, nodes};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, LinkRecord, TableRecord};
 use tidemark_proto::v1;
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert;
 
 /// The deadline of the health check, which waits half of it for the links.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);

@@ -8,16 +8,16 @@
 //! Discarding is not atomic across tablets. It is safe to retry: entries that are already gone are skipped.
 
 use super::entries::micros;
-use crate::context::{ServiceContext, TableView};
-use crate::rpc::call::Call;
-use crate::rpc::errors::Failure;
-use crate::rpc::forward::leader_of;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TabletId};
 use tidemark_catalog::CatalogView;
 use tidemark_proto::v1::{self, ReviewKind, review_entry::Content};
+use tidemark_services::context::{ServiceContext, TableView};
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::errors::Failure;
+use tidemark_services::rpc::forward::leader_of;
 use tidemark_tablet::{Discarded, QuarantineEntry, QuarantinePage, StreamId};
 
 /// Maximum number of entries in one request or response.

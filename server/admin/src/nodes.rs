@@ -1,6 +1,5 @@
 //! Lists the nodes with the progress of their drains, and changes their states.
 
-use crate::context::ServiceContext;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
@@ -10,6 +9,7 @@ use tidemark_catalog::{
 use tidemark_control::health::Groups;
 use tidemark_control::{LeadingGroup, Observations};
 use tidemark_proto::v1;
+use tidemark_services::context::ServiceContext;
 
 /// How long a listing waits for the catalog's leader. It covers an election on a busy machine.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -33,7 +33,7 @@ pub(crate) async fn list(context: &ServiceContext, remaining: Duration) -> v1::L
 }
 
 /// Records what the operator wants of a node. The planner does the rest.
-pub(super) async fn set_state(
+pub(crate) async fn set_state(
     context: &ServiceContext,
     request: v1::SetNodeStateRequest,
 ) -> Result<v1::SetNodeStateResponse> {
@@ -50,13 +50,13 @@ pub(super) async fn set_state(
 }
 
 /// Raises the cluster version, if the nodes support a later one.
-pub(super) async fn finalize(context: &ServiceContext, dry_run: bool) -> Result<v1::FinalizeResponse> {
+pub(crate) async fn finalize(context: &ServiceContext, dry_run: bool) -> Result<v1::FinalizeResponse> {
     context.catalog.read_barrier().await?;
     let view = context.catalog.view();
     if let Some(next) = view.next_version() {
         view.check_may_finalize()?;
         // A silent node may be in the middle of a rollback, or be unable to run the new release.
-        let observed = super::health::observe(context, BARRIER_TIMEOUT).await;
+        let observed = crate::health::observe(context, BARRIER_TIMEOUT).await;
         let is_running = |node: &NodeRecord| observed.pong(node.id).is_some_and(|pong| pong.version == node.version);
         if let Some(NodeRecord { id, .. }) = view.nodes.values().find(|node| !is_running(node)) {
             let message = format!("{id} does not respond, so it may not be running the new release");

@@ -1,10 +1,6 @@
 //! The `Access` service: grants, API tokens and revoked certificates.
 
-use crate::access::{Authorization, authorize, who_am_i};
-use crate::context::ServiceContext;
-use crate::convert::access as convert;
-use crate::region::access::Puller;
-use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
+use crate::who_am_i;
 use bytes::Bytes;
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -16,6 +12,11 @@ use tidemark_catalog::access::{
 };
 use tidemark_catalog::{CatalogView, Command, PeerRecord};
 use tidemark_proto::v1::{self, access_server::Access};
+use tidemark_services::access::{Authorization, authorize};
+use tidemark_services::context::ServiceContext;
+use tidemark_services::convert::access as convert;
+use tidemark_services::region::access::Puller;
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tonic::Request;
 
 /// How long `ListAccess` waits for a peer. It must stay usable while that region is down.
@@ -317,7 +318,7 @@ fn still_effective(view: &CatalogView, peer: &str) -> Option<String> {
     })
 }
 
-crate::service!(
+tidemark_services::service!(
     #[async_trait]
     impl Access for AccessService {
         async fn grant(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::GrantResponse> {

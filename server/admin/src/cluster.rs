@@ -3,15 +3,16 @@
 //!
 //! A status request pings every node. One that does not respond in time is reported as not alive.
 
-use crate::access::{Authorization, authorize};
-use crate::admin::{health, probe};
-use crate::context::ServiceContext;
-use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
+use crate::{health, probe};
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, Command, NodeLiveness, NodeRecord, NodeState, RequestId};
 use tidemark_control::health::{Groups, describe_operation};
 use tidemark_control::{Observations, Pong};
 use tidemark_proto::v1::{self, cluster_server::Cluster};
+use tidemark_services::access::{Authorization, authorize};
+use tidemark_services::context::ServiceContext;
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
+use tidemark_services::rpc::requests;
 use tonic::{Request, Response, Status};
 
 /// Implements the `Cluster` gRPC service.
@@ -54,7 +55,7 @@ pub(crate) fn status(
     }
 }
 
-crate::service!(
+tidemark_services::service!(
     #[async_trait]
     impl Cluster for ClusterService {
         async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
@@ -68,7 +69,7 @@ crate::service!(
             request: Request<v1::ListRequestsRequest>,
         ) -> RpcResult<v1::ListRequestsResponse> {
             let (metadata, _, _) = request.into_parts();
-            let work = |call: Call| async move { Ok(super::requests::list(&self.context, &call).await) };
+            let work = |call: Call| async move { Ok(requests::list(&self.context, &call).await) };
             handle(&self.context, "Cluster.ListRequests", &metadata, ADMIN_TIMEOUT, work).await
         }
 
@@ -77,7 +78,7 @@ crate::service!(
             request: Request<v1::CancelRequestRequest>,
         ) -> RpcResult<v1::CancelRequestResponse> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call: Call| async move { Ok(super::requests::cancel(&self.context, &call, message).await?) };
+            let work = |call: Call| async move { Ok(requests::cancel(&self.context, &call, message).await?) };
             handle(&self.context, "Cluster.CancelRequest", &metadata, ADMIN_TIMEOUT, work).await
         }
 
