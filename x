@@ -83,7 +83,7 @@ Develop
            known vulnerabilities of the dependencies; downloads the RustSec database
   check release
            the licences of all dependencies, the workflows and the version numbers
-  test     storage, consensus, replication, the Rust client, and the loss of a region; needs no root
+  test     storage, consensus, replication, the Rust client, and a simulated loss of a region; needs no root
   test --all
            the gate: formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
            slowest tests, and those skipped for lack of root
