@@ -4,6 +4,9 @@ use crate::model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 use tidemark_proto::v1;
 
+/// The years 1980 to 2199, for which a server needs no `any_year`.
+const USUAL_MICROS: Range<i64> = 315_532_800_000_000..7_258_118_400_000_000;
+
 /// The timestamps in `[start, end)`. Rust ranges of [`Timestamp`] convert into it.
 ///
 /// A request with an inverted range fails with `REQUEST_INVALID`. If `start == end`, a read returns nothing and a
@@ -82,8 +85,8 @@ impl TimestampRange {
 
     pub(crate) fn to_wire(self) -> Option<v1::TimestampRange> {
         let [start, end] = self.micros();
-        // A `Timestamp` is created with its unit.
-        let any_year = true;
+        // A `Timestamp` is created with its unit. Older servers refuse the field, so it is set only where needed.
+        let any_year = start.into_iter().chain(end).any(|bound| !USUAL_MICROS.contains(&bound));
         (self != TimestampRange::ALL).then_some(v1::TimestampRange { start, end, any_year })
     }
 }
@@ -132,6 +135,13 @@ impl From<RangeFull> for TimestampRange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_unusual_year_is_confirmed() {
+        let any_year = |range: Range<i64>| TimestampRange::from_micros(range).to_wire().unwrap().any_year;
+        assert!(!any_year(USUAL_MICROS.start..USUAL_MICROS.end - 1));
+        assert!(any_year(7..USUAL_MICROS.start) && any_year(USUAL_MICROS));
+    }
 
     #[test]
     fn rust_ranges_keep_their_meaning() {
