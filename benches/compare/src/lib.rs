@@ -16,6 +16,7 @@
 //! |---|---|
 //! | [`stores`] | the `Store` trait, and its implementation for each store |
 //! | [`dataset`] | the shapes of the data, and their generators |
+//! | [`arrivals`] | the generator of a fleet with late points, which `./x floors` uses too |
 //! | [`query`], [`oracle`] | the twelve queries, and their correct answers |
 //! | [`load`] | clients that send batches and record latencies |
 //! | [`live`] | the writes that arrive while the queries run |
@@ -26,6 +27,7 @@
 //! | [`options`], [`run`] | the command line, and the main loop |
 //! | [`report`], [`chart`], [`statistics`] | the results as tables, JSON and SVG |
 
+pub mod arrivals;
 pub mod chart;
 pub mod dataset;
 pub mod http_client;

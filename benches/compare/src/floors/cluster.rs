@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tidemark_bench::meter::{Meter, usage};
+use tidemark_client::{Client, ClientOptions, ClientOptionsBuilder};
 use tidemark_compare::http_client::responds_ok;
 use tidemark_compare::process::Process;
 use tidemark_harness::LoopbackNet;
 use tidemark_harness::world::binary;
+use tokio::runtime::Runtime;
 
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How to start a region.
 #[derive(Clone, Debug)]
@@ -51,6 +53,14 @@ impl Setup {
         let mut setup = self.clone();
         setup.settings.push(setting.to_owned());
         setup
+    }
+
+    /// The same with default settings, under which busy tablets split.
+    pub(crate) fn with_defaults(&self) -> Setup {
+        Setup {
+            settings: Vec::new(),
+            ..self.clone()
+        }
     }
 
     /// The same with another `node.memory`.
@@ -128,6 +138,25 @@ fn node_path(dir: &Path, index: usize) -> PathBuf {
     dir.join(format!("node-{}", index + 1))
 }
 
+fn table_files(dir: &Path) -> Result<u64> {
+    let mut files = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            files += table_files(&path)?;
+        } else if path.extension().is_some_and(|extension| extension == "sst") {
+            files += 1;
+        }
+    }
+    Ok(files)
+}
+
+/// The runtime of a measurement's clients.
+pub(crate) fn client_runtime() -> Result<Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    Ok(builder.worker_threads(2).enable_all().build()?)
+}
+
 /// A running region. Dropping it kills the nodes and removes their data.
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -170,16 +199,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// The bytes that the nodes have read from files, whether or not the page cache had them.
-    pub(crate) fn bytes_read(&self) -> Result<u64> {
-        let read = |pid: u32| {
-            let counters = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
-            let bytes = counters
-                .lines()
-                .find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok());
-            bytes.with_context(|| format!("/proc/{pid}/io has no rchar"))
-        };
-        self.pids().into_iter().map(read).sum()
+    /// The number of RocksDB's table files on all nodes.
+    pub(crate) fn table_files(&self) -> Result<u64> {
+        table_files(self.dir.path())
+    }
+
+    /// Connects a client whose options `configure` may change.
+    pub(crate) fn connect(
+        &self,
+        runtime: &Runtime,
+        configure: impl FnOnce(ClientOptionsBuilder) -> ClientOptionsBuilder,
+    ) -> Result<Client> {
+        let options = configure(ClientOptions::builder().unnamed_region(self.addresses().split(','))).build()?;
+        Ok(runtime.block_on(Client::connect(options))?)
     }
 
     /// Creates a directory that [`Cluster::run`] can name, and that is removed with the cluster.

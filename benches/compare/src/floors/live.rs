@@ -3,7 +3,7 @@
 //! It is driven from this process and not by `tidemark bench`, so that writes can run exactly as long as an operation,
 //! and so that both sides of a comparison with `--baseline` have the same client.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, client_runtime};
 use anyhow::{Context, Result, anyhow, ensure};
 use futures::TryStreamExt;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 use tidemark_bench::fleet::{self, Fleet, Generator, HOUR, SECOND, START_MICROS};
 use tidemark_bench::latency::Latencies;
 use tidemark_bench::workload::mutation;
-use tidemark_client::{
-    AggregateRequest, Client, ClientOptions, Filter, RowMutation, ScanRequest, Table, Timestamp, WriterOptions,
-};
+use tidemark_client::{AggregateRequest, Filter, RowMutation, ScanRequest, Table, Timestamp, WriterOptions};
 use tokio::runtime::Runtime;
 
 pub(crate) const MINUTE: i64 = 60 * SECOND;
@@ -27,7 +25,8 @@ pub(crate) const MODEST_RATE: Rate = Rate {
     rows_per_write: ROWS_PER_WRITE,
 };
 /// The layout is named because a baseline may have another default.
-const FAMILIES: &str = "--family m:type=float64,layout=series,ttl=30d --family meta:type=string,max-versions=1";
+pub(crate) const FAMILIES: &str =
+    "--family m:type=float64,layout=series,ttl=30d --family meta:type=string,max-versions=1";
 const ROWS_PER_WRITE: usize = 10;
 /// About this many devices have a cell in `meta`.
 const META_ROWS: u64 = 1_000;
@@ -42,6 +41,29 @@ pub(crate) struct Rate {
 /// The start of the current time block.
 pub(crate) fn this_hour() -> i64 {
     Timestamp::now().as_micros() / HOUR * HOUR
+}
+
+/// Runs `operation` while another thread runs `writes`, which must return once its flag is set.
+pub(crate) fn beside<T, W: Send>(
+    writes: impl FnOnce(&AtomicBool) -> Result<W> + Send,
+    operation: impl FnOnce() -> Result<T>,
+) -> Result<(T, W)> {
+    /// Stops the writes even if the operation panics, since the scope waits for them.
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(|| writes(&is_done));
+        let stop = Stop(&is_done);
+        let result = operation();
+        drop(stop);
+        let written = writes.join().map_err(|_| anyhow!("the continuing writes panicked"))?;
+        Ok((result?, written.context("a continuing write failed")?))
+    })
 }
 
 /// The readings that a table is loaded with.
@@ -109,13 +131,8 @@ impl LiveTable {
             line += &format!(" --split-at {}", String::from_utf8(key)?);
         }
         cluster.run(&line)?;
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()?;
-        let addresses: Vec<String> = cluster.addresses().split(',').map(str::to_owned).collect();
-        let options = ClientOptions::builder().unnamed_region(addresses).build()?;
-        let table = runtime.block_on(async { anyhow::Ok(Client::connect(options).await?.table(name)) })?;
+        let runtime = client_runtime()?;
+        let table = cluster.connect(&runtime, |options| options)?.table(name);
         // This also waits for the tablets' leaders.
         let devices = (0..history.devices).step_by(history.devices.div_ceil(META_ROWS) as usize);
         let meta = |device| {
@@ -193,22 +210,7 @@ impl LiveTable {
 
     /// Runs `operation` while writes arrive. Fails if one of them does.
     pub(crate) fn with_writes<T>(&self, rate: Rate, operation: impl FnOnce() -> Result<T>) -> Result<(T, Latencies)> {
-        /// Stops the writes even if the operation panics, since the scope waits for them.
-        struct Stop<'a>(&'a AtomicBool);
-        impl Drop for Stop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
-        let is_done = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let writes = scope.spawn(|| self.write_until(&is_done, rate));
-            let stop = Stop(&is_done);
-            let result = operation();
-            drop(stop);
-            let latencies = writes.join().map_err(|_| anyhow!("the continuing writes panicked"))?;
-            Ok((result?, latencies.context("a continuing write failed")?))
-        })
+        beside(|is_done| self.write_until(is_done, rate), operation)
     }
 
     /// Open loop: latency counts from the time at which a write was due. A thread sleeps more exactly than a task.

@@ -6,16 +6,23 @@
 //! |---|---|
 //! | `cluster` | starts regions, and runs `tidemark` against them |
 //! | `measurements` | the list of floors, and those that `tidemark bench` measures |
+//! | `fleet`, `fleet_table` | the floors of a fleet with default settings, and its table |
+//! | `unusual` | the floors of a fast, a wide, a sparse and a late device |
+//! | `counters` | what the nodes have read, written and counted |
 //! | `whole_table`, `reads`, `writes` | the floors on a live table |
 //! | `live`, `cost` | that table and its continuing writes, and an operation's CPU without theirs |
 //! | `table` | the rows of the result, and their verdicts |
 
 mod cluster;
 mod cost;
+mod counters;
+mod fleet;
+mod fleet_table;
 mod live;
 mod measurements;
 mod reads;
 mod table;
+mod unusual;
 mod whole_table;
 mod writes;
 
@@ -31,6 +38,8 @@ use tidemark_compare::spin::{Spinners, spin};
 #[command(name = "./x floors", max_term_width = 110)]
 #[command(before_help = "\
 Examples:
+  ./x floors fleet fleet-history
+  ./x floors fleet --devices 2000000
   ./x floors tablets history
   ./x floors --devices 200000 --scale 0.5
   ./x floors backup verify maintenance
@@ -39,18 +48,21 @@ struct Options {
     /// The floors to measure; by default all except `regions`
     #[arg(value_enum)]
     floors: Vec<Floor>,
-    /// Devices of the wide fleet, for `devices`, `backfill`, `latest`, `ingest` and `regions`; their duration is
-    /// proportional
-    #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
-    devices: u64,
-    /// Multiplies the amount of work of the other measurements, except `retention`
+    /// Devices for `fleet` (default 125,000), and for `devices`, `backfill`, `latest`, `ingest` and `regions` (default
+    /// 2,000,000); their duration is proportional
+    #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+    devices: Option<u64>,
+    /// Tablets with which the table of `fleet` and `fleet-history` is created
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    tablets: u64,
+    /// Multiplies the amount of work of the other measurements, except `retention` and those of one device
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
     /// Runs of each measurement; the run with the median ratio is reported
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=99))]
     runs: u64,
     /// `node.memory` of each server, or `auto`; retention, history, stalls, memory, older-hour and device-month use
-    /// 256 MiB
+    /// 256 MiB, the fleet has 16 GiB per 2 million devices, and the floors of one device have 512 MiB
     #[arg(long, default_value = "2GiB")]
     memory: String,
     /// The server to measure, instead of this build's

@@ -9,13 +9,27 @@ use clap::ValueEnum;
 
 const INGEST: &str = "ingest --layout series";
 const NO_READS: &str = "--latest-rate 0 --range-rate 0";
+/// The fleet of the sizing guide.
+pub(crate) const FULL_DEVICES: u64 = 2_000_000;
 /// The scale model has 1/64 of 2 million devices, and 1/64 of 16 GiB.
 const SCALE_MODEL_DEVICES: u64 = 31_250;
-const SCALE_MODEL_MIB: u32 = 256;
+pub(crate) const SCALE_MODEL_MIB: u32 = 256;
 
 /// A measurement, which gives one or more rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Floor {
+    /// An hour of a fleet with default settings: bytes read and written, latest reads, the longest writes
+    Fleet,
+    /// Bytes read for an hourly mean of 20,000 devices over sealed hours, and bytes stored
+    FleetHistory,
+    /// CPU and memory for one second of a 500 Hz sensor, a full hour against a begun one
+    FastDevice,
+    /// CPU of a scan and bytes read for the latest values of a device with 2,000 columns
+    WideDevice,
+    /// Files for ten years of daily readings
+    SparseDevice,
+    /// Bytes read by an incremental backup after one device's backlog, against a full one
+    LateDevice,
     /// CPU per sample of a live fleet, wide against 2,000 devices
     Devices,
     /// The same for old timestamps, at the highest rate
@@ -67,6 +81,12 @@ impl Floor {
             setup: Setup::new(options)?,
         };
         match self {
+            Floor::Fleet => run.fleet(),
+            Floor::FleetHistory => run.fleet_history(),
+            Floor::FastDevice => run.fast_device(),
+            Floor::WideDevice => run.wide_device(),
+            Floor::SparseDevice => run.sparse_device(),
+            Floor::LateDevice => run.late_device(),
             Floor::Devices => run.devices(),
             Floor::Backfill => run.backfill(),
             Floor::Tablets => run.tablets("writer", 2.0, 1.3),
@@ -103,6 +123,10 @@ impl Run<'_> {
         (f64::from(amount) * self.options.scale).ceil() as u64
     }
 
+    pub(crate) fn wide_devices(&self) -> u64 {
+        self.options.devices.unwrap_or(FULL_DEVICES)
+    }
+
     fn bench(&self, line: &str) -> Result<Figures> {
         self.setup.start()?.bench(line)
     }
@@ -114,7 +138,7 @@ impl Run<'_> {
 
     /// The wide fleet seals blocks of three points, where a real one has 60. That overstates its cost per sample.
     fn devices(&self) -> Result<Vec<Row>> {
-        let (devices, blocks) = (self.options.devices, self.scaled(15));
+        let (devices, blocks) = (self.wide_devices(), self.scaled(15));
         let fleet = format!("fleet --shape wide --rate 1000000 {NO_READS}");
         let narrow = self.bench(&format!("{fleet} --devices 2000 --block-points 60 --blocks {blocks}"))?;
         let wide = self.bench(&format!("{fleet} --devices {devices} --block-points 3 --blocks 1"))?;
@@ -123,7 +147,7 @@ impl Run<'_> {
     }
 
     fn backfill(&self) -> Result<Vec<Row>> {
-        let (devices, points) = (self.options.devices, self.scaled(1_000));
+        let (devices, points) = (self.wide_devices(), self.scaled(1_000));
         let narrow = self.bench(&format!("{INGEST} --devices 2000 --points {points}"))?;
         let wide = self.bench(&format!("{INGEST} --devices {devices} --points 3"))?;
         let name = format!("CPU µs/sample of a backfill, {devices} devices against 2000");
@@ -185,7 +209,7 @@ impl Run<'_> {
 
     /// Both fleets take the same number of samples, which is two points per device of the wide one.
     fn latest(&self) -> Result<Vec<Row>> {
-        let wide = self.options.devices;
+        let wide = self.wide_devices();
         // Two cores sustain this rate. A load that falls behind by the table's TTL fails.
         let load = format!("--rate 400000 --block-points 60 --seconds {}", wide as f64 / 20_000.0);
         let read = |devices: u64| {
@@ -292,7 +316,7 @@ impl Run<'_> {
     /// blocks of four points seal 15 times as often as a real fleet's.
     fn regions(&self) -> Result<Vec<Row>> {
         let setup = self.setup.single();
-        let (origin, peer, devices) = (setup.start()?, setup.peer().start()?, self.options.devices);
+        let (origin, peer, devices) = (setup.start()?, setup.peer().start()?, self.wide_devices());
         let (addresses, admin) = (
             peer.addresses(),
             [&origin, &peer].map(|region| region.admin_addresses()).join(","),

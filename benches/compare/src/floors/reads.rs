@@ -2,6 +2,7 @@
 
 use crate::cluster::{Cluster, Setup};
 use crate::cost::NetMeter;
+use crate::counters::Counters;
 use crate::live::{DAY, History, LiveTable, MINUTE, MODEST_RATE, TABLE, this_hour};
 use crate::measurements::Run;
 use crate::table::{Row, required};
@@ -33,11 +34,11 @@ impl Run<'_> {
                 .timestamps(TimestampRange::from_micros(window));
             let (bytes, _) = table.with_writes(MODEST_RATE, || {
                 NetMeter::calibrate(&[&cluster])?;
-                let before = cluster.bytes_read()?;
+                let before = Counters::of(&cluster)?.read;
                 table.aggregate(ScanRequest::all().filter(filter), history.devices * 60 * hours as u64)?;
-                Ok(cluster.bytes_read()? - before)
+                Ok(Counters::of(&cluster)?.read - before)
             })?;
-            anyhow::Ok(bytes as f64 / 1e3)
+            anyhow::Ok(bytes / 1e3)
         };
         let hour = median(vec![read_kb(2, 1)?, read_kb(8, 1)?, read_kb(14, 1)?]).context("no hours were read")?;
         let whole = read_kb(0, 24)?;

@@ -108,6 +108,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
     ]);
     let number = |number: Option<f64>| match number {
         Some(number) if number >= 100.0 => format!("{number:.0}"),
+        Some(number) if number > 0.0 && number < 0.01 => format!("{number:.4}"),
         Some(number) if number < 0.1 => format!("{number:.3}"),
         Some(number) => format!("{number:.2}"),
         None => String::new(),

@@ -18,7 +18,7 @@ impl Run<'_> {
             interval: 10 * SECOND,
             ..History::until(end, (self.scaled(120) as i64 + 1) * MINUTE, 1_000)
         };
-        let wide = History::until(end, 4 * MINUTE, self.options.devices);
+        let wide = History::until(end, 4 * MINUTE, self.wide_devices());
         let row = |history: History| {
             let (ours, theirs) = self.against_baseline(|setup| {
                 let cluster = setup.start()?;
