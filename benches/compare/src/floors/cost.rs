@@ -20,69 +20,55 @@ pub(crate) fn ingest_cpu_ms(cluster: &Cluster, load: impl FnOnce() -> Result<()>
     Ok(meter.cost_when_idle()?.0.server_cpu_s * 1e3)
 }
 
-/// Measures operations on regions that also take a steady rate of writes.
+/// Measures operations on a region that also takes a steady rate of writes.
 pub(crate) struct NetMeter {
-    /// Each region's processes, and the cores that they use for those writes and for idling.
-    regions: Vec<(Vec<u32>, f64)>,
+    pids: Vec<u32>,
+    /// The cores that the region uses for those writes and for idling.
+    steady_cores: f64,
 }
 
 impl NetMeter {
     /// Waits for earlier background work, and then samples the steady load. The writes must be running.
-    pub(crate) fn calibrate(regions: &[&Cluster]) -> Result<NetMeter> {
+    pub(crate) fn calibrate(region: &Cluster) -> Result<NetMeter> {
         let mut meter = NetMeter {
-            regions: regions.iter().map(|region| (region.pids(), 0.0)).collect(),
+            pids: region.pids(),
+            steady_cores: 0.0,
         };
         for _ in 0..SAMPLES_MAX {
-            let (sampled, mut is_steady) = (meter.sample()?, true);
-            for ((pids, cores), sampled) in meter.regions.iter_mut().zip(sampled) {
-                is_steady &= (sampled - *cores).abs() < STEADY_CORES && sampled < STEADY_CORES_MAX * pids.len() as f64;
-                *cores = sampled;
-            }
-            if is_steady {
+            let cores = meter.sample()?;
+            let previous = std::mem::replace(&mut meter.steady_cores, cores);
+            if (cores - previous).abs() < STEADY_CORES && cores < STEADY_CORES_MAX * meter.pids.len() as f64 {
                 return Ok(meter);
             }
         }
         bail!("the servers' load does not become steady")
     }
 
-    /// The CPU milliseconds of the region that uses the most, less its steady load, plus those of the commands that
-    /// `operation` runs.
+    /// The region's CPU milliseconds less its steady load, plus those of the commands that `operation` runs.
     pub(crate) fn cpu_ms(&self, operation: impl FnOnce() -> Result<()>) -> Result<f64> {
         let commands = children_cpu()?;
-        let (seconds, elapsed) = self.gross(|| operation().and_then(|()| self.wait_until_steady()))?;
-        let net = self
-            .regions
-            .iter()
-            .zip(seconds)
-            .map(|((_, cores), seconds)| seconds - cores * elapsed);
-        Ok((net.fold(0.0, f64::max) + (children_cpu()? - commands).as_secs_f64()) * 1e3)
-    }
-
-    /// The CPU seconds of each region during `operation`, and the seconds that it took.
-    fn gross(&self, operation: impl FnOnce() -> Result<()>) -> Result<(Vec<f64>, f64)> {
-        let meters = self.regions.iter().map(|(pids, _)| Meter::start(pids));
-        let (meters, started) = (meters.collect::<Result<Vec<_>, _>>()?, Instant::now());
+        let meter = Meter::start(&self.pids)?;
+        let started = Instant::now();
         operation()?;
-        let seconds = meters.iter().map(|meter| Ok(meter.cost()?.server_cpu_s));
-        Ok((seconds.collect::<Result<_>>()?, started.elapsed().as_secs_f64()))
+        self.wait_until_steady()?;
+        let net = meter.cost()?.server_cpu_s - self.steady_cores * started.elapsed().as_secs_f64();
+        Ok((net.max(0.0) + (children_cpu()? - commands).as_secs_f64()) * 1e3)
     }
 
-    /// The cores that each region uses now.
-    fn sample(&self) -> Result<Vec<f64>> {
-        let (seconds, elapsed) = self.gross(|| {
-            std::thread::sleep(SAMPLE_LENGTH);
-            Ok(())
-        })?;
-        Ok(seconds.into_iter().map(|seconds| seconds / elapsed).collect())
-    }
-
-    fn wait_until_steady(&self) -> Result<()> {
+    pub(crate) fn wait_until_steady(&self) -> Result<()> {
         for _ in 0..SAMPLES_MAX {
-            let mut regions = self.regions.iter().zip(self.sample()?);
-            if regions.all(|((_, steady), cores)| cores < steady + STEADY_CORES) {
+            if self.sample()? < self.steady_cores + STEADY_CORES {
                 return Ok(());
             }
         }
         bail!("the servers' load does not return to its steady level")
+    }
+
+    /// The cores that the region uses now.
+    fn sample(&self) -> Result<f64> {
+        let meter = Meter::start(&self.pids)?;
+        let started = Instant::now();
+        std::thread::sleep(SAMPLE_LENGTH);
+        Ok(meter.cost()?.server_cpu_s / started.elapsed().as_secs_f64())
     }
 }

@@ -88,6 +88,23 @@ impl Metrics {
     }
 }
 
+/// How often RocksDB needs a block during `operation`, in the region that needs the most. Unlike bytes read, this
+/// counts what the block cache has. That matters for few rows, where opening a tablet already caches most blocks.
+pub(crate) fn blocks_read(regions: &[&Cluster], operation: impl FnOnce() -> Result<()>) -> Result<f64> {
+    let lookups = |region: &&Cluster| {
+        let metrics = Metrics::of(region)?;
+        let hits = metrics.sum("tidemark_rocksdb_block_cache_hits_total");
+        anyhow::Ok(hits + metrics.sum("tidemark_rocksdb_block_cache_misses_total"))
+    };
+    let before: Vec<f64> = regions.iter().map(lookups).collect::<Result<_>>()?;
+    operation()?;
+    let mut most: f64 = 0.0;
+    for (region, before) in regions.iter().zip(before) {
+        most = most.max(lookups(region)? - before);
+    }
+    Ok(most)
+}
+
 /// The size of the files of all tables.
 pub(crate) fn stored_bytes(cluster: &Cluster) -> Result<f64> {
     let bytes = Metrics::of(cluster)?.sum("tidemark_table_disk_bytes");

@@ -3,12 +3,14 @@
 
 use crate::Options;
 use crate::cluster::{Figures, Setup};
+use crate::counters::{Metrics, blocks_read};
 use crate::table::{Row, required, target};
 use anyhow::{Result, anyhow, ensure};
 use clap::ValueEnum;
 
 const INGEST: &str = "ingest --layout series";
 const NO_READS: &str = "--latest-rate 0 --range-rate 0";
+const HISTORY_READS: u32 = 2_000;
 /// The fleet of the sizing guide.
 pub(crate) const FULL_DEVICES: u64 = 2_000_000;
 /// The scale model has 1/64 of 2 million devices, and 1/64 of 16 GiB.
@@ -24,11 +26,11 @@ pub(crate) enum Floor {
     FleetHistory,
     /// CPU and memory for one second of a 500 Hz sensor, a full hour against a begun one
     FastDevice,
-    /// CPU of a scan and bytes read for the latest values of a device with 2,000 columns
+    /// CPU of a scan and blocks read for the latest values of a device with 2,000 columns
     WideDevice,
     /// Files for ten years of daily readings
     SparseDevice,
-    /// Bytes read by an incremental backup after one device's backlog, against a full one
+    /// Blocks read by an incremental backup after one device's backlog, against a full one
     LateDevice,
     /// CPU per sample of a live fleet, wide against 2,000 devices
     Devices,
@@ -36,11 +38,11 @@ pub(crate) enum Floor {
     Backfill,
     /// CPU per sample through a Writer, 256 tablets against 4
     Tablets,
-    /// The same through mutate_rows
+    /// Raft entries per call of mutate_rows to 256 tablets
     TabletsMutateRows,
     /// CPU per sample after day 30 against the first days, and the cost of GC and expiry
     Retention,
-    /// CPU of an uncached latest-value read, 30 days of history against one hour
+    /// Blocks read per uncached latest-value read, with 30 days of history
     History,
     /// Latest-value throughput just after ingest, wide against 2,000 devices
     Latest,
@@ -54,9 +56,9 @@ pub(crate) enum Floor {
     SmallOperations,
     /// The origin's CPU with and without replication
     Replication,
-    /// CPU of an incremental backup against a full one, and of a full backup and a restore against ingest
+    /// Blocks read by an incremental backup, CPU of a full one, and bytes written by a restore
     Backup,
-    /// CPU of a second verify and of a resync of equal regions, against ingest
+    /// Blocks read by a second verify and by a resync of equal regions, against a full backup
     Verify,
     /// Write p99 during a backup, a verify and a resync of 128 tablets
     Maintenance,
@@ -89,8 +91,8 @@ impl Floor {
             Floor::LateDevice => run.late_device(),
             Floor::Devices => run.devices(),
             Floor::Backfill => run.backfill(),
-            Floor::Tablets => run.tablets("writer", 2.0, 1.3),
-            Floor::TabletsMutateRows => run.tablets("mutate-rows", 6.0, 2.0),
+            Floor::Tablets => run.tablets(),
+            Floor::TabletsMutateRows => run.tablets_mutate_rows(),
             Floor::Retention => run.retention(),
             Floor::History => run.history(),
             Floor::Latest => run.latest(),
@@ -154,12 +156,27 @@ impl Run<'_> {
         Ok(vec![Row::new(name, wide.cpu()?, narrow.cpu()?, required(2.0, 1.3))])
     }
 
-    fn tablets(&self, api: &str, floor: f64, goal: f64) -> Result<Vec<Row>> {
-        let ingest = format!("{INGEST} --api {api} --devices 2000 --points {}", self.scaled(500));
+    fn tablets(&self) -> Result<Vec<Row>> {
+        let ingest = format!("{INGEST} --api writer --devices 2000 --points {}", self.scaled(500));
         let few = self.bench(&format!("{ingest} --tablets 4"))?;
         let many = self.bench(&format!("{ingest} --tablets 256"))?;
-        let name = format!("CPU µs/sample, 256 tablets against 4, {api}");
-        Ok(vec![Row::new(name, many.cpu()?, few.cpu()?, required(floor, goal))])
+        let name = "CPU µs/sample through a Writer, 256 tablets against 4";
+        Ok(vec![Row::new(name, many.cpu()?, few.cpu()?, required(2.0, 1.3))])
+    }
+
+    /// There is one client, because concurrent calls share entries by chance. There is one node, because 768 replicas
+    /// time out on a busy machine, and retries would be counted.
+    fn tablets_mutate_rows(&self) -> Result<Vec<Row>> {
+        let cluster = self.setup.single().start()?;
+        let ingest = format!("{INGEST} --api mutate-rows --clients 1 --devices 2000 --tablets 256 --no-settle");
+        let entries = || anyhow::Ok(Metrics::of(&cluster)?.sum("tidemark_tablet_entries_proposed_total"));
+        // Creating the table may take entries too.
+        cluster.bench(&format!("{ingest} --points 1"))?;
+        let before = entries()?;
+        let written = cluster.bench(&format!("{ingest} --points {}", self.scaled(100)))?;
+        let calls = written.number("ops")?;
+        let name = "Raft entries, against the calls of mutate_rows to 256 tablets";
+        Ok(vec![Row::new(name, entries()? - before, calls, required(260.0, 256.0))])
     }
 
     /// The cost of GC and expiry is spread over many threads, so it is measured against a cluster that has neither. The
@@ -196,15 +213,21 @@ impl Run<'_> {
     }
 
     fn history(&self) -> Result<Vec<Row>> {
-        let read = |points: u64| {
-            let cluster = self.scale_model().with("storage.row_cache = 0").start()?;
-            let fleet = format!("--devices 40 --interval-ms 60000 --points {points}");
-            cluster.bench(&format!("{INGEST} {fleet}"))?;
-            let reads = cluster.bench(&format!("latest {fleet} --clients 8 --seconds {}", self.scaled(5)))?;
-            reads.server_cpu_per_op()
-        };
-        let name = "server CPU µs/uncached latest read, 30 days against 1 hour";
-        Ok(vec![Row::new(name, read(30 * 24 * 60)?, read(60)?, required(1.5, 1.1))])
+        let mut cluster = self.scale_model().single().with("storage.row_cache = 0").start()?;
+        let fleet = format!("--devices 40 --interval-ms 60000 --points {}", 30 * 24 * 60);
+        cluster.bench(&format!("{INGEST} {fleet}"))?;
+        // Reads of memtables are not counted.
+        cluster.restart()?;
+        cluster.wait_until_idle()?;
+        let reads = format!("latest {fleet} --clients 8 --ops {HISTORY_READS}");
+        let blocks = blocks_read(&[&cluster], || cluster.bench(&reads).map(drop))?;
+        let name = "blocks read with 30 days of history, against the uncached latest reads";
+        Ok(vec![Row::new(
+            name,
+            blocks,
+            f64::from(HISTORY_READS),
+            required(6.0, 3.0),
+        )])
     }
 
     /// Both fleets take the same number of samples, which is two points per device of the wide one.

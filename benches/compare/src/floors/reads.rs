@@ -33,7 +33,7 @@ impl Run<'_> {
                 .qualifiers(["metric_00"])
                 .timestamps(TimestampRange::from_micros(window));
             let (bytes, _) = table.with_writes(MODEST_RATE, || {
-                NetMeter::calibrate(&[&cluster])?;
+                NetMeter::calibrate(&cluster)?;
                 let before = Counters::of(&cluster)?.read;
                 table.aggregate(ScanRequest::all().filter(filter), history.devices * 60 * hours as u64)?;
                 Ok(Counters::of(&cluster)?.read - before)
@@ -75,7 +75,7 @@ impl Run<'_> {
         // Each device is read once on each side, in turn.
         let (mut measured, mut reference) = (Vec::new(), Vec::new());
         let mut read_all = || {
-            NetMeter::calibrate(&[&ours.1])?;
+            NetMeter::calibrate(&ours.1)?;
             for device in 0..history.devices {
                 measured.push(read_ms(&ours.0, device)?);
                 reference.extend(theirs.as_ref().map(|(table, _)| read_ms(table, device)).transpose()?);
@@ -99,7 +99,7 @@ impl Run<'_> {
             LiveTable::loaded(&cluster, name, history)
         };
         let scan_in_turn = |tables: [&LiveTable; 2]| {
-            let (meter, mut cpu) = (NetMeter::calibrate(&[&cluster])?, [0.0; 2]);
+            let (meter, mut cpu) = (NetMeter::calibrate(&cluster)?, [0.0; 2]);
             for side in [0, 1, 1, 0] {
                 cpu[side] += meter.cpu_ms(|| (0..5).try_for_each(|_| tables[side].scan_latest()))?;
             }

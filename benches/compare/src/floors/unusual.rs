@@ -2,8 +2,8 @@
 //!
 //! Decoding has no counter, so two of them compare CPU. Their bounds are far above the noise.
 
-use crate::cluster::{Cluster, client_runtime};
-use crate::counters::Counters;
+use crate::cluster::{Cluster, Setup, client_runtime};
+use crate::counters::{Counters, Metrics, blocks_read};
 use crate::live::{DAY, MINUTE, TABLE, this_hour};
 use crate::measurements::Run;
 use crate::table::{Row, required};
@@ -18,13 +18,15 @@ use tidemark_client::{Filter, RowMutation, RowRange, ScanRequest, Table, Timesta
 use tokio::runtime::Runtime;
 
 const MEMORY_MIB: u32 = 512;
+const TTL: &str = ",ttl=30d";
+const GC_TIMEOUT: Duration = Duration::from_secs(15);
 const CELLS_PER_WRITE: usize = 30_000;
 /// A read is repeated for this long, because CPU time has a resolution of 10 ms.
 const REPEAT_LENGTH: Duration = Duration::from_secs(1);
 
 impl Run<'_> {
     pub(crate) fn fast_device(&self) -> Result<Vec<Row>> {
-        let mut node = self.node(",ttl=30d")?;
+        let mut node = Node::start(&self.setup.with_defaults(), TTL)?;
         let start = today() - DAY;
         node.write(&keys("begun", 1), 3, start..start + 30 * SECOND, SECOND / 500)?;
         node.write(&keys("full", 1), 3, start..start + HOUR, SECOND / 500)?;
@@ -50,33 +52,44 @@ impl Run<'_> {
     }
 
     pub(crate) fn wide_device(&self) -> Result<Vec<Row>> {
-        let mut node = self.node(",ttl=30d")?;
+        let mut node = Node::start(&self.setup.with_defaults(), TTL)?;
         let days = today() - 3 * DAY..today() - DAY;
         let month = today() - 29 * DAY..days.end;
         node.write(&keys("old", 1), 2_000, month, HOUR)?;
         node.write(&keys("young", 1), 2_000, days.clone(), HOUR)?;
         node.write(&keys("wide", 1), 2_000, days.clone(), 15 * MINUTE)?;
         node.write(&keys("narrow", 100), 20, days, 15 * MINUTE)?;
-        let mut latest = |prefix: &str| {
-            node.restart()?;
-            let read = || node.scan(prefix, &Filter::new().latest(1), 2_000);
-            anyhow::Ok(Counters::during(&node.cluster, read)?.read)
-        };
+        node.restart()?;
+        let latest =
+            |prefix: &str| blocks_read(&[&node.cluster], || node.scan(prefix, &Filter::new().latest(1), 2_000));
         let young = latest("young")?;
         let old = latest("old")?;
         let scan = |prefix: &str| node.cpu_ms(|| node.scan(prefix, &Filter::new(), 2_000 * 2 * 96));
         let cpu = "server CPU ms to scan a row of 2000 columns, against 100 rows of 20";
-        let bytes = "bytes read for the latest values of 2000 columns, after 28 days against 2";
+        let blocks = "blocks read for the latest values of 2000 columns, after 28 days against 2";
         Ok(vec![
             Row::new(cpu, scan("wide")?, scan("narrow")?, required(3.0, 1.5)),
-            Row::new(bytes, old, young, required(4.0, 1.5)),
+            Row::new(blocks, old, young, required(4.0, 1.5)),
         ])
     }
 
     pub(crate) fn sparse_device(&self) -> Result<Vec<Row>> {
         const DAYS: i64 = 3_650;
-        let mut node = self.node("")?;
+        let mut node = Node::start(&self.setup.with_defaults().with("storage.gc_interval = \"3s\""), "")?;
         node.write(&keys("meter", 4), 1, today() - DAYS * DAY..today(), DAY)?;
+        // The files take their final form in the garbage collections, which need new writes.
+        for second in 0..2 {
+            node.cluster.wait_until_idle()?;
+            let collections =
+                || anyhow::Ok(Metrics::of(&node.cluster)?.sum("tidemark_tablet_garbage_collections_total"));
+            let before = collections()?;
+            let now = this_hour() + second * SECOND;
+            node.write(&keys("new", 1), 1, now..now + 1, 1)?;
+            let started = Instant::now();
+            while collections()? == before && started.elapsed() < GC_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(500));
+            }
+        }
         node.restart()?;
         node.scan("meter", &Filter::new(), 4 * DAYS as usize)?;
         let files = node.cluster.table_files()? as f64;
@@ -85,27 +98,34 @@ impl Run<'_> {
     }
 
     pub(crate) fn late_device(&self) -> Result<Vec<Row>> {
-        let mut node = self.node(",ttl=30d")?;
+        let mut node = Node::start(&self.setup.with_defaults(), TTL)?;
         node.cluster.create_dir("chain")?;
         let punctual = keys("device", 150);
         let month = today() - 29 * DAY..today() - DAY;
         let back_up = |node: &mut Node| {
             node.restart()?;
             let backup = || node.cluster.run(&format!("backup create {TABLE} --to chain"));
-            anyhow::Ok(Counters::during(&node.cluster, backup)?.read)
+            blocks_read(&[&node.cluster], backup)
         };
         node.write(&punctual, 2, month.clone(), 15 * MINUTE)?;
         let full = back_up(&mut node)?;
         node.write(&keys("device-075-offline", 1), 2, month.clone(), 15 * MINUTE)?;
         node.write(&punctual, 2, month.end..month.end + 5 * HOUR, 15 * MINUTE)?;
-        let name = "bytes read by an incremental backup after one device's backlog, against a full one";
+        let name = "blocks read by an incremental backup after one device's backlog, against a full one";
         Ok(vec![Row::new(name, back_up(&mut node)?, full, required(0.2, 0.05))])
     }
+}
 
+struct Node {
+    table: Table,
+    runtime: Runtime,
+    cluster: Cluster,
+}
+
+impl Node {
     /// Starts a node with a table whose family has `attributes` besides its type.
-    fn node(&self, attributes: &str) -> Result<Node> {
-        let setup = self.setup.single().with_defaults();
-        let cluster = setup.with_memory(&format!("{MEMORY_MIB}MiB")).start()?;
+    fn start(setup: &Setup, attributes: &str) -> Result<Node> {
+        let cluster = setup.single().with_memory(&format!("{MEMORY_MIB}MiB")).start()?;
         cluster.run(&format!(
             "table create {TABLE} --family {FAMILY}:type=float64{attributes}"
         ))?;
@@ -117,15 +137,7 @@ impl Run<'_> {
             cluster,
         })
     }
-}
 
-struct Node {
-    table: Table,
-    runtime: Runtime,
-    cluster: Cluster,
-}
-
-impl Node {
     /// Writes a point of each row at every `interval` of `times`, in time order.
     fn write(&self, rows: &[String], columns: usize, times: Range<i64>, interval: i64) -> Result<()> {
         let names: Vec<String> = (0..columns).map(|column| format!("c{column:04}")).collect();
@@ -151,7 +163,7 @@ impl Node {
         Ok(())
     }
 
-    /// Lets the node seal, and empties its caches.
+    /// Lets the node seal, and flushes its memtables, whose reads are not counted.
     fn restart(&mut self) -> Result<()> {
         self.cluster.wait_until_idle()?;
         self.cluster.restart()?;

@@ -4,6 +4,7 @@
 
 use crate::cluster::Cluster;
 use crate::cost::{NetMeter, ingest_cpu_ms};
+use crate::counters::{Counters, blocks_read, stored_bytes};
 use crate::live::{DAY, History, LiveTable, MODEST_RATE, Rate, TABLE, this_hour};
 use crate::measurements::Run;
 use crate::table::{Row, required};
@@ -21,61 +22,74 @@ const REFERENCE_WINDOWS: usize = 5;
 
 impl Run<'_> {
     pub(crate) fn backup(&self) -> Result<Vec<Row>> {
-        let (cluster, history) = (self.setup.single().start()?, History::month(self.scaled(60)));
+        let mut cluster = self.setup.single().start()?;
+        let history = History::month(self.scaled(60));
         let mut table = LiveTable::create(&cluster, TABLE, history)?;
         let mut ingest = ingest_cpu_ms(&cluster, || table.load_until(history.end - DAY))?;
-        let back_up = |to: &str| cluster.run(&format!("backup create {TABLE} --to {to}"));
+        let back_up = |to: &str| format!("backup create {TABLE} --to {to}");
         for location in ["chain", "full"] {
             cluster.create_dir(location)?;
         }
-        table.with_writes(MODEST_RATE, || back_up("chain"))?;
+        table.with_writes(MODEST_RATE, || cluster.run(&back_up("chain")))?;
         ingest += ingest_cpu_ms(&cluster, || table.load_until(history.end))?;
-        let ([incremental, full, restore], _) = table.with_writes(MODEST_RATE, || {
-            let meter = NetMeter::calibrate(&[&cluster])?;
-            Ok([
-                meter.cpu_ms(|| back_up("chain"))?,
-                meter.cpu_ms(|| back_up("full"))?,
-                meter.cpu_ms(|| cluster.run("backup restore --from full --table restored"))?,
+        // Reads of memtables are not counted, so flush them.
+        cluster.restart()?;
+        let (rows, _) = table.with_writes(MODEST_RATE, || {
+            let meter = NetMeter::calibrate(&cluster)?;
+            let incremental = blocks_read(&[&cluster], || cluster.run(&back_up("chain")))?;
+            let mut cpu = 0.0;
+            let full = blocks_read(&[&cluster], || {
+                cpu = meter.cpu_ms(|| cluster.run(&back_up("full")))?;
+                Ok(())
+            })?;
+            let stored = stored_bytes(&cluster)?;
+            let restore = Counters::during(&cluster, || {
+                cluster.run("backup restore --from full --table restored")?;
+                meter.wait_until_steady()
+            })?;
+            let blocks = "blocks read by an incremental backup of day 30, against a full one";
+            let written = "bytes written by a restore, against the table";
+            Ok(vec![
+                Row::new(blocks, incremental, full, required(0.1, 0.04)),
+                Row::new(
+                    "CPU ms of a full backup, against ingest",
+                    cpu,
+                    ingest,
+                    required(0.1, 0.03),
+                ),
+                Row::new(written, restore.written, stored, required(2.5, 1.1)),
             ])
         })?;
-        let name = "CPU ms of an incremental backup of day 30, against a full one";
-        Ok(vec![
-            Row::new(name, incremental, full, required(0.1, 0.04)),
-            Row::new(
-                "CPU ms of a full backup, against ingest",
-                full,
-                ingest,
-                required(0.1, 0.03),
-            ),
-            Row::new(
-                "CPU ms of a restore, against ingest",
-                restore,
-                ingest,
-                required(0.2, 0.03),
-            ),
-        ])
+        Ok(rows)
     }
 
     pub(crate) fn verify(&self) -> Result<Vec<Row>> {
-        let (origin, history) = (self.setup.single().start()?, History::month(self.scaled(30)));
-        let mut table = LiveTable::create(&origin, TABLE, history)?;
-        let ingest = ingest_cpu_ms(&origin, || table.load_until(history.end))?;
-        let peer = self.replicate(&origin)?;
-        let ([verify, resync], _) = table.with_writes(MODEST_RATE, || {
+        let mut origin = self.setup.single().start()?;
+        let table = LiveTable::loaded(&origin, TABLE, History::month(self.scaled(30)))?;
+        origin.wait_until_idle()?;
+        origin.create_dir("full")?;
+        let mut peer = self.replicate(&origin)?;
+        // Reads of memtables are not counted, so flush them.
+        origin.restart()?;
+        peer.restart()?;
+        let ([full, verify, resync], _) = table.with_writes(MODEST_RATE, || {
             origin.run(&verify_line())?;
-            let meter = NetMeter::calibrate(&[&origin, &peer])?;
-            Ok([
-                meter.cpu_ms(|| origin.run(&verify_line()))?,
-                meter.cpu_ms(|| origin.run(&resync_line()))?,
-            ])
+            let meter = NetMeter::calibrate(&origin)?;
+            let blocks = |line: &str| {
+                blocks_read(&[&origin, &peer], || {
+                    origin.run(line).and_then(|()| meter.wait_until_steady())
+                })
+            };
+            let backup = format!("backup create {TABLE} --to full");
+            Ok([blocks(&backup)?, blocks(&verify_line())?, blocks(&resync_line())?])
         })?;
-        let row = |what: &str, cpu| {
-            let name = format!("a region's CPU ms for {what}, against ingest");
-            Row::new(name, cpu, ingest, required(0.05, 0.01))
+        let row = |what: &str, blocks, most| {
+            let name = format!("blocks that a region reads for {what}, against a full backup");
+            Row::new(name, blocks, full, required(most, 0.1))
         };
         Ok(vec![
-            row("a second verify", verify),
-            row("a resync of equal regions", resync),
+            row("a second verify", verify, 1.1),
+            row("a resync of equal regions", resync, 0.6),
         ])
     }
 
