@@ -120,10 +120,10 @@ Measure
            print the directory with that commit's optimized binaries, as --baseline takes it; builds them once
   link [--rtt-ms MS] [--jitter-ms MS] [--loss-per-million N] -- COMMAND
            run a tidemark command, such as `bench lag`, against two regions joined by a slow link; needs root
-  compare [--shape cpu-only|narrow|wide] [--store NAME,...] [--binary NAME=PATH] [--runs N] [--json FILE]
+  compare [--shape cpu-only|narrow|wide|fleet] [--store NAME,...] [--binary NAME=PATH] [--runs N] [--json FILE]
            load the same rows into Tidemark and other stores, and compare ingest, size and query times
   floors [NAME...] [--devices N] [--scale F] [--runs N] [--tidemarkd PATH] [--baseline DIR] [--json FILE]
-           measure how cost and latency change with devices, tablets, history, load and backups; --help lists the NAMEs
+           count what a fleet, unusual devices, history and backups cost, and measure latency; --help lists the NAMEs
   kafka-rate [--devices N] [--points N]
            compare the ingest rate of tidemark-kafka, from a real broker, with that of the Rust client
   hbase-rate

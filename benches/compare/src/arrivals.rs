@@ -238,12 +238,19 @@ pub struct Latest {
 impl Latest {
     /// Whether these are the values of that point, or of one in the hour after it.
     pub fn accepts(&self, found: &[f64]) -> bool {
+        self.candidates().any(|values| values == found)
+    }
+
+    /// The same for one metric, from a store that may round in the last binary digit.
+    pub fn accepts_one(&self, metric: usize, found: f64) -> bool {
+        self.candidates().any(|values| (values[metric] - found).abs() < 1e-6)
+    }
+
+    fn candidates(&self) -> impl Iterator<Item = [f64; METRICS]> {
         let mut levels = first_levels(self.position);
-        (0..=self.minute_min + 60).any(|minute| {
+        (0..=self.minute_min + 60).filter_map(move |minute| {
             step(&mut levels, self.position, minute);
-            // A store may round in the last binary digit.
-            let is_close = |(found, value): (&f64, f64)| (found - value).abs() < 1e-6;
-            minute >= self.minute_min && found.len() == METRICS && found.iter().zip(values(levels)).all(is_close)
+            (minute >= self.minute_min).then(|| values(levels))
         })
     }
 }

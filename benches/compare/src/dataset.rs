@@ -1,16 +1,18 @@
-//! The data that is loaded: its three shapes, and their generators.
+//! The data that is loaded: its shapes, and their generators.
 
+use crate::arrivals::Arrivals;
+use crate::fleet_run;
 use crate::load::Batch;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use tidemark_bench::fleet::{self, Fleet, HOUR, SECOND};
 use tidemark_bench::rng::SplitMix64;
 
-/// The first timestamp of `cpu-only`, 2025-10-09T00:00:00Z.
+/// The first timestamp of `cpu-only` and `fleet`, 2025-10-09T00:00:00Z.
 pub const CPU_START: i64 = 1_759_968_000 * SECOND;
 /// Microseconds between two points of `cpu-only`.
 pub const CPU_INTERVAL: i64 = 10 * SECOND;
-/// The metrics of `cpu-only`, in the order of TSBS.
+/// The metrics of `cpu-only` and `fleet`, in the order of TSBS.
 pub const CPU_METRICS: [&str; 10] = [
     "usage_user",
     "usage_system",
@@ -42,6 +44,8 @@ pub enum Shape {
     Narrow,
     /// 2,000,000 devices x 5 points of short decimals, every minute with jitter
     Wide,
+    /// 125,000 devices x 63 minutes of two decimals, 1% late, with load splits; three queries and their CPU
+    Fleet,
 }
 
 impl Shape {
@@ -51,6 +55,7 @@ impl Shape {
             Shape::CpuOnly => "cpu-only",
             Shape::Narrow => "narrow",
             Shape::Wide => "wide",
+            Shape::Fleet => "fleet",
         }
     }
 }
@@ -70,11 +75,13 @@ pub struct Dataset {
 
 impl Dataset {
     /// The shape at its default size, except as given. `cpu-only` is rounded up to whole hours, at least two.
+    /// The length of `fleet` is fixed.
     pub fn new(shape: Shape, devices: Option<u64>, points: Option<u64>) -> Dataset {
         let (default_devices, default_points) = match shape {
             Shape::CpuOnly => (1_000, 13 * CPU_POINTS_PER_HOUR),
             Shape::Narrow => (2_000, 500),
             Shape::Wide => (2_000_000, 5),
+            Shape::Fleet => (125_000, fleet_run::MINUTES),
         };
         let points = points.unwrap_or(default_points);
         Dataset {
@@ -83,6 +90,7 @@ impl Dataset {
             points: match shape {
                 Shape::CpuOnly => points.div_ceil(CPU_POINTS_PER_HOUR).max(2) * CPU_POINTS_PER_HOUR,
                 Shape::Narrow | Shape::Wide => points,
+                Shape::Fleet => default_points,
             },
             metrics: METRICS,
         }
@@ -101,7 +109,7 @@ impl Dataset {
     /// The names of the metrics, in the order of a point's values.
     pub fn metric_names(&self) -> Vec<String> {
         match self.shape {
-            Shape::CpuOnly => CPU_METRICS.map(str::to_owned).to_vec(),
+            Shape::CpuOnly | Shape::Fleet => CPU_METRICS.map(str::to_owned).to_vec(),
             Shape::Narrow | Shape::Wide => self.fleet().metric_names(),
         }
     }
@@ -116,6 +124,7 @@ impl Dataset {
         match self.shape {
             Shape::CpuOnly => Source::Cpu(CpuWalks::new(self.devices, self.points)),
             Shape::Narrow | Shape::Wide => Source::Sensors(self.fleet().mixed_parts(1).remove(0)),
+            Shape::Fleet => Source::Fleet(Box::new(Arrivals::new(self.devices, CPU_START))),
         }
     }
 
@@ -143,6 +152,8 @@ pub fn metric_of(name: &[u8]) -> Option<usize> {
 pub enum Source {
     /// For `cpu-only`.
     Cpu(CpuWalks),
+    /// For `fleet`.
+    Fleet(Box<Arrivals>),
     /// For the other shapes.
     Sensors(fleet::Generator),
 }
@@ -155,6 +166,7 @@ impl Source {
         while batch.points.len() < points {
             let point = match self {
                 Source::Cpu(walks) => walks.point(),
+                Source::Fleet(arrivals) => arrivals.point(),
                 Source::Sensors(generator) => generator.point(),
             };
             let Some(point) = point else { break };

@@ -20,6 +20,7 @@
 //! | [`query`], [`oracle`] | the twelve queries, and their correct answers |
 //! | [`load`] | clients that send batches and record latencies |
 //! | [`live`] | the writes that arrive while the queries run |
+//! | [`fleet_run`] | the load and the three queries of the `fleet` shape |
 //! | [`java_loader`] | Java client processes, for stores that only have a Java library |
 //! | [`package`] | downloading and unpacking packages |
 //! | [`process`], [`spin`] | child processes, and busy loops that keep virtual CPUs awake |
@@ -30,6 +31,7 @@
 pub mod arrivals;
 pub mod chart;
 pub mod dataset;
+pub mod fleet_run;
 pub mod http_client;
 pub mod java_loader;
 pub mod live;

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 ///   ./x compare --runs 1
 ///   ./x compare --binary victoria-metrics=./victoria-metrics-prod --json cpu-only.json
 ///   ./x compare --shape wide --store tidemark,victoria-metrics --json wide.json
+///   ./x compare --shape fleet --store tidemark-single,victoria-metrics --runs 1
 ///   ./x compare --chart cpu-only.json wide.json > chart.svg
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tidemark-compare", max_term_width = 110, verbatim_doc_comment)]
@@ -32,9 +33,12 @@ pub struct Options {
     /// Number of devices, instead of the shape's; each is one row, or ten series
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub devices: Option<u64>,
-    /// Points per device, instead of the shape's
+    /// Points per device, instead of the shape's; not for fleet
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub points: Option<u64>,
+    /// Ask only the queries of cpu-only whose names contain this text
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    pub query: String,
     /// Points per batch
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub batch: u64,
@@ -83,6 +87,7 @@ impl Options {
             _ if !self.store.is_empty() => return self.store.clone(),
             Shape::Narrow => stores::NAMES,
             Shape::CpuOnly | Shape::Wide => stores::QUERIED,
+            Shape::Fleet => &["tidemark", "tidemark-single", "victoria-metrics"],
         };
         default.iter().map(|name| (*name).to_owned()).collect()
     }

@@ -153,7 +153,7 @@ fn point(time: i64) -> usize {
 /// The time that one reading covers.
 fn step(query: &Query) -> i64 {
     match query.kind {
-        Kind::Max(bucket) | Kind::Mean(bucket) => bucket,
+        Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket) => bucket,
         Kind::Above(_) | Kind::Raw => CPU_INTERVAL,
         Kind::Latest => query.window.end - query.window.start,
     }
@@ -166,6 +166,7 @@ fn reduce(kind: Kind, values: &[u8]) -> Option<f64> {
         Kind::Mean(_) => Some(f64::from(values.iter().copied().map(u32::from).sum::<u32>()) / values.len() as f64),
         Kind::Above(threshold) => (last > threshold).then_some(last),
         Kind::Max(_) | Kind::Latest | Kind::Raw => Some(last),
+        Kind::Sum(_) => None,
     }
 }
 

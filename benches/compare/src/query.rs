@@ -22,6 +22,8 @@ const MINUTE: i64 = 60 * SECOND;
 pub enum Kind {
     /// The maximum over all selected hosts, per metric and bucket.
     Max(i64),
+    /// The sum over all selected hosts, per metric and bucket. Only the `fleet` shape asks for it.
+    Sum(i64),
     /// The mean per host, metric and bucket.
     Mean(i64),
     /// The readings above a threshold.
@@ -48,7 +50,7 @@ pub struct Query {
 /// One value of an answer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Reading {
-    /// The host; `None` for [`Kind::Max`].
+    /// The host; `None` for [`Kind::Max`] and [`Kind::Sum`].
     pub host: Option<u64>,
     /// The index of the metric.
     pub metric: usize,
@@ -145,7 +147,7 @@ fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &
     let span = dataset.points as i64 * CPU_INTERVAL;
     let length = length.min(span);
     let step = match kind {
-        Kind::Max(bucket) | Kind::Mean(bucket) => bucket,
+        Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket) => bucket,
         Kind::Above(_) | Kind::Latest | Kind::Raw => MINUTE,
     };
     // Every window starts before the live points, so that no correct answer is empty.

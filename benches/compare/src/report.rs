@@ -1,6 +1,6 @@
 //! The results of a comparison, as text tables and as JSON.
 
-use crate::dataset::Dataset;
+use crate::dataset::{Dataset, Shape};
 use crate::options::Options;
 use crate::query::Outcome;
 use crate::statistics::median;
@@ -55,6 +55,9 @@ pub struct Run {
     pub ingest: Figures,
     /// In the order of [`Report::queries`].
     pub queries: Vec<Outcome>,
+    /// The servers' CPU per query, in the same order; empty unless the shape is `fleet`.
+    #[serde(default)]
+    pub query_cpu_ms: Vec<Option<f64>>,
 }
 
 /// The results of one store.
@@ -84,6 +87,12 @@ impl Row {
             Some(Outcome::MedianMs(ms)) => Some(*ms),
             _ => None,
         });
+        median(times.collect::<Option<_>>()?)
+    }
+
+    /// The median of the servers' CPU for a query over the runs; `None` unless every run has measured it.
+    pub fn query_cpu_ms(&self, query: usize) -> Option<f64> {
+        let times = self.runs.iter().map(|run| *run.query_cpu_ms.get(query)?);
         median(times.collect::<Option<_>>()?)
     }
 
@@ -199,7 +208,10 @@ impl Report {
                  bytes: one copy per sample after a forced flush, without the log.\n\n";
         if !self.queries.is_empty() {
             text += &format!("{}\n\n", self.query_table());
-            text += "One client, no result caches, while the last five minutes of data arrive at their real rate.\n\
+            if dataset.shape == Shape::Fleet {
+                text += &format!("{}\n\n", self.query_cpu_table());
+            }
+            text += "One client, no result caches, while writes arrive at their real rate.\n\
                      Each answer is checked against the generated data.\n\
                      Tidemark's times include decoding in the client; the others end with the last byte.\n\n";
         }
@@ -249,6 +261,16 @@ impl Report {
         table.add_row([format!("geometric mean against {BASELINE}")].into_iter().chain(means));
         table
     }
+
+    fn query_cpu_table(&self) -> comfy_table::Table {
+        let stores = self.measured().map(|(row, _)| row.store.as_str());
+        let mut table = table(["live query, server CPU ms"].into_iter().chain(stores));
+        for (query, name) in self.queries.iter().enumerate() {
+            let times = self.measured().map(|(row, _)| number(row.query_cpu_ms(query)));
+            table.add_row([name.clone()].into_iter().chain(times));
+        }
+        table
+    }
 }
 
 fn table<'a>(header: impl Iterator<Item = &'a str>) -> comfy_table::Table {
@@ -291,6 +313,7 @@ pub(crate) mod tests {
             row.runs.push(Run {
                 ingest: Figures::default(),
                 queries: queries.to_vec(),
+                query_cpu_ms: Vec::new(),
             });
         }
         report

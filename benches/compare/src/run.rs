@@ -1,8 +1,9 @@
 //! The main loop, which measures every store once per run.
 
 use crate::dataset::{CPU_POINTS_PER_HOUR, Shape};
+use crate::fleet_run;
 use crate::live;
-use crate::load::{self, Sender};
+use crate::load::{self, Loaded, Sender};
 use crate::options::Options;
 use crate::package::{PackageCache, log_progress};
 use crate::query::{self, Trial};
@@ -43,12 +44,8 @@ pub fn run(options: &Options) -> Result<Report> {
         node_memory: options.node_memory.clone(),
         runtime: runtime.handle().clone(),
     };
-    let trials = match options.shape {
-        Shape::CpuOnly => query::trials(&env.dataset),
-        Shape::Narrow | Shape::Wide => Vec::new(),
-    };
+    let (trials, queries) = trials(options)?;
     let spinners = (!options.no_spinners).then(Spinners::start).transpose()?;
-    let queries = trials.iter().map(|trial| trial.name.to_owned()).collect();
     let mut report = Report::new(options, queries, spinners.as_ref().map_or(0, Spinners::count));
     for run in 1..=options.runs {
         for row in &mut report.stores {
@@ -59,7 +56,10 @@ pub fn run(options: &Options) -> Result<Report> {
             match stores::start(&row.store, &env) {
                 Ok(mut store) => {
                     row.about = Some(store.info());
-                    let measured = measure(store.as_mut(), &env, options, &trials);
+                    let measured = match options.shape {
+                        Shape::Fleet => fleet_run::measure(store.as_mut(), &env, options),
+                        _ => measure(store.as_mut(), &env, options, &trials),
+                    };
                     let stopped = store.stop().context("stopping");
                     match measured.and_then(|measured| stopped.map(|()| measured)) {
                         Ok(measured) => row.runs.push(measured),
@@ -73,6 +73,21 @@ pub fn run(options: &Options) -> Result<Report> {
         }
     }
     Ok(report)
+}
+
+/// The trials of `cpu-only`, and the names of the shape's queries.
+fn trials(options: &Options) -> Result<(Vec<Trial>, Vec<String>)> {
+    match options.shape {
+        Shape::CpuOnly => {
+            let mut trials = query::trials(&options.dataset());
+            trials.retain(|trial| trial.name.contains(&options.query));
+            ensure!(!trials.is_empty(), "no query's name contains {:?}", options.query);
+            let names = trials.iter().map(|trial| trial.name.to_owned()).collect();
+            Ok((trials, names))
+        }
+        Shape::Fleet => Ok((Vec::new(), fleet_run::QUERIES.map(str::to_owned).to_vec())),
+        Shape::Narrow | Shape::Wide => Ok((Vec::new(), Vec::new())),
+    }
 }
 
 fn binaries(options: &Options) -> Result<BTreeMap<String, PathBuf>> {
@@ -90,60 +105,80 @@ fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options, trials: &[T
     // The last hour is kept for the queries.
     let is_queried = !trials.is_empty() && store.reader()?.is_some();
     let points = dataset.devices * (dataset.points - if is_queried { CPU_POINTS_PER_HOUR } else { 0 });
-    let pids = store.pids();
-    let meters = Meters {
-        store: Meter::start(&pids)?,
-        clients: Meter::start(&store.client_pids())?,
-    };
+    let meters = Meters::start(store)?;
     let loaded = load::run(&mut source, points, env.batch as usize, senders)?;
     let acknowledged = meters.cost()?;
     store
         .make_visible(points * dataset.metrics)
         .context("waiting for the data to be visible")?;
     let idle = meters.cost_when_idle()?;
-    let rss = if pids.is_empty() {
-        usage(std::process::id())?.rss_bytes_max
-    } else {
-        idle.server_rss_bytes_max
-    };
     let queries = if is_queried {
         live::query(store, env, &mut source, trials)?
     } else {
         vec![query::Outcome::Unsupported; trials.len()]
     };
+    Ok(Run {
+        ingest: figures(
+            store,
+            &loaded,
+            [acknowledged, idle],
+            points * dataset.metrics,
+            dataset.samples(),
+        )?,
+        queries,
+        query_cpu_ms: Vec::new(),
+    })
+}
+
+/// Flushes the store, checks that it has all `sent` samples, and computes the figures of a load of `ingested` samples.
+pub(crate) fn figures(
+    store: &mut dyn Store,
+    loaded: &Loaded,
+    [acknowledged, idle]: [Cost; 2],
+    ingested: u64,
+    sent: u64,
+) -> Result<Figures> {
     store.settle().context("flushing and compacting")?;
     if let Some(found) = store.samples().context("counting its samples")? {
-        ensure!(
-            found == dataset.samples(),
-            "the store reports {found} samples, but {} were sent",
-            dataset.samples()
-        );
+        ensure!(found == sent, "the store reports {found} samples, but {sent} were sent");
     }
-    let (copies, samples) = (f64::from(store.info().copies), (points * dataset.metrics) as f64);
+    let copies = f64::from(store.info().copies);
+    let samples = ingested as f64;
     let log = store.log_bytes()? as f64;
-    let ingest = Figures {
+    Ok(Figures {
         samples_per_s: samples / loaded.elapsed.as_secs_f64(),
         cpu_us_per_sample: cpu_seconds(&idle) * 1e6 / samples,
         client_cpu_us_per_sample: idle.client_cpu_s * 1e6 / samples,
         background_cpu_us_per_sample: (cpu_seconds(&idle) - cpu_seconds(&acknowledged)) * 1e6 / samples,
-        bytes_per_sample: (store.disk_bytes()? as f64 - log) / copies / dataset.samples() as f64,
+        bytes_per_sample: (store.disk_bytes()? as f64 - log) / copies / sent as f64,
         log_mb: log / copies / 1e6,
         batch_p50_ms: loaded.latency.p50,
         batch_p99_ms: loaded.latency.p99,
-        rss_mb: rss as f64 / 1e6,
-    };
-    Ok(Run { ingest, queries })
+        rss_mb: idle.server_rss_bytes_max as f64 / 1e6,
+    })
 }
 
 /// Meters for the store plus this process, and for the client's child processes.
-struct Meters {
+pub(crate) struct Meters {
     store: Meter,
     clients: Meter,
+    is_embedded: bool,
 }
 
 impl Meters {
-    fn cost(&self) -> std::io::Result<Cost> {
+    pub(crate) fn start(store: &dyn Store) -> Result<Meters> {
+        Ok(Meters {
+            store: Meter::start(&store.pids())?,
+            clients: Meter::start(&store.client_pids())?,
+            is_embedded: store.pids().is_empty(),
+        })
+    }
+
+    pub(crate) fn cost(&self) -> std::io::Result<Cost> {
         let mut cost = self.store.cost()?;
+        if self.is_embedded {
+            cost.server_rss_bytes_max = usage(std::process::id())?.rss_bytes_max;
+        }
         // That meter counts the loaders as servers. This process is already counted by the other one.
         cost.client_cpu_s += self.clients.cost()?.server_cpu_s;
         Ok(cost)
@@ -151,7 +186,7 @@ impl Meters {
 
     /// Waits for background work to end. Unlike [`Meter::cost_when_idle`], it watches this process too, which may embed
     /// the store, and tolerates the idle load of a JVM.
-    fn cost_when_idle(&self) -> Result<Cost> {
+    pub(crate) fn cost_when_idle(&self) -> Result<Cost> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
         let (mut cost, mut idle_seconds) = (self.cost()?, 0);
         while idle_seconds < IDLE_SECONDS {

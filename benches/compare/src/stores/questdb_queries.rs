@@ -52,6 +52,7 @@ fn sql(query: &Query) -> Result<String> {
     let columns = metrics.join(", ");
     Ok(match query.kind {
         Kind::Max(bucket) => sampled("timestamp", "max", bucket),
+        Kind::Sum(bucket) => sampled("timestamp", "sum", bucket),
         Kind::Mean(bucket) => sampled("timestamp, device", "avg", bucket),
         Kind::Latest => format!("SELECT device, {columns} {from} LATEST ON timestamp PARTITION BY device"),
         Kind::Above(_) | Kind::Raw => format!("SELECT timestamp, device, {columns} {from}"),

@@ -3,7 +3,7 @@
 use super::tidemark_queries::TableReader;
 use super::tidemark_sql::GatewayReader;
 use super::{Store, StoreEnv, StoreInfo};
-use crate::dataset::Dataset;
+use crate::dataset::{Dataset, Shape};
 use crate::http_client::responds_ok;
 use crate::load::{Batch, Sender};
 use crate::process::{Process, disk_bytes, output};
@@ -51,8 +51,11 @@ pub(super) fn start(env: &StoreEnv, layout: Layout, nodes: u64) -> Result<Tidema
     env.runtime.block_on(async {
         let options = WorldOptions {
             dir: Some(env.dir.clone()),
-            // Runs of any length must have the same tablets.
-            extra_config: "[cluster]\nsplit_load = 0\n".to_owned(),
+            extra_config: match env.dataset.shape {
+                Shape::Fleet => String::new(),
+                // Runs of any length must have the same tablets.
+                _ => "[cluster]\nsplit_load = 0\n".to_owned(),
+            },
             ..WorldOptions::one(nodes)
         };
         let mut world = World::prepare(options)?;
@@ -95,7 +98,7 @@ impl Store for Tidemark {
             is_synced: true,
             durability: "fsync on a majority before responding",
             how: "Rust client, one call per batch; a row per device, a column per metric; \
-                  4 fixed tablets",
+                  4 tablets, which split only in the fleet shape",
         }
     }
 

@@ -34,7 +34,9 @@ impl Reader for TableReader {
 async fn answer(table: &Table, query: &Query) -> Result<Vec<Reading>> {
     let mut readings = Vec::new();
     match (query.kind, query.hosts.as_deref()) {
-        (Kind::Max(bucket) | Kind::Mean(bucket), _) => return aggregate(table, query, bucket).await,
+        (Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket), _) => {
+            return aggregate(table, query, bucket).await;
+        }
         (Kind::Latest, Some(&[host])) => {
             if let Some(row) = table.get_filtered(fleet::row(host), filter(query)).await? {
                 push_cells(&mut readings, &row, query.kind)?;
@@ -61,7 +63,9 @@ fn filter(query: &Query) -> Filter {
         Kind::Above(threshold) => filter
             .timestamps(TimestampRange::from_micros(window))
             .value(CompareOp::Greater, threshold),
-        Kind::Max(_) | Kind::Mean(_) | Kind::Raw => filter.timestamps(TimestampRange::from_micros(window)),
+        Kind::Max(_) | Kind::Sum(_) | Kind::Mean(_) | Kind::Raw => {
+            filter.timestamps(TimestampRange::from_micros(window))
+        }
     }
 }
 
@@ -79,10 +83,10 @@ async fn aggregate(table: &Table, query: &Query, bucket: i64) -> Result<Vec<Read
     let mut groups = table.aggregate(if is_mean { request.by_row() } else { request });
     let mut readings = Vec::new();
     while let Some(group) = groups.try_next().await? {
-        let (host, value) = if is_mean {
-            (device_of(&group.row), group.stats.mean())
-        } else {
-            (None, group.stats.max.map(Number::to_f64))
+        let (host, value) = match query.kind {
+            Kind::Mean(_) => (device_of(&group.row), group.stats.mean()),
+            Kind::Sum(_) => (None, group.stats.sum.map(|sum| sum.value().to_f64())),
+            _ => (None, group.stats.max.map(Number::to_f64)),
         };
         readings.push(Reading {
             host,

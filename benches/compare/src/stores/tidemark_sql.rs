@@ -90,7 +90,7 @@ impl Reader for GatewayReader {
 fn sql(query: &Query) -> Result<String> {
     let (metrics, mut conditions) = (&CPU_METRICS[..query.metrics], conditions(query, "row")?);
     // As the guide advises.
-    if let ([only], Kind::Max(_) | Kind::Mean(_)) = (metrics, query.kind) {
+    if let ([only], Kind::Max(_) | Kind::Sum(_) | Kind::Mean(_)) = (metrics, query.kind) {
         conditions.push(format!("{only} IS NOT NULL"));
     }
     let filter = if conditions.is_empty() {
@@ -106,6 +106,7 @@ fn sql(query: &Query) -> Result<String> {
     let columns = metrics.join(", ");
     Ok(match query.kind {
         Kind::Max(bucket) => grouped("", "max", bucket),
+        Kind::Sum(bucket) => grouped("", "sum", bucket),
         Kind::Mean(bucket) => grouped(", row", "avg", bucket),
         Kind::Latest => format!("SELECT row, {columns} FROM bench.{FAMILY}_latest {filter}"),
         Kind::Above(_) | Kind::Raw => format!("SELECT timestamp, row, {columns} FROM bench.{FAMILY} {filter}"),

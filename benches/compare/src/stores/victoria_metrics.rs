@@ -33,6 +33,8 @@ pub(super) fn start(env: &StoreEnv) -> Result<VictoriaMetrics> {
         format!("-httpListenAddr={host}"),
         // The readings have fixed timestamps in the past, beyond the default retention.
         "-retentionPeriod=100y".to_owned(),
+        // A query of a large fleet exceeds the default.
+        "-search.maxUniqueTimeseries=100000000".to_owned(),
     ];
     let mut process = Process::start(&program.path, &arguments, &[], &env.dir.join("log"))?;
     process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/health"))?;
@@ -53,6 +55,7 @@ impl Store for VictoriaMetrics {
             is_synced: false,
             durability: "none: acknowledged from memory, on disk within seconds",
             how: "line protocol over HTTP; a series per device and metric; -retentionPeriod=100y; \
+                  no limit on the series of a query; \
                   its latest-value queries read five minutes and what has arrived since",
         }
     }

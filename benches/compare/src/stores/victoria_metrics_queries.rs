@@ -36,6 +36,10 @@ fn request(query: &Query) -> Option<(&'static str, Vec<(&'static str, String)>)>
     let no_cache = ("nocache", "1".to_owned());
     let (text, bucket) = match query.kind {
         Kind::Max(bucket) => (format!("max({}) by (__name__)", over("max_over_time", bucket)), bucket),
+        Kind::Sum(bucket) => {
+            let sums = over("sum_over_time", bucket);
+            (format!("sum({sums} keep_metric_names) by (__name__)"), bucket)
+        }
         Kind::Mean(bucket) => (over("avg_over_time", bucket), bucket),
         Kind::Above(_) => return None,
         Kind::Latest => {
@@ -110,7 +114,7 @@ fn parse_result(body: &[u8], kind: Kind) -> Result<Vec<Reading>> {
         for (seconds, value) in series.values.iter().chain(&series.value) {
             let end = (seconds * 1e3).round() as i64 * MILLISECOND + MILLISECOND;
             let time = match kind {
-                Kind::Max(bucket) | Kind::Mean(bucket) => Some(end - bucket),
+                Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket) => Some(end - bucket),
                 _ => None,
             };
             readings.push(series.metric.reading(time, value.parse()?)?);
