@@ -65,6 +65,8 @@ pub const MAX_FUTURE_MICROS_DEFAULT: i64 = 24 * 3600 * 1_000_000;
 pub const AGGREGATE_PASS_BYTES_MAX: usize = 16 << 20;
 /// Tablets that one aggregation or count reads concurrently. Each occupies a blocking thread.
 pub const AGGREGATE_TABLET_CONCURRENCY: usize = 4;
+/// A read with bounded staleness sees every write that was acknowledged this long before it (INV-130).
+pub const READ_STALENESS_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 /// Default time block length of a series family, in microseconds: one hour.
 pub const SERIES_BLOCK_MICROS_DEFAULT: i64 = 3600 * 1_000_000;
 /// How far a remote commit timestamp may be ahead of the local clock before its stream is paused (R8).

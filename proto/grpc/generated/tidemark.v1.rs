@@ -430,7 +430,7 @@ pub struct Failback {
     #[prost(uint64, tag = "3")]
     pub throttle_ms: u64,
 }
-/// The consistency level of a read. Both levels apply within one region; cross-region replication is asynchronous.
+/// The consistency level of a read. All levels apply within one region; cross-region replication is asynchronous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Consistency {
@@ -438,6 +438,9 @@ pub enum Consistency {
     Linearizable = 0,
     /// Any replica serves the read from its applied state, which may be stale. Works without a quorum.
     Local = 1,
+    /// Any replica serves the read, which sees every write that this region acknowledged more than 5 s before it. A
+    /// replica that cannot confirm this refuses. A read as of a time is linearizable instead.
+    Bounded = 2,
 }
 impl Consistency {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -448,6 +451,7 @@ impl Consistency {
         match self {
             Self::Linearizable => "CONSISTENCY_LINEARIZABLE",
             Self::Local => "CONSISTENCY_LOCAL",
+            Self::Bounded => "CONSISTENCY_BOUNDED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -455,6 +459,7 @@ impl Consistency {
         match value {
             "CONSISTENCY_LINEARIZABLE" => Some(Self::Linearizable),
             "CONSISTENCY_LOCAL" => Some(Self::Local),
+            "CONSISTENCY_BOUNDED" => Some(Self::Bounded),
             _ => None,
         }
     }

@@ -8,6 +8,7 @@ use crate::adapter::types;
 use crate::error::{ConsensusError, HandleError};
 use crate::group::admission::Admission;
 use crate::group::batch_slots::BatchSlots;
+use crate::group::freshness::Freshness;
 use crate::group::liveness::{self, NodeLiveness};
 use crate::group::quiesce::Quiescence;
 use crate::group::status::{Publisher, StatusSource, build_status, publish_metrics};
@@ -84,6 +85,7 @@ struct HostInner {
     groups: Mutex<Groups>,
     liveness: Arc<NodeLiveness>,
     vote_checker: Arc<VoteChecker>,
+    clock: SharedClock,
     rng_source: RngSource,
 }
 
@@ -135,6 +137,7 @@ impl Host {
                 settings,
                 groups: Mutex::new(Groups::default()),
                 liveness: Arc::new(NodeLiveness::new(options.node, options.rng_source.next_u64())),
+                clock: options.clock.clone(),
                 rng_source: options.rng_source,
             });
             tokio::spawn(housekeeping(Arc::downgrade(&inner), options.clock.clone()));
@@ -251,6 +254,7 @@ impl Host {
             needs,
             receiver: Mutex::new(Receiver::new(id, inner.snapshots.clone())),
             read_queue: ReadIndexQueue::new(inner.settings.read_waiters_max),
+            freshness: Freshness::new(inner.clock.clone(), inner.settings.read_waiters_max),
             admission: Admission::new(inner.settings.proposals_in_flight_max, inner.proposal_kib.clone()),
             publisher,
             batch_slots: inner.batch_slots.clone(),

@@ -65,7 +65,8 @@ impl Layers {
             settings: shared.layer_settings.consensus.clone(),
             rng_source: shared.rng_source.fork(),
             metrics: shared.metrics.clone(),
-            clock: shared.clock.clone(),
+            // INV-130: the jump after a suspend must count, also before it has been accepted.
+            clock: shared.system_clock.clone(),
         })
         .await
         .map_err(|e| anyhow!("cannot start consensus: {e}"))?;

@@ -25,6 +25,8 @@ pub enum Mutant {
     ReadNotConfirmed,
     /// A voter that has voted for a newer leader still confirms the old one.
     OldLeaderConfirmed,
+    /// A replica that was once up to date serves reads with bounded staleness for ever (INV-130).
+    FreshnessNeverExpires,
     /// A replica whose log was reset votes and campaigns as if it had never acknowledged anything (INV-55).
     FloorIgnored,
     /// A follower that has applied the retirement lets the children serve, although the leader has not (INV-58).

@@ -172,6 +172,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::TornTailTrusted
         | Mutant::ReadNotConfirmed
         | Mutant::OldLeaderConfirmed
+        | Mutant::FreshnessNeverExpires
         | Mutant::FloorIgnored
         | Mutant::AckBeforeQuorum
         | Mutant::FollowerFinishesSplit
@@ -303,6 +304,13 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
             CONSENSUS,
             "read::vote_check::tests::a_voter_with_a_newer_vote_rejects_the_claim",
             &["an old leadership was confirmed"],
+        )],
+        Mutant::FreshnessNeverExpires => vec![file(
+            Layer::Groups,
+            CONSENSUS,
+            "groups",
+            "freshness::an_isolated_follower_refuses_after_the_bound",
+            &["an isolated replica served"],
         )],
         Mutant::FloorIgnored => vec![file(
             Layer::Groups,

@@ -217,7 +217,7 @@ class Table:
         where: Iterable[Condition] | None = None,
         form: Literal["wide", "long"] | None = None,
         row_type: Literal["string", "binary"] | None = None,
-        consistency: Literal["leader", "local"] | None = None,
+        consistency: Literal["leader", "bounded", "local"] | None = None,
     ) -> Scan:
         """Describes a scan, without reading yet. The server applies all arguments together.
 
@@ -238,6 +238,7 @@ class Table:
             form: `"wide"` (default) has a record per row and timestamp, and `"long"` a record per cell.
             row_type: `"binary"` if the row keys are not UTF-8.
             consistency: `"local"` lets any replica serve the scan, which may then miss the latest writes.
+                `"bounded"` allows only a replica that is at most 5 s behind.
         """
         arguments: dict[str, tuple[Any, Callable[[Any], object]]] = {
             "prefix": (prefix, convert.key),

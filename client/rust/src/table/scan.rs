@@ -13,6 +13,9 @@ pub enum Consistency {
     /// Sees every write that was acknowledged before the read of each tablet began. The default.
     #[default]
     Linearizable,
+    /// Reads any replica that has every write acknowledged more than 5 s ago, usually without a message between nodes.
+    /// For dashboards. A read as of a time is linearizable instead.
+    Bounded,
     /// Reads what any one replica has applied, which may be stale. It needs no quorum.
     Local,
 }
@@ -22,6 +25,7 @@ impl Consistency {
     pub(crate) fn to_wire(self) -> i32 {
         match self {
             Consistency::Linearizable => v1::Consistency::Linearizable.into(),
+            Consistency::Bounded => v1::Consistency::Bounded.into(),
             Consistency::Local => v1::Consistency::Local.into(),
         }
     }

@@ -30,7 +30,7 @@ impl Group {
         if self.inner.stopped.load(Ordering::Acquire) {
             return Err(HandleError::Failed("stopped".to_owned()));
         }
-        if self.is_quiescent() && message.kind != MessageKind::ReplicatedIndex {
+        if self.is_quiescent() && !matches!(message.kind, MessageKind::ReplicatedIndex | MessageKind::ReadIndex) {
             self.wake_on_message(message.kind).await?;
         }
         match message.kind {
@@ -89,6 +89,7 @@ impl Group {
             | MessageKind::SnapshotChunk
             | MessageKind::SnapshotEnd => self.handle_snapshot(message).await,
             MessageKind::ReplicatedIndex => self.handle_replicated_index(),
+            MessageKind::ReadIndex => self.handle_read_index().await,
             MessageKind::Quiesce => self.handle_quiesce(message.body).await,
             // `Wake` was handled by `wake_on_message`. The host handles the other two.
             MessageKind::Wake | MessageKind::CoalescedHeartbeat | MessageKind::VoteCheck => Ok(Bytes::new()),

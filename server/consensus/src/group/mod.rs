@@ -1,12 +1,14 @@
 //! [`Group`], the handle to this node's replica of one Raft group, and the replica's shutdown.
 //!
-//! Its operations are split by responsibility: `propose`, `read`, `membership`, `transfer_leader` and `status` serve
-//! callers; `messages`, `install`, `housekeeping`, `retention`, `timers` and `quiesce` are driven by the host.
+//! Its operations are split by responsibility: `propose`, `read`, `freshness`, `membership`, `transfer_leader` and
+//! `status` serve callers; `messages`, `install`, `housekeeping`, `retention`, `timers` and `quiesce` are driven by the
+//! host.
 
 pub(crate) mod admission;
 pub(crate) mod batch_slots;
 pub(crate) mod candidacy;
 mod force;
+pub(crate) mod freshness;
 mod housekeeping;
 mod install;
 pub(crate) mod liveness;
@@ -31,6 +33,7 @@ use crate::error::{ConsensusError, ReadError};
 use crate::group::admission::Admission;
 use crate::group::batch_slots::BatchSlots;
 use crate::group::candidacy::Candidacy;
+use crate::group::freshness::Freshness;
 use crate::group::liveness::NodeLiveness;
 use crate::group::log_reversion::AckedIndexes;
 use crate::group::quiesce::Quiescence;
@@ -71,6 +74,7 @@ pub(crate) struct GroupInner {
     pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     pub(crate) receiver: Mutex<Receiver>,
     pub(crate) read_queue: ReadIndexQueue,
+    pub(crate) freshness: Freshness,
     pub(crate) admission: Admission,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) batch_slots: Arc<BatchSlots>,

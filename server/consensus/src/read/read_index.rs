@@ -56,6 +56,15 @@ impl ReadIndexQueue {
             ))
         })
     }
+
+    /// Starts a round for which nobody waits, unless one is running.
+    pub(crate) fn start_if_idle(&self, round: Round) {
+        let mut waiting = self.waiting.lock();
+        if !std::mem::replace(&mut waiting.running, true) {
+            waiting.readers.push(oneshot::channel().0);
+            tokio::spawn(run(self.waiting.clone(), round));
+        }
+    }
 }
 
 async fn run(waiting: Arc<Mutex<Waiting>>, round: Round) {

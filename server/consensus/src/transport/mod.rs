@@ -40,11 +40,13 @@ pub enum MessageKind {
     SnapshotOffer = 12,
     /// A follower asks the leader up to which index all members have the log.
     ReplicatedIndex = 13,
+    /// A follower asks the leader to confirm its leadership and return the commit index.
+    ReadIndex = 14,
 }
 
 impl MessageKind {
     /// All kinds, for tests and registries.
-    pub const ALL: [MessageKind; 13] = [
+    pub const ALL: [MessageKind; 14] = [
         MessageKind::Append,
         MessageKind::Vote,
         MessageKind::PreVote,
@@ -58,6 +60,7 @@ impl MessageKind {
         MessageKind::VoteCheck,
         MessageKind::SnapshotOffer,
         MessageKind::ReplicatedIndex,
+        MessageKind::ReadIndex,
     ];
 
     /// The code on the wire.
@@ -114,9 +117,9 @@ mod tests {
     #[test]
     fn message_codes_are_stable() {
         let codes: Vec<u8> = MessageKind::ALL.into_iter().map(MessageKind::code).collect();
-        assert_eq!(codes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]);
+        assert_eq!(codes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
         assert_eq!(MessageKind::from_code(3), Some(MessageKind::PreVote));
         assert_eq!(MessageKind::from_code(0), None);
-        assert_eq!(MessageKind::from_code(14), None);
+        assert_eq!(MessageKind::from_code(15), None);
     }
 }

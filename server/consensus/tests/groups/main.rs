@@ -8,6 +8,7 @@ mod busy;
 mod catch_up;
 mod chaos;
 mod cluster;
+mod freshness;
 mod moves;
 mod quiesce;
 mod stalls;

@@ -142,6 +142,8 @@ pub enum Consistency {
     /// Only leaders, which have every acknowledged write.
     #[default]
     Leader,
+    /// Any replica that is at most 5 s behind.
+    Bounded,
     /// Any replica.
     Local,
 }
@@ -150,6 +152,7 @@ impl From<Consistency> for v1::Consistency {
     fn from(consistency: Consistency) -> v1::Consistency {
         match consistency {
             Consistency::Leader => v1::Consistency::Linearizable,
+            Consistency::Bounded => v1::Consistency::Bounded,
             Consistency::Local => v1::Consistency::Local,
         }
     }

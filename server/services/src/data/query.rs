@@ -148,9 +148,9 @@ impl Query {
                 context: context.clone(),
                 call: call.clone(),
                 table: table.clone(),
+                replicas: replicas.for_filter(&filter),
                 filter,
                 parts,
-                replicas,
                 now_micros: selection.now_micros.max(context.clock.now_micros()),
                 permit: ScanPermit::default(),
             })

@@ -46,6 +46,7 @@ const INLINE_BYTES_MAX: u64 = 64 << 10;
 pub fn replica_choice(consistency: i32) -> Result<ReplicaChoice> {
     match v1::Consistency::try_from(consistency) {
         Ok(v1::Consistency::Linearizable) => Ok(ReplicaChoice::Leader),
+        Ok(v1::Consistency::Bounded) => Ok(ReplicaChoice::Fresh),
         Ok(v1::Consistency::Local) => Ok(ReplicaChoice::Any),
         Err(_) => Err(Error::invalid(
             Reason::RequestInvalid,
@@ -83,7 +84,7 @@ pub async fn read(
         table: &table,
         request: &request,
         filter: &filter,
-        replicas,
+        replicas: replicas.for_filter(&filter),
         // The sender of a forwarded request has reserved its memory.
         bytes_max: if call.forwarded {
             bytes_max
@@ -463,6 +464,7 @@ mod tests {
     fn consistency_levels_select_replicas() {
         assert_eq!(replica_choice(0).unwrap(), ReplicaChoice::Leader);
         assert_eq!(replica_choice(1).unwrap(), ReplicaChoice::Any);
-        assert!(replica_choice(2).is_err());
+        assert_eq!(replica_choice(2).unwrap(), ReplicaChoice::Fresh);
+        assert!(replica_choice(3).is_err());
     }
 }

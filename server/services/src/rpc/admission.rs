@@ -13,7 +13,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_runtime::{ByteBudget, SharedClock};
 use tidemark_tablet::Tablet;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
 /// How long a point read waits for a permit.
 const READ_WAIT: Duration = Duration::from_millis(500);
@@ -292,17 +292,27 @@ impl Default for ReadIndexWaiters {
 impl ReadIndexWaiters {
     /// Waits until the replica has confirmed its leadership. Fails with `BUSY` if too many reads are waiting.
     pub(crate) async fn confirm(&self, replica: &Tablet) -> Result<()> {
-        let Ok(_waiter) = self.0.try_acquire() else {
+        let _waiter = self.enter()?;
+        replica.read_index().await
+    }
+
+    /// Like [`ReadIndexWaiters::confirm`], for a read with bounded staleness on any replica.
+    pub(crate) async fn confirm_fresh(&self, replica: &Tablet) -> Result<()> {
+        let _waiter = self.enter()?;
+        replica.check_bounded_read().await
+    }
+
+    fn enter(&self) -> Result<SemaphorePermit<'_>> {
+        self.0.try_acquire().map_err(|_| {
             let message =
                 format!("{READ_INDEX_WAITERS_MAX} reads on this node are waiting for a leadership confirmation");
-            return Err(Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
+            Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
                 .action(
                     "retry after the delay; if the error persists, some tablets have no quorum: \
                      tidemark cluster status --tablets",
                 )
-                .retry_after(READ_INDEX_RETRY));
-        };
-        replica.read_index().await
+                .retry_after(READ_INDEX_RETRY)
+        })
     }
 }
 

@@ -18,8 +18,10 @@
 //! ```
 
 mod hop;
+mod replica_choice;
 
 pub use hop::{Hop, forwarded_request};
+pub use replica_choice::ReplicaChoice;
 
 use crate::context::{ServiceContext, TableView, has_split};
 use crate::data::partition::no_tablet;
@@ -64,15 +66,6 @@ pub enum Idempotency {
     RequestId,
     /// A retry could apply the request twice, so it is retried only if the previous attempt definitely had no effect.
     None,
-}
-
-/// Which replicas may serve a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaChoice {
-    /// Only the leader.
-    Leader,
-    /// Any replica that has the tablet's data, preferring an undamaged one, then the local one.
-    Any,
 }
 
 /// The routing and retry policy of a single-tablet request.
@@ -238,7 +231,12 @@ async fn search(
         }
         // The replicas may have moved since the request began.
         let record = view.tablets.get(&tablet.id).unwrap_or(tablet);
+        let began = context.clock.monotonic();
         let outcome = round(context, call, record, policy, attempts, request).await;
+        // A replica that is cut off refuses only after its refresh has timed out.
+        if policy.replicas == ReplicaChoice::Fresh {
+            attempts.searched += context.clock.monotonic().saturating_sub(began);
+        }
         let is_gone = || has_split(&context.catalog.view(), tablet.table, tablet.id);
         let is_late = || call.remaining() < 2 * ROUND_PAUSE;
         let last = match outcome {
@@ -345,15 +343,10 @@ async fn round(
 ) -> std::result::Result<Round, Failure> {
     let mut last = None;
     let here = context.tablets.get(tablet.id);
-    let is_any = policy.replicas == ReplicaChoice::Any;
+    let is_any = policy.replicas != ReplicaChoice::Leader;
     let may_follow = is_any && !attempts.has_met_damage && !damage::avoids_local(context, tablet);
     if let Some(replica) = here.filter(|replica| may_follow || leads(context, replica)) {
-        let checked = if is_any {
-            Box::pin(replica.check_local_read()).await
-        } else {
-            Ok(())
-        };
-        let served = match checked {
+        let served = match policy.replicas.check(context, &replica).await {
             Ok(()) => unless_disk_hangs(context, &replica, policy.idempotency, (request.run)(replica.clone())).await,
             Err(error) => Err(error),
         };

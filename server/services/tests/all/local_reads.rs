@@ -1,7 +1,8 @@
-//! Reads with local consistency: a replica without the tablet's data never serves one.
+//! Reads with local or bounded consistency: a replica without the tablet's data never serves one.
 
 use crate::world::request::*;
 use crate::world::{World, eventually};
+use tidemark_base::limits::READ_STALENESS_MAX;
 use tidemark_base::{Reason, TabletId};
 use tidemark_catalog::{Command, TabletChange};
 use tidemark_proto::v1;
@@ -53,4 +54,59 @@ async fn a_local_read_on_an_empty_learner_is_forwarded_or_fails() {
     }
     let error = from_status(&learner.data().read(get).await.unwrap_err()).error;
     assert_eq!(error.reason(), Reason::NoQuorum, "{error}");
+}
+
+/// INV-130
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_serves_bounded_reads_until_it_has_been_alone_for_the_bound() {
+    let world = World::start(3).await;
+    let first = &world.nodes[0];
+    first.tables().create_table(create("t", &[])).await.unwrap();
+    let row = write("t", vec![put("a", "m", "q", 1, "1")]);
+    first.data().write(row).await.unwrap();
+    let follower = world.other(TABLET).await;
+    let consistency = v1::Consistency::Bounded as i32;
+    let get = v1::ReadRequest {
+        consistency,
+        ..read("t", &["a"])
+    };
+    let all = v1::ScanRequest {
+        consistency,
+        ..scan("t")
+    };
+    let response = follower.data().read(get.clone()).await.unwrap().into_inner();
+    assert_eq!(format_cells(&response.rows), ["a=1"]);
+    assert_eq!(response.redirect, None, "the read was forwarded");
+    let messages = drain(follower.data().scan(all).await.unwrap().into_inner()).await;
+    assert_eq!(format_cells(&rows_of(messages.unwrap())), ["a=1"]);
+
+    for node in world.nodes.iter().filter(|node| node.id != follower.id) {
+        node.kill().await;
+    }
+    tokio::time::sleep(READ_STALENESS_MAX).await;
+    let error = from_status(&follower.data().read(get).await.unwrap_err()).error;
+    assert_eq!(error.reason(), Reason::NoLeader, "{error}");
+}
+
+/// INV-130
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bounded_read_follows_a_split() {
+    let world = World::start(3).await;
+    let first = &world.nodes[0];
+    first.tables().create_table(create("t", &[])).await.unwrap();
+    world.retire(TABLET, "m").await;
+    let parent = world.other(TABLET).await.context.tablets.get(TABLET).unwrap();
+    let error = parent.check_bounded_read().await.unwrap_err();
+    assert_eq!(error.reason(), Reason::TabletSplit, "{error}");
+    world.finish_split(TABLET).await;
+    let rows = vec![put("a", "m", "q", 1, "1"), put("z", "m", "q", 1, "2")];
+    first.data().write(write("t", rows)).await.unwrap();
+    for node in &world.nodes {
+        let get = v1::ReadRequest {
+            consistency: v1::Consistency::Bounded as i32,
+            ..read("t", &["a", "z"])
+        };
+        let rows = node.data().read(get).await.unwrap().into_inner().rows;
+        assert_eq!(format_cells(&rows), ["a=1", "z=2"]);
+    }
 }

@@ -1,4 +1,5 @@
-//! Decides whether a replica may serve a read with local consistency, which may be stale but must not be partial.
+//! Decides whether a replica may serve a read with local or bounded consistency, which may be stale but must not be
+//! partial.
 
 use super::Tablet;
 use std::sync::atomic::Ordering;
@@ -10,15 +11,24 @@ use tidemark_consensus::GroupStatus;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Tablet {
+    /// The counterpart of [`Tablet::read_index`] for a read with bounded staleness (INV-130). Fails with `NO_QUORUM` if
+    /// this replica cannot prove that it is recent enough, and with `TABLET_SPLIT` once it is retired.
+    pub async fn check_bounded_read(&self) -> Result<()> {
+        let confirmed = self.group().confirm_fresh().await;
+        // INV-58: after the confirmation, which covers the retirement if the children had taken a write by then.
+        self.shared().check_not_retired()?;
+        match confirmed {
+            Ok(()) if self.schema().is_some() => Ok(()),
+            Ok(()) => Err(self.cannot_serve("is empty")),
+            Err(error) => Err(self.cannot_serve(&format!("cannot confirm that it is up to date: {error}"))),
+        }
+    }
+
     /// The counterpart of [`Tablet::read_index`] that needs no other replica. Fails with `NO_QUORUM` while this one is
     /// empty or being filled, and with `TABLET_SPLIT` once it is retired.
     pub async fn check_local_read(&self) -> Result<()> {
         let (group, status) = (self.group(), self.group().status());
-        let reject = |why: &str| {
-            let message = format!("the replica on {} {why}", status.node);
-            let error = Error::new(ErrorKind::NotLeader, Reason::NoQuorum, message);
-            Err(error.object(self.descriptor().to_string()))
-        };
+        let reject = |why: &str| Err(self.cannot_serve(why));
         if group.is_abstaining() {
             return reject("is being reseeded");
         }
@@ -37,5 +47,11 @@ impl Tablet {
             Some(_) => self.shared().check_not_retired(),
             None => reject("is empty"),
         }
+    }
+
+    /// The error that sends a read to another replica.
+    fn cannot_serve(&self, why: &str) -> Error {
+        let message = format!("the replica on {} {why}", self.group().status().node);
+        Error::new(ErrorKind::NotLeader, Reason::NoQuorum, message).object(self.descriptor().to_string())
     }
 }
