@@ -63,8 +63,11 @@ pub const TABLETS_AT_CREATE_MAX: usize = 1_024;
 pub const MAX_FUTURE_MICROS_DEFAULT: i64 = 24 * 3600 * 1_000_000;
 /// The groups that one pass of an aggregation yields for each tablet: about 40,000.
 pub const AGGREGATE_PASS_BYTES_MAX: usize = 16 << 20;
-/// Tablets that one aggregation or count reads concurrently. Each occupies a blocking thread.
-pub const AGGREGATE_TABLET_CONCURRENCY: usize = 4;
+/// Tablets that one aggregation, count or digest reads concurrently, for each node that serves it. Each occupies a
+/// blocking thread.
+pub const AGGREGATE_TABLETS_PER_NODE: usize = 4;
+/// The same for all nodes together.
+pub const AGGREGATE_TABLETS_MAX: usize = 64;
 /// A read with bounded staleness sees every write that was acknowledged this long before it (INV-130).
 pub const READ_STALENESS_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 /// Default time block length of a series family, in microseconds: one hour.

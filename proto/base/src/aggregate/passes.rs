@@ -13,7 +13,7 @@
 
 use super::buckets::Buckets;
 use super::groups::{AggregateSpec, GroupKey, PassResult, Window};
-use crate::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLET_CONCURRENCY};
+use crate::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLETS_PER_NODE};
 use bytes::Bytes;
 
 /// Plans the passes of one aggregation.
@@ -22,21 +22,25 @@ pub struct Passes {
     buckets: Option<Buckets>,
     /// The first rows of the tablets, in order. Empty unless grouped by row.
     tablet_starts: Vec<Bytes>,
+    /// The number of tablets that are read at a time; at least 1.
+    concurrency: usize,
     /// The length of the current window in microseconds, if it is limited in time.
     span: Option<i64>,
     window: Option<Window>,
 }
 
 impl Passes {
-    /// Plans the groups from `start` on, for tablets that begin at the sorted rows `tablet_starts`.
-    pub fn new(spec: &AggregateSpec, start: GroupKey, tablet_starts: Vec<Bytes>) -> Passes {
+    /// Plans the groups from `start` on, for tablets that begin at the sorted rows `tablet_starts` and are read
+    /// `concurrency` at a time.
+    pub fn new(spec: &AggregateSpec, start: GroupKey, tablet_starts: Vec<Bytes>, concurrency: usize) -> Passes {
         let mut passes = Passes {
             buckets: spec.buckets.clone(),
             tablet_starts: if spec.by_row { tablet_starts } else { Vec::new() },
+            concurrency: concurrency.max(1),
             span: None,
             window: None,
         };
-        passes.window = Some(passes.window_at(start, AGGREGATE_TABLET_CONCURRENCY));
+        passes.window = Some(passes.window_at(start, passes.concurrency));
         passes
     }
 
@@ -62,11 +66,11 @@ impl Passes {
             _ if bytes < AGGREGATE_PASS_BYTES_MAX / 2 => self.span.and_then(|span| span.checked_mul(2)),
             _ => self.span,
         };
-        let is_small = bytes < AGGREGATE_PASS_BYTES_MAX / AGGREGATE_TABLET_CONCURRENCY;
+        let is_small = bytes < AGGREGATE_PASS_BYTES_MAX / AGGREGATE_TABLETS_PER_NODE;
         let at_tablet_start = self.tablet_starts.binary_search(&window.start.row).is_ok();
         let tablets_fitted = !overflowed && at_tablet_start && self.span.is_none();
         let tablets = if is_small || tablets_fitted {
-            AGGREGATE_TABLET_CONCURRENCY
+            self.concurrency
         } else {
             1
         };

@@ -142,7 +142,7 @@ fn in_passes(cells: &[TestCell], spec: &AggregateSpec, budget: usize) -> (Vec<(G
     let schema = schema(ValueType::Int64);
     let new = |window: &Window| Aggregates::new(spec.clone(), &schema, window.clone()).with_budget(budget);
     let starts = (0..6).map(|tablet| Bytes::from(vec![tablet * 2])).collect();
-    let mut passes = Passes::new(spec, Window::default().start, starts);
+    let mut passes = Passes::new(spec, Window::default().start, starts, 4);
     let (mut groups, mut read) = (Vec::new(), 0);
     while let Some(window) = passes.window() {
         let mut all = new(window);

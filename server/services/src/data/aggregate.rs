@@ -16,7 +16,7 @@ use crate::rpc::errors::Failure;
 use crate::rpc::forward::forwarded_request;
 use tidemark_base::ReadSpec;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, PassResult, Passes, Window, pack_groups, unpack_groups};
-use tidemark_base::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLET_CONCURRENCY};
+use tidemark_base::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLETS_PER_NODE};
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
 use tonic::{Status, Streaming};
@@ -27,8 +27,10 @@ pub const METHOD: &str = "Data.Aggregate";
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The groups of one tablet's pass while the node's memory for groups is used up.
 const PASS_BYTES_MIN: usize = 256 << 10;
-/// The running tablets hold one pass each, and the merged result as much again.
-const PASSES_HELD: usize = 2 * AGGREGATE_TABLET_CONCURRENCY;
+/// Rather than make passes smaller than this, fewer tablets are read at a time: each pass reads its tablets again.
+const PASS_BYTES_WANTED: usize = 2 << 20;
+/// A running tablet holds one pass, and the merged result as much again.
+const PASSES_PER_TABLET: usize = 2;
 
 /// Handles `Aggregate`.
 pub async fn aggregate(
@@ -65,52 +67,67 @@ struct Aggregation {
     out: Sink<v1::AggregateResponse>,
 }
 
+/// How one pass uses its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PassLimits {
+    /// The number of tablets that are read at a time.
+    concurrency: usize,
+    /// The size of each tablet's groups.
+    bytes_max: usize,
+}
+
+impl PassLimits {
+    /// The limits that fit into `reserved_bytes`, with at most `concurrency` tablets.
+    fn within(reserved_bytes: usize, concurrency: usize) -> PassLimits {
+        let fitting = reserved_bytes / (PASSES_PER_TABLET * PASS_BYTES_WANTED);
+        let concurrency = concurrency.min(fitting.max(AGGREGATE_TABLETS_PER_NODE));
+        let bytes_max = (reserved_bytes / (PASSES_PER_TABLET * concurrency)).max(PASS_BYTES_MIN);
+        PassLimits { concurrency, bytes_max }
+    }
+}
+
 impl Aggregation {
     async fn run(&self, window: Window) -> Result<(), Failure> {
         if let Some(single) = &self.request.single_pass {
-            let (bytes_max, _reserved) = if self.query.call.forwarded {
-                (
-                    (single.bytes_max as usize).clamp(PASS_BYTES_MIN, AGGREGATE_PASS_BYTES_MAX),
-                    None,
-                )
+            let (limits, _reserved) = if self.query.call.forwarded {
+                let limits = PassLimits {
+                    concurrency: AGGREGATE_TABLETS_PER_NODE,
+                    bytes_max: (single.bytes_max as usize).clamp(PASS_BYTES_MIN, AGGREGATE_PASS_BYTES_MAX),
+                };
+                (limits, None)
             } else {
                 self.reserve()
             };
-            return self.send(self.pass(window, bytes_max).await?, true).await;
+            return self.send(self.pass(window, limits).await?, true).await;
         }
         let starts = self.query.parts.iter().map(|part| part.tablet.range.start.clone());
-        let mut passes = Passes::new(&self.spec, window.start, starts.collect());
+        let mut passes = Passes::new(&self.spec, window.start, starts.collect(), self.query.concurrency());
         while let Some(window) = passes.window().cloned() {
-            let (bytes_max, _reserved) = self.reserve();
-            let result = self.pass(window, bytes_max).await?;
+            let (limits, _reserved) = self.reserve();
+            let result = self.pass(window, limits).await?;
             passes.advance(&result);
             self.send(result, passes.window().is_none()).await?;
         }
         Ok(())
     }
 
-    /// The size of each tablet's groups in the next pass, and the memory for all of them (INV-66).
-    fn reserve(&self) -> (usize, Option<tidemark_runtime::Permit>) {
-        let reserved = self
-            .query
-            .context
-            .admission
-            .working_memory(PASSES_HELD * AGGREGATE_PASS_BYTES_MAX);
-        let bytes = reserved.as_ref().map_or(0, |permit| permit.bytes() / PASSES_HELD);
-        (bytes.max(PASS_BYTES_MIN), reserved)
+    /// The limits of the next pass, and its memory (INV-66).
+    fn reserve(&self) -> (PassLimits, Option<tidemark_runtime::Permit>) {
+        let concurrency = self.query.concurrency();
+        let wanted = PASSES_PER_TABLET * concurrency * AGGREGATE_PASS_BYTES_MAX;
+        let reserved = self.query.context.admission.working_memory(wanted);
+        let bytes = reserved.as_ref().map_or(0, tidemark_runtime::Permit::bytes);
+        (PassLimits::within(bytes, concurrency), reserved)
     }
 
     /// Merges the tablets' results for a window. Later tablets get the window as far as it has shrunk by then.
-    async fn pass(&self, window: Window, bytes_max: usize) -> Result<PassResult, Failure> {
+    async fn pass(&self, window: Window, limits: PassLimits) -> Result<PassResult, Failure> {
+        let PassLimits { concurrency, bytes_max } = limits;
         // By row, the tablets' groups are disjoint. Dropping some would only make the next pass compute them again.
-        let tablets = if self.spec.by_row {
-            AGGREGATE_TABLET_CONCURRENCY
-        } else {
-            1
-        };
+        let tablets = if self.spec.by_row { concurrency } else { 1 };
         let all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
         let mut all = all.with_budget(tablets * bytes_max);
-        let mut walk = Walk::new(&self.query, AGGREGATE_TABLET_CONCURRENCY, false);
+        let mut walk = Walk::new(&self.query, concurrency, false);
         loop {
             let (rows, window) = (all.rows(), all.window());
             let start = |part: &Part| {
@@ -201,4 +218,22 @@ async fn receive_pass(messages: Streaming<v1::AggregateResponse>) -> Result<Pass
     };
     receive(messages, add).await?;
     Ok(PassResult { groups, end })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// INV-66
+    #[test]
+    fn a_pass_reads_fewer_tablets_at_a_time_when_memory_is_short() {
+        let within = |mib: usize| {
+            let limits = PassLimits::within(mib << 20, 12);
+            (limits.concurrency, limits.bytes_max >> 10)
+        };
+        assert_eq!(
+            [384, 32, 8, 0].map(within),
+            [(12, 16_384), (8, 2_048), (4, 1_024), (4, 256)]
+        );
+    }
 }

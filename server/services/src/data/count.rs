@@ -8,7 +8,6 @@ use crate::rpc::errors::Failure;
 use crate::rpc::forward::forwarded_request;
 use tidemark_base::ReadSpec;
 use tidemark_base::aggregate::Counter;
-use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
 use tidemark_proto::v1;
 
 /// The method's name in metrics.
@@ -41,11 +40,7 @@ pub async fn count(
 async fn total(query: &Query, request: &v1::CountRequest) -> Result<(u64, u64), Failure> {
     let limit = (request.rows_limit > 0).then_some(request.rows_limit);
     // Each tablet's limit depends on the tablets before it.
-    let concurrency = if limit.is_some() {
-        1
-    } else {
-        AGGREGATE_TABLET_CONCURRENCY
-    };
+    let concurrency = if limit.is_some() { 1 } else { query.concurrency() };
     let mut walk = Walk::new(query, concurrency, request.reverse);
     let (mut rows, mut cells) = (0, 0);
     loop {

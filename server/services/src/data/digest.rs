@@ -12,7 +12,6 @@ use crate::rpc::forward::forwarded_request;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::RowRange;
-use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
 use tidemark_proto::v1;
 use tidemark_tablet::{RangeDigest, Tablet};
 use tonic::Status;
@@ -55,7 +54,7 @@ pub async fn digest(
 async fn run(query: Query, request: v1::DigestRequest, out: Sink<v1::DigestResponse>) -> Result<(), Failure> {
     let (query, request) = (&query, &request);
     let start = |part: &Part| Some(digest_part(query, request, part.clone()));
-    let mut walk = Walk::new(query, AGGREGATE_TABLET_CONCURRENCY, false);
+    let mut walk = Walk::new(query, query.concurrency(), false);
     // By the first row of their tablet.
     let mut unsent = BTreeMap::new();
     while let Some((part, digest)) = walk.next(start).await? {

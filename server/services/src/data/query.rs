@@ -22,11 +22,12 @@ use crate::rpc::forward::{Forwarding, Hop, ReplicaChoice, at_leader, tablet_spli
 use bytes::Bytes;
 use futures::future::{Join, Ready, join, ready};
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{Error, ErrorKind, ReadFilter, ReadSpec, Reason, Result, RowRange, TabletId};
+use tidemark_base::limits::{AGGREGATE_TABLETS_MAX, AGGREGATE_TABLETS_PER_NODE};
+use tidemark_base::{Error, ErrorKind, NodeId, ReadFilter, ReadSpec, Reason, Result, RowRange, TabletId};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1::{self, data_client::DataClient};
 use tidemark_tablet::Tablet;
@@ -158,6 +159,11 @@ impl Query {
         context.with_table(selection.table, prepare).await
     }
 
+    /// The number of parts to read at a time.
+    pub(super) fn concurrency(&self) -> usize {
+        concurrency(&self.parts, self.replicas, self.context.identity.node)
+    }
+
     /// Reads a part on a replica that the consistency level allows. See [`at_leader`] for `local` and `remote`.
     pub(super) async fn read_part<T: Send, LF, RF>(
         &self,
@@ -225,6 +231,19 @@ impl Query {
         .await;
         ReceiverStream::new(receiver)
     }
+}
+
+/// A few parts for each node that is expected to serve one: the tablet's preferred leader, or `own` if it may.
+fn concurrency(parts: &[Part], replicas: ReplicaChoice, own: NodeId) -> usize {
+    let server = |part: &Part| {
+        if replicas != ReplicaChoice::Leader && part.tablet.is_on(own) {
+            Some(own)
+        } else {
+            part.tablet.replicas.first().copied()
+        }
+    };
+    let nodes: BTreeSet<NodeId> = parts.iter().filter_map(server).collect();
+    (nodes.len().max(1) * AGGREGATE_TABLETS_PER_NODE).min(AGGREGATE_TABLETS_MAX)
 }
 
 /// The tablet that a request names.
@@ -426,5 +445,21 @@ mod tests {
             vec![range("f", Some("g")), range("o", Some("p"))]
         );
         assert!(clip(&[range("", Some(""))], &tablet).is_empty());
+    }
+
+    #[test]
+    fn concurrency_grows_with_the_nodes_that_serve() {
+        let parts = |nodes: u64| {
+            let part = |id: u64| {
+                let replicas = (id..id + 3).map(|node| NodeId(node % nodes)).collect();
+                let tablet = TabletRecord::new(TabletId(id), tidemark_base::TableId(1), RowRange::all(), replicas);
+                let ranges = Vec::new();
+                Part { tablet, ranges }
+            };
+            (0..100).map(part).collect::<Vec<_>>()
+        };
+        let at_leaders = |nodes| concurrency(&parts(nodes), ReplicaChoice::Leader, NodeId(0));
+        assert_eq!([1, 3, 9, 50].map(at_leaders), [4, 12, 36, 64]);
+        assert_eq!(concurrency(&parts(3), ReplicaChoice::Fresh, NodeId(0)), 4);
     }
 }
