@@ -100,6 +100,7 @@ fn admission_limits(settings: &Settings) -> Limits {
         write_bytes: memory.writes as usize,
         result_bytes: memory.apply as usize,
         group_bytes: memory.groups as usize,
+        decoding_bytes: memory.decoding as usize,
         scans: memory.scans,
         // Each holds about six copies of a cell of up to 8 MiB.
         large_scans: (memory.total >> 28) as usize,

@@ -4,7 +4,9 @@
 //! is milliseconds. A thread that yields shortens that wait to 150 µs, and loses nothing while the core is free.
 //!
 //! Yielding alone leaves the cores saturated: a scan feeds threads that encode, send and decode its results, and those
-//! do not yield. While the node applies writes, a scan whose core is wanted therefore also pauses.
+//! do not yield. While the node has urgent work, which is writes and reads of the latest values, a scan whose core is
+//! wanted therefore also pauses. The pause grows with the time that it ran and with the number of scans, so that their
+//! share of a busy core depends neither on how often they check nor on how many tablets a request reads at a time.
 //!
 //! Dozens of scans would still leave each request thread a small share of a core. While more of them wait than the
 //! cores can serve, each pauses for so long that together they need no more than the cores.
@@ -29,11 +31,14 @@ const CONTENDED: Duration = Duration::from_micros(30);
 /// A scan's pause, and the fraction of its whole wait for which it runs afterwards.
 const PAUSE: Duration = Duration::from_millis(3);
 const RUN_PER_PAUSE_DIVISOR: u32 = 16;
-/// How long after a write more of them are expected.
-const WRITES_EXPECTED: Duration = Duration::from_millis(30);
+/// The pause is at least this multiple of the run before it, up to a limit: the run may have waited for a client.
+const PAUSE_PER_RUN: u32 = 8;
+const PAUSE_FOR_RUN_MAX: Duration = Duration::from_millis(24);
+/// How long after urgent work more of it is expected.
+const URGENT_WORK_EXPECTED: Duration = Duration::from_millis(30);
 
-/// Counts applied writes. It is process-wide because the cores are.
-static WRITES: AtomicU64 = AtomicU64::new(0);
+/// Counts urgent work. It is process-wide because the cores are.
+static URGENT_WORK: AtomicU64 = AtomicU64::new(0);
 
 /// The scans that are yielding or pausing. One that waits for its client or its disk does not count.
 static WAITING: AtomicU32 = AtomicU32::new(0);
@@ -41,9 +46,9 @@ static CORES: LazyLock<u32> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(2, |cores| cores.get() as u32));
 const CROWDED_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Tells the scans that the node is applying writes.
-pub fn note_write() {
-    WRITES.fetch_add(1, Relaxed);
+/// Tells the scans that the node is applying a write or reading latest values.
+pub fn note_urgent_work() {
+    URGENT_WORK.fetch_add(1, Relaxed);
 }
 
 /// Yields the core at intervals. Create one when the work starts.
@@ -59,9 +64,9 @@ pub struct Yielder {
     /// When the last yield ended, in nanoseconds since `started`.
     resumed_nanos: AtomicU64,
     may_pause: bool,
-    /// The last value of [`WRITES`] seen, and until when more are expected, in nanoseconds since `started`.
-    writes: AtomicU64,
-    writes_until_nanos: AtomicU64,
+    /// The last value of [`URGENT_WORK`] seen, and until when more is expected, in nanoseconds since `started`.
+    urgent_work: AtomicU64,
+    urgent_until_nanos: AtomicU64,
 }
 
 impl Default for Yielder {
@@ -74,8 +79,8 @@ impl Default for Yielder {
             skips_left: AtomicU64::new(0),
             resumed_nanos: AtomicU64::new(0),
             may_pause: false,
-            writes: AtomicU64::new(WRITES.load(Relaxed)),
-            writes_until_nanos: AtomicU64::new(0),
+            urgent_work: AtomicU64::new(URGENT_WORK.load(Relaxed)),
+            urgent_until_nanos: AtomicU64::new(0),
         }
     }
 }
@@ -116,12 +121,17 @@ impl Yielder {
         std::thread::yield_now();
         let after = self.started.elapsed();
         let ran = Duration::from_nanos(nanos.saturating_sub(self.resumed_nanos.load(Relaxed)));
-        let due = if let Some(pause) = crowded_pause(ran, waiting, *CORES).filter(|_| self.may_pause) {
+        let due = if self.must_pause(before, after, URGENT_WORK.load(Relaxed)) {
+            let pause = urgent_pause(ran, waiting, *CORES);
+            std::thread::sleep(pause);
+            // The part of the pause beyond the usual one earns no longer run.
+            let extra = pause.saturating_sub(PAUSE);
+            next_yield(before + extra, self.started.elapsed(), RUN_PER_PAUSE_DIVISOR)
+        } else if self.may_pause
+            && let Some(pause) = crowded_pause(ran, waiting, *CORES)
+        {
             std::thread::sleep(pause);
             self.started.elapsed() + GRACE
-        } else if self.must_pause(before, after, WRITES.load(Relaxed)) {
-            std::thread::sleep(PAUSE);
-            next_yield(before, self.started.elapsed(), RUN_PER_PAUSE_DIVISOR)
         } else {
             next_yield(before, after, RUN_PER_WAIT_DIVISOR)
         };
@@ -131,15 +141,21 @@ impl Yielder {
         self.due_nanos.store(due.as_nanos() as u64, Relaxed);
     }
 
-    /// Whether to pause after a yield from `before` to `after`, given the count of `writes`.
-    fn must_pause(&self, before: Duration, after: Duration, writes: u64) -> bool {
-        if self.writes.swap(writes, Relaxed) != writes {
-            self.writes_until_nanos
-                .store((after + WRITES_EXPECTED).as_nanos() as u64, Relaxed);
+    /// Whether to pause after a yield from `before` to `after`, given the count of `urgent_work`.
+    fn must_pause(&self, before: Duration, after: Duration, urgent_work: u64) -> bool {
+        if self.urgent_work.swap(urgent_work, Relaxed) != urgent_work {
+            self.urgent_until_nanos
+                .store((after + URGENT_WORK_EXPECTED).as_nanos() as u64, Relaxed);
         }
-        let expects_writes = (after.as_nanos() as u64) < self.writes_until_nanos.load(Relaxed);
-        self.may_pause && expects_writes && after.saturating_sub(before) > CONTENDED
+        let expects_more = (after.as_nanos() as u64) < self.urgent_until_nanos.load(Relaxed);
+        self.may_pause && expects_more && after.saturating_sub(before) > CONTENDED
     }
+}
+
+/// The pause for urgent work after a scan has run for `ran`, while `waiting` others yield or pause.
+fn urgent_pause(ran: Duration, waiting: u32, cores: u32) -> Duration {
+    let alone = (ran * PAUSE_PER_RUN).clamp(PAUSE, PAUSE_FOR_RUN_MAX);
+    (alone * (1 + waiting / cores)).min(CROWDED_PAUSE_MAX)
 }
 
 /// The pause after a scan has run for `ran`, if too many others are waiting.
@@ -166,12 +182,21 @@ mod tests {
     #[test]
     fn a_scan_pauses_only_for_writes_on_a_contended_core() {
         let (ms, scan) = (Duration::from_millis, Yielder::for_scan());
-        let writes = scan.writes.load(Relaxed);
+        let writes = scan.urgent_work.load(Relaxed);
         assert!(!scan.must_pause(ms(10), ms(11), writes), "no writes");
         assert!(!scan.must_pause(ms(12), ms(12), writes + 1), "a free core");
         assert!(scan.must_pause(ms(13), ms(14), writes + 1));
         assert!(!scan.must_pause(ms(99), ms(100), writes + 1), "the writes have ended");
         assert!(!Yielder::default().must_pause(ms(13), ms(14), writes + 1));
+    }
+
+    #[test]
+    fn longer_runs_and_more_scans_pause_longer_for_urgent_work() {
+        let ms = Duration::from_millis;
+        assert_eq!(urgent_pause(RUN, 0, 2), PAUSE);
+        assert_eq!(urgent_pause(RUN, 3, 2), 2 * PAUSE);
+        assert_eq!(urgent_pause(ms(2), 0, 2), ms(16));
+        assert_eq!(urgent_pause(ms(60_000), 0, 2), PAUSE_FOR_RUN_MAX);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tidemark_base::{CellRef, Error, ReadSpec};
 use tidemark_engine::row_cache::{read_latest, read_latest_cached};
 use tidemark_engine::{Access, CancelCheck, CellVisitor, Engine, EngineError};
+use tidemark_runtime::Yielder;
 
 /// How a read ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,12 +79,28 @@ pub async fn spawn_scan<T: Send + 'static>(
     held: impl Send + 'static,
     work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
 ) -> tidemark_base::Result<T> {
+    spawn(Yielder::for_scan, held, work).await
+}
+
+/// Like [`spawn_scan`], for a read of the latest values. It never pauses, because scans pause for it.
+pub async fn spawn_latest_read<T: Send + 'static>(
+    held: impl Send + 'static,
+    work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
+) -> tidemark_base::Result<T> {
+    spawn(Yielder::default, held, work).await
+}
+
+async fn spawn<T: Send + 'static>(
+    new_yielder: fn() -> Yielder,
+    held: impl Send + 'static,
+    work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
+) -> tidemark_base::Result<T> {
     // Dropping this future drops `caller`, which cancels the scan.
     let caller = Arc::new(());
     let awaited = Arc::downgrade(&caller);
     let run = move || {
         let _held = held;
-        let yielder = tidemark_runtime::Yielder::for_scan();
+        let yielder = new_yielder();
         work(&|| {
             yielder.yield_if_due();
             awaited.strong_count() > 0

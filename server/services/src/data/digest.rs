@@ -76,7 +76,8 @@ async fn digest_part(query: &Query, request: &v1::DigestRequest, part: Part) -> 
         let permit = query.admit(&replica).await?;
         let mut sum = RangeDigest::default();
         for range in ranges {
-            sum.add(replica.digest(range.clone(), query.now_micros, permit.clone()).await?);
+            let start = |slot| replica.digest(range.clone(), query.now_micros, (permit.clone(), slot));
+            sum.add(query.decode(start).await?);
         }
         Ok(sum)
     };

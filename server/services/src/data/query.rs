@@ -17,6 +17,7 @@ use crate::data::history::prepare_read;
 use crate::data::read::replica_choice;
 use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::{Call, STALL_TIMEOUT, start_stream};
+use crate::rpc::decoding::Slot;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, Hop, ReplicaChoice, at_leader, tablet_split};
 use bytes::Bytes;
@@ -201,7 +202,18 @@ impl Query {
         spec.filter.as_of = self.filter.as_of;
         // INV-105: a request can run for a day.
         let now_micros = self.now_micros.max(replica.now_micros());
-        replica.aggregate(spec, now_micros, new, permit).await
+        if let Some(out) = replica.aggregate_in_memory(&mut spec, now_micros, new())? {
+            return Ok(out);
+        }
+        let start = |slot| replica.aggregate(spec.clone(), now_micros, new(), (permit.clone(), slot));
+        self.decode(start).await
+    }
+
+    /// Runs a read of a local replica within the node's memory for decoding (INV-131). It may be started twice.
+    pub(super) async fn decode<T, F: Future<Output = Result<T>>>(&self, start: impl Fn(Slot) -> F) -> Result<T> {
+        let decoding = &self.context.admission.decoding;
+        // Boxed to keep the future of an inline read small.
+        Box::pin(decoding.run(&self.table.schema, &self.call.principal, start)).await
     }
 
     /// Starts `work` and returns its messages, with one from `keepalive` twice a second.

@@ -14,19 +14,22 @@ use crate::context::{ServiceContext, TableView};
 use crate::convert::{RowsBuilder, at_most, read_filter, row_key};
 use crate::data::history::prepare_read;
 use crate::data::partition::RowMap;
+use crate::rpc::admission::Permit;
 use crate::rpc::call::Call;
+use crate::rpc::decoding::needs_slot;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use std::sync::Arc;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{
     CellRef, Error, FamilyId, FamilySettings, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TabletId,
     limits,
 };
 use tidemark_proto::v1;
-use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_scan};
+use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_latest_read, spawn_scan};
 
 /// Number of tablets that one request reads concurrently.
 const TABLET_CONCURRENCY: usize = 16;
@@ -262,6 +265,9 @@ impl<'a> Part<'a> {
             packed: self.request.packed,
             bytes_max: self.bytes_max,
         };
+        if read.is_latest() {
+            tidemark_runtime::yielding::note_urgent_work();
+        }
         if let Some(result) = read.try_row_cache() {
             return Ok(result);
         }
@@ -270,7 +276,30 @@ impl<'a> Part<'a> {
         {
             return Ok(result);
         }
-        spawn_scan(permit, move |should_continue| read.collect(should_continue)).await
+        // Boxed to keep the future of an inline read small.
+        Box::pin(self.read_blocking(read, permit)).await
+    }
+
+    /// Reads on a blocking thread, within the node's memory for decoding (INV-131).
+    async fn read_blocking(&self, read: LocalRead, permit: Permit) -> Result<PartResult> {
+        let decoding = &self.context.admission.decoding;
+        let (schema, principal) = (&self.table.schema, &self.call.principal);
+        if read.is_latest() {
+            let slot = decoding.latest(schema, principal).await?;
+            return spawn_latest_read((permit, slot), move |should_continue| read.collect(should_continue)).await;
+        }
+        // Only a read that may restart has to keep its permit outside the thread.
+        if !needs_slot(schema) {
+            return spawn_scan(permit, move |should_continue| read.collect(should_continue)).await;
+        }
+        let (read, permit) = (Arc::new(read), Arc::new(permit));
+        let start = |slot| {
+            let read = read.clone();
+            spawn_scan((permit.clone(), slot), move |should_continue| {
+                read.collect(should_continue)
+            })
+        };
+        decoding.run(schema, principal, start).await
     }
 }
 
@@ -284,9 +313,12 @@ struct LocalRead {
 }
 
 impl LocalRead {
+    fn is_latest(&self) -> bool {
+        self.spec.filter.latest.is_some_and(|n| n <= INLINE_VERSIONS_MAX)
+    }
+
     fn may_run_inline(&self) -> bool {
-        let versions = self.spec.filter.latest;
-        self.spec.ranges.len() <= INLINE_ROWS_MAX && versions.is_some_and(|n| n <= INLINE_VERSIONS_MAX)
+        self.spec.ranges.len() <= INLINE_ROWS_MAX && self.is_latest()
     }
 
     /// Serves the whole read from the row cache. Returns `None` on a miss or if the result is too large.

@@ -243,6 +243,8 @@ impl Scan {
         permit: Arc<Permit>,
         out: &mut ClientSink,
     ) -> Result<()> {
+        let (decoding, principal) = (&self.query.context.admission.decoding, &self.query.call.principal);
+        let slot = decoding.scan(&self.query.table.schema, principal).await?;
         let (sender, receiver) = blocking_channel(2);
         let row_continues = read.spec.resume_after.is_some();
         let names = FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.query.table.schema));
@@ -253,8 +255,8 @@ impl Scan {
             tablet,
         };
         let reading = tokio::spawn(blocking(move || {
-            // The thread holds the permit until it finishes, even if the client has disconnected.
-            let _permit = permit;
+            // The thread holds the permit and the slot until it finishes, even if the client has disconnected.
+            let _held = (permit, slot);
             reader.run(&sender)
         }));
         relay(receiver, row_continues, out).await?;

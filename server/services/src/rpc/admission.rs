@@ -4,6 +4,7 @@
 
 pub use crate::rpc::slots::Permit;
 
+use crate::rpc::decoding::Decoding;
 use crate::rpc::registry::Registry;
 use crate::rpc::slots::Slots;
 use crate::rpc::throttle::Throttle;
@@ -52,6 +53,8 @@ pub struct Limits {
     pub result_bytes: usize,
     /// The groups of aggregates, and the pages of Flight scans.
     pub group_bytes: usize,
+    /// The blocks of series that running reads hold.
+    pub decoding_bytes: usize,
     /// Concurrent scans.
     pub scans: usize,
     /// Those of them that send cells of over 1 MiB.
@@ -68,6 +71,7 @@ impl Default for Limits {
             write_bytes: 64 << 20,
             result_bytes: 256 << 20,
             group_bytes: 512 << 20,
+            decoding_bytes: 2 << 30,
             scans: 256,
             large_scans: 16,
             reads: 128,
@@ -87,6 +91,7 @@ pub struct Admission {
     large_scans: Slots,
     reads: Slots,
     guard: Arc<dyn DiskGuard>,
+    pub(crate) decoding: Decoding,
     /// See [`super::off_thread`].
     pub(crate) turns: Arc<Semaphore>,
     pub(crate) running: Arc<Registry>,
@@ -127,6 +132,7 @@ impl Admission {
             large_scans: Slots::new(limits.large_scans),
             reads: Slots::new(limits.reads),
             guard,
+            decoding: Decoding::new(limits.decoding_bytes),
             turns: Arc::new(Semaphore::new(limits.threads)),
             running: Arc::default(),
         }

@@ -6,6 +6,7 @@ pub mod admission;
 pub mod call;
 pub mod channel;
 pub(crate) mod damage;
+pub(crate) mod decoding;
 pub mod errors;
 pub(crate) mod expectation;
 pub mod forward;

@@ -69,6 +69,13 @@ impl Slots {
         granted.ok().and_then(Result::ok).ok_or(held)
     }
 
+    /// True if a caller waits for a slot.
+    pub(crate) fn has_waiters(&self) -> bool {
+        let state = self.0.lock();
+        let mut waiters = state.shares.values().flat_map(|share| &share.waiters);
+        waiters.any(|waiter| !waiter.is_closed())
+    }
+
     fn permit(&self, principal: &Bytes) -> Permit {
         Permit {
             slots: self.clone(),

@@ -88,30 +88,37 @@ impl Tablet {
         digest.await
     }
 
-    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to an accumulator from `new`, and
-    /// returns that. `spec` must be normalised. A small aggregation of data in memory runs on the calling thread.
-    /// Otherwise cancellation and `guard` work as in [`Tablet::digest`].
+    /// Like [`Tablet::aggregate`], on the calling thread. Returns `None` unless the data is small and in memory.
+    pub fn aggregate_in_memory<A: Accumulator>(
+        &self,
+        spec: &mut ReadSpec,
+        now_micros: i64,
+        mut out: A,
+    ) -> Result<Option<A>> {
+        if !self.clip(spec) {
+            return Ok(Some(out));
+        }
+        let engine = self.engine();
+        match engine.and_then(|engine| engine.aggregate_in_memory(spec, now_micros, &mut out)) {
+            Ok(()) => Ok(Some(out)),
+            Err(EngineError::NotInMemory(_)) => Ok(None),
+            Err(error) => Err(error::engine(self.descriptor(), error)),
+        }
+    }
+
+    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to `out`, and returns that. `spec` must
+    /// be normalised. Cancellation and `guard` work as in [`Tablet::digest`].
     pub async fn aggregate<A: Accumulator + Send + 'static>(
         &self,
         mut spec: ReadSpec,
         now_micros: i64,
-        new: impl Fn() -> A,
+        mut out: A,
         guard: impl Send + 'static,
     ) -> Result<A> {
+        if !self.clip(&mut spec) {
+            return Ok(out);
+        }
         let shared = self.inner.shared.clone();
-        let ranges = spec
-            .ranges
-            .iter()
-            .map(|range| range.intersect(&shared.descriptor.range));
-        spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
-        if spec.ranges.is_empty() || spec.filter.timestamps.from > spec.filter.timestamps.to {
-            return Ok(new());
-        }
-        let mut out = new();
-        match (shared.engine()).and_then(|engine| engine.aggregate_in_memory(&spec, now_micros, &mut out)) {
-            Err(EngineError::NotInMemory(_)) => out = new(),
-            done => return done.map(|()| out).map_err(|e| error::engine(&shared.descriptor, e)),
-        }
         let as_of = spec.filter.as_of;
         let scan = read::spawn_scan(guard, move |should_continue| {
             let done = shared
@@ -121,6 +128,14 @@ impl Tablet {
         });
         let out = scan.await?;
         self.check_history(as_of).map(|()| out)
+    }
+
+    /// Limits `spec` to this tablet's rows. Returns false if it then selects nothing.
+    fn clip(&self, spec: &mut ReadSpec) -> bool {
+        let rows = &self.descriptor().range;
+        let ranges = spec.ranges.iter().map(|range| range.intersect(rows));
+        spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
+        !spec.ranges.is_empty() && spec.filter.timestamps.from <= spec.filter.timestamps.to
     }
 }
 

@@ -1,0 +1,145 @@
+//! [`Decoding`]: the memory in which reads of series decode their blocks, as slots of [`READ_BYTES_MAX`] (INV-131).
+//!
+//! ```text
+//! latest   2/8   point reads of the latest values, so that they wait for nothing else
+//! short    1/8   other point reads, and each tablet's part of an aggregate, count, digest or Flight page, at first
+//! long     2/8   those of them that have run for SHORT_TIME
+//! scans    3/8   scans, which keep their buffers while they wait for the client
+//! ```
+//!
+//! The cost of a read is not known beforehand, so each starts as a short one. If no long slot is free, it continues
+//! until another read wants its slot. It is then cancelled, and restarts in a long slot. It cannot be suspended
+//! instead, because it would keep its memory.
+//!
+//! A read that runs inline takes no slot: it reads at most 256 KiB per row, and there is one per core at most.
+
+use crate::rpc::slots::{Permit, Slots};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::schema::Layout;
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableSchema};
+
+/// The encoded and decoded series data that one read of the engine holds at most.
+const READ_BYTES_MAX: usize = 16 << 20;
+/// How long a read may keep a short slot that another one wants.
+const SHORT_TIME: Duration = Duration::from_millis(100);
+/// How often a read that has exceeded that time checks for such others.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The request's deadline ends a wait earlier. Waiters are bounded, because each holds a read or scan permit.
+const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// How long a scan waits. Its client resumes it after `BUSY`, and hears nothing while it waits.
+const SCAN_WAIT: Duration = Duration::from_secs(2);
+
+/// The slots of one node.
+pub(crate) struct Decoding {
+    latest: Slots,
+    short: Slots,
+    long: Slots,
+    scans: Slots,
+}
+
+/// The slot of a running read, if it needs one. The read's thread must hold it, since it may outlive the request.
+#[derive(Default)]
+pub(crate) struct Slot(Option<Arc<Mutex<Permit>>>);
+
+impl Decoding {
+    /// Divides `bytes` into slots.
+    pub(crate) fn new(bytes: usize) -> Decoding {
+        let eighths = |count: usize| Slots::new((bytes / READ_BYTES_MAX * count / 8).max(1));
+        Decoding {
+            latest: eighths(2),
+            short: eighths(1),
+            long: eighths(2),
+            scans: eighths(3),
+        }
+    }
+
+    /// Waits for a slot for a read of the latest values.
+    pub(crate) async fn latest(&self, schema: &TableSchema, principal: &Bytes) -> Result<Slot> {
+        Slot::take(&self.latest, schema, principal, WAIT_MAX).await
+    }
+
+    /// Acquires a slot for a scan, or fails with `BUSY` after a wait.
+    pub(crate) async fn scan(&self, schema: &TableSchema, principal: &Bytes) -> Result<Slot> {
+        Slot::take(&self.scans, schema, principal, SCAN_WAIT).await
+    }
+
+    /// Runs a read of unknown length. `start` may be called twice, and dropping its future must cancel the read.
+    pub(crate) async fn run<T, F>(
+        &self,
+        schema: &TableSchema,
+        principal: &Bytes,
+        start: impl Fn(Slot) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let slot = Slot::take(&self.short, schema, principal, WAIT_MAX).await?;
+        let Some(held) = slot.0.as_ref().map(Arc::downgrade) else {
+            return start(slot).await;
+        };
+        let mut promotion = std::pin::pin!(async {
+            tokio::time::sleep(SHORT_TIME).await;
+            take(&self.long, principal, WAIT_MAX).await
+        });
+        let mut reading = Box::pin(start(slot));
+        tokio::select! {
+            biased;
+            result = &mut reading => return result,
+            long = &mut promotion => {
+                let long = long?;
+                match held.upgrade() {
+                    Some(held) => *held.lock() = long,
+                    None => drop(long),
+                }
+                return reading.await;
+            }
+            () = self.short_slot_wanted() => drop(reading),
+        }
+        start(Slot::of(promotion.await?)).await
+    }
+
+    async fn short_slot_wanted(&self) {
+        tokio::time::sleep(SHORT_TIME).await;
+        loop {
+            // Sleeps first, so that a read for which a long slot is free takes that.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.short.has_waiters() {
+                return;
+            }
+        }
+    }
+}
+
+impl Slot {
+    fn of(permit: Permit) -> Slot {
+        Slot(Some(Arc::new(Mutex::new(permit))))
+    }
+
+    async fn take(slots: &Slots, schema: &TableSchema, principal: &Bytes, timeout: Duration) -> Result<Slot> {
+        if !needs_slot(schema) {
+            return Ok(Slot::default());
+        }
+        take(slots, principal, timeout).await.map(Slot::of)
+    }
+}
+
+/// True if reads of this table may decode blocks.
+pub(crate) fn needs_slot(schema: &TableSchema) -> bool {
+    schema.families.iter().any(|family| family.layout != Layout::Cells)
+}
+
+async fn take(slots: &Slots, principal: &Bytes, timeout: Duration) -> Result<Permit> {
+    slots.take(principal, timeout, true).await.map_err(|held| {
+        let message = format!("the caller runs {held} reads of series, which is its share of this node's memory");
+        Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
+            .action("retry after the delay, with fewer concurrent requests, or raise node.memory")
+            .retry_after(SHORT_TIME)
+    })
+}
+
+#[cfg(test)]
+#[path = "decoding_tests.rs"]
+mod tests;
