@@ -40,6 +40,9 @@ pub enum CoverageMark {
     /// A partition of sealed blocks was dropped.
     #[strum(serialize = "partition dropped")]
     PartitionDropped,
+    /// An aggregate used the summary of a run of rows.
+    #[strum(serialize = "summary read")]
+    SummaryRead,
 }
 
 impl CoverageMark {

@@ -126,6 +126,8 @@ pub enum Mutant {
     JournalNotReplayed,
     /// A block that is added to a partition does not raise the HLC of its record (INV-108).
     PartitionRecordKept,
+    /// The summary of a run of rows is kept when one of its cells is overwritten (INV-125).
+    StaleSummaryKept,
     /// A partition is dropped when its first cell has expired, not its last (INV-70).
     PartitionDroppedEarly,
     /// Partitions expire by a TTL that a crash could still undo (INV-70).

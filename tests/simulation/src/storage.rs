@@ -17,7 +17,7 @@ use tidemark_runtime::SharedClock;
 use tidemark_tablet::{EngineFactory, MemoryFactory, Note, RocksFactory};
 
 /// About one record, so that a spill or a seal has many steps between which a node can crash.
-const SLICE_BYTES: usize = 64;
+const BATCH_BYTES: usize = 64;
 
 /// A node's storage. Clones share it.
 #[derive(Clone)]
@@ -71,7 +71,8 @@ impl Storage for SimulatedStorage {
         // No memtable fills up, so RocksDB's threads work only while the simulation waits for them.
         let shared = RocksShared::new(RocksSettings {
             compacts_automatically: false,
-            slice_bytes: SLICE_BYTES,
+            batch_bytes: BATCH_BYTES,
+            run_rows: 2,
             ..RocksSettings::default()
         })?;
         let factory = Arc::new(RocksFactory::new(data.join("tablets"), shared, clock.clone())?);

@@ -200,6 +200,21 @@ impl Aggregates {
         self
     }
 
+    /// How it groups and decodes.
+    pub fn spec(&self) -> &AggregateSpec {
+        &self.spec
+    }
+
+    /// Adds the statistics of a column's cells in any rows, which all lie in the bucket of `timestamp`. Only for an
+    /// accumulator that does not group by row.
+    pub fn add_stats(&mut self, family: FamilyId, qualifier: &[u8], timestamp: i64, stats: &Stats) {
+        self.select(&[], family, qualifier);
+        self.enter_bucket(timestamp);
+        if let Some(slot) = self.slot() {
+            self.table.merge(slot, stats);
+        }
+    }
+
     /// The window, as far as it has shrunk.
     pub fn window(&self) -> &Window {
         &self.window
@@ -470,5 +485,9 @@ impl Accumulator for Aggregates {
             self.table.stats(slot).add_summary(summary);
         }
         true
+    }
+
+    fn across_rows(&mut self) -> Option<&mut Aggregates> {
+        if self.spec.by_row { None } else { Some(self) }
     }
 }

@@ -55,6 +55,11 @@ pub trait Accumulator {
     /// Adds values by their summary. Adds nothing and returns false if the values themselves are needed.
     fn add_summary(&mut self, summary: &Summary) -> bool;
 
+    /// The accumulator itself if it does not tell rows apart, so that it can take the statistics of many at once.
+    fn across_rows(&mut self) -> Option<&mut Aggregates> {
+        None
+    }
+
     /// Adds one cell.
     fn add(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64, value: &[u8]) {
         self.select(row, family, qualifier);

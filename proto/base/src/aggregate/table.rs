@@ -95,6 +95,13 @@ impl GroupTable {
         self.bytes += stats.string_bytes();
     }
 
+    pub(super) fn merge(&mut self, slot: usize, added: &Stats) {
+        let stats = &mut self.stats[slot];
+        self.bytes -= stats.string_bytes();
+        stats.merge(added);
+        self.bytes += stats.string_bytes();
+    }
+
     /// The groups in order. `families` are the names in order.
     pub(super) fn into_sorted(mut self, families: Vec<Arc<str>>) -> impl ExactSizeIterator<Item = (GroupKey, Stats)> {
         let (rows, qualifiers) = (self.rows.ranks(), self.qualifiers.ranks());

@@ -239,6 +239,12 @@ impl ColumnType {
         self.initial == self.current
     }
 
+    /// Columns with equal codes [read](Self::read) every stored value alike. Codes are persisted.
+    pub fn code(self) -> [u8; 3] {
+        let takes_whole_floats = self.is_added && self.current == ValueType::Int64;
+        [self.initial as u8, self.current as u8, u8::from(takes_whole_floats)]
+    }
+
     /// The type with which a value was written, and its plain form.
     #[inline]
     pub fn split(self, stored: &[u8]) -> (ValueType, &[u8]) {

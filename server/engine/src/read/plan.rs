@@ -92,6 +92,11 @@ impl Plan {
         }
     }
 
+    /// True if a cell's row and value do not decide whether it matches.
+    pub(crate) fn ignores_rows_and_values(&self) -> bool {
+        self.row_regex.is_none() && self.row_sample_per_million.is_none() && self.values.is_any()
+    }
+
     /// True if no cell can match.
     pub(crate) fn matches_nothing(&self) -> bool {
         self.families.is_empty() || self.latest == Some(0) || self.cells_per_row == Some(0)

@@ -1,11 +1,12 @@
 //! Opens walks on RocksDB, and computes aggregates directly from the columns of the time blocks that they visit.
 //!
+//! An aggregate that does not tell rows apart first takes what it can from the summaries of runs of rows.
 //! The conformance suite checks that the results are those of a scan (INV-71).
 
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
 use super::read::{needed_times, windows};
-use super::series::RocksRowFamilies;
+use super::series::{RocksRowFamilies, RunCursor};
 use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, CellCursor, EngineError};
 use crate::key;
@@ -17,7 +18,7 @@ use crate::series::row_family::TimeWindow;
 use std::borrow::Cow;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::read::ReadSpec;
-use tidemark_base::{CommitTs, Hlc, RowRange, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, Hlc, RowRange, TimestampRange};
 
 /// The most rows that an in-memory aggregation may name.
 const MEMORY_ROWS_MAX: usize = 16;
@@ -26,6 +27,9 @@ const MEMORY_BYTES_MAX: usize = 1 << 20;
 /// It gives up once it has decoded this many cells, or at a row with this many tombstones.
 const MEMORY_CELLS_MAX: usize = 32 << 10;
 const MEMORY_RECORDS_MAX: usize = 64;
+
+/// A read of more ranges than this selects few rows in each, so it does not look for summaries.
+const SUMMARIZED_RANGES_MAX: usize = 16;
 
 /// True if the read decides about each cell independently of the others.
 fn supports_pushdown(spec: &ReadSpec) -> bool {
@@ -54,6 +58,8 @@ fn not_in_memory() -> EngineError {
     EngineError::NotInMemory("the aggregation is not a small read of series data".to_owned())
 }
 
+type RocksSource<'a> = Source<'a, CellIterator<'a>, RocksRowFamilies<'a>>;
+
 /// What a walk reads.
 pub(super) struct WalkScope<'r> {
     /// Sorted. Empty for all rows.
@@ -72,7 +78,17 @@ impl RocksEngine {
         &'a self,
         scope: &WalkScope<'_>,
         should_continue: CancelCheck<'a>,
-    ) -> Source<'a, CellIterator<'a>, RocksRowFamilies<'a>> {
+    ) -> RocksSource<'a> {
+        self.walk_source_with(scope, should_continue, || ()).0
+    }
+
+    /// Also calls `open`, for a further cursor of the same snapshot.
+    fn walk_source_with<'a, T>(
+        &'a self,
+        scope: &WalkScope<'_>,
+        should_continue: CancelCheck<'a>,
+        open: impl FnOnce() -> T,
+    ) -> (RocksSource<'a>, T) {
         let lower = scope.rows.first().map(|range| key::row_prefix(&range.start));
         let upper = scope.rows.last().and_then(|range| range.end.as_deref());
         let upper = upper.map(key::row_prefix);
@@ -85,7 +101,7 @@ impl RocksEngine {
         let snapshot_guard = self.ranges.read();
         let needed = needed_times(&windows(schema.as_deref(), &snapshot_guard, scope.timestamps));
         let cells = || self.cell_iterator(&view);
-        Source {
+        let source = Source {
             cells: (cells(), scope.reads_cells.then(cells)),
             row_families: self.row_families(&view, needed),
             ranges: snapshot_guard.clone(),
@@ -98,7 +114,8 @@ impl RocksEngine {
                 ReadMode::Normal | ReadMode::Bulk => usize::MAX,
             },
             should_continue,
-        }
+        };
+        (source, open())
     }
 
     /// Implements `Engine::aggregate` and `Engine::aggregate_in_memory`.
@@ -132,9 +149,15 @@ impl RocksEngine {
         let mut aggregation = Aggregation {
             out,
             in_memory,
+            timestamps: TimestampRange::ALL,
             visited_bytes: 0,
             blocks: BlockAggregator::default(),
         };
+        let has_many_rows = spec.ranges.len() <= SUMMARIZED_RANGES_MAX && !names_few_rows(spec);
+        if has_many_rows && plan.ignores_rows_and_values() && aggregation.out.across_rows().is_some() {
+            let (source, runs) = self.walk_source_with(&scope, should_continue, || self.run_cursor());
+            return aggregation.run_by_family(spec, source, runs);
+        }
         let source = self.walk_source(&scope, should_continue);
         let mut walk = Walk::new(source, (Cow::Borrowed(spec), plan), None)?;
         walk.run(&mut aggregation).map(drop)
@@ -145,14 +168,69 @@ impl RocksEngine {
 struct Aggregation<'a> {
     out: &'a mut dyn Accumulator,
     in_memory: bool,
+    /// What the current walk reads.
+    timestamps: TimestampRange,
     visited_bytes: usize,
     blocks: BlockAggregator,
+}
+
+impl Aggregation<'_> {
+    /// Reads each series family from its summaries and walks what they leave. Then walks the other families.
+    fn run_by_family<'a>(
+        &mut self,
+        spec: &ReadSpec,
+        mut source: RocksSource<'a>,
+        mut runs: RunCursor<'a>,
+    ) -> Result<(), EngineError> {
+        let schema = source.schema.clone();
+        let with_families = |families: Vec<FamilyId>| {
+            let mut spec = spec.clone();
+            spec.filter.families = Some(families);
+            Plan::new(&spec.filter, schema.as_deref()).map(|plan| (Cow::Owned(spec), plan))
+        };
+        let all_rows = [RowRange::all()];
+        let ranges = if spec.ranges.is_empty() {
+            &all_rows[..]
+        } else {
+            &spec.ranges
+        };
+        let cell_records = source.cells.1.take();
+        let mut others = Vec::new();
+        for family in Plan::new(&spec.filter, schema.as_deref())?.families {
+            // A version limit makes a cell depend on the newer ones of its row.
+            let (Some(length), false) = (family.layout.block_micros(), source.ranges.is_limited(family.id)) else {
+                others.push(family.id);
+                continue;
+            };
+            let window = TimeWindow::live(&family, length, spec.filter.timestamps, source.now_micros);
+            let (spec, plan) = with_families(vec![family.id])?;
+            let mut rest = Vec::new();
+            if let Some(out) = self.out.across_rows() {
+                for rows in ranges {
+                    rest.extend(runs.aggregate(&mut source, (&plan, rows, window), out)?);
+                }
+            }
+            let mut walk = Walk::new(source, (spec, plan), None)?;
+            for (rows, timestamps) in rest {
+                self.timestamps = timestamps;
+                walk.visit(&rows, self)?;
+            }
+            source = walk.source;
+        }
+        if others.is_empty() {
+            return Ok(());
+        }
+        source.cells.1 = cell_records;
+        self.timestamps = TimestampRange::ALL;
+        Walk::new(source, with_families(others)?, None)?.run(self).map(drop)
+    }
 }
 
 impl Visitor for Aggregation<'_> {
     fn row(&mut self, row: &[u8]) -> Result<Option<Needs>, EngineError> {
         let least_hlc = Hlc::MIN;
-        Ok(self.out.needs(row).map(|timestamps| Needs { timestamps, least_hlc }))
+        let timestamps = self.out.needs(row).map(|needed| needed.intersect(self.timestamps));
+        Ok(timestamps.map(|timestamps| Needs { timestamps, least_hlc }))
     }
 
     fn time_block(&mut self, block: &TimeBlock<'_>) -> Result<Next, BlockError> {

@@ -2,18 +2,20 @@
 //!
 //! ```text
 //! state keyspace (column family `default`)
-//!   0x00 | "format"            -> u32 little endian, 7
+//!   0x00 | "format"            -> u32 little endian, 8
 //!   0x00 | "generations"       -> the oldest and the open cycle of the series head, each u64 big endian
 //!   0x00 | "collected"         -> what the GCs of a large tablet have done; see `gc::plan`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
+//!   0x00 | "lent"              -> names the heads in memory at the last checkpoint; see `series::lending`
 //!   0x00 | "rows"              -> the row range, as in `range_entry`; present after a split
 //!   0x00 | "settled"           -> empty; present from a settle until the next full compaction
-//!   0x00 | "times" | parity    -> the timestamps in the even or odd cycle of the head; see `series::time_spans`
+//!   0x00 | "sparse"            -> empty; present while the blocks are in `series.sparse`
 //!   0x00 | "trimmed"           -> u64 big endian: the feed records below it have been trimmed
 //!   0x01 | key                 -> a state record
 //!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
 //!   0x03 | limit entry         -> empty; the same
 //!   0x04 | family | partition  -> a partition record; see `series::blocks`
+//!   0x05 | slice               -> the timestamps in a slice of the head; see `series::slices`
 //! feed:  sequence number u64 big endian -> offset | the record; see `feed`
 //! ```
 
@@ -45,12 +47,15 @@ pub(super) const RANGE_PREFIX: u8 = 2;
 pub(super) const LIMIT_PREFIX: u8 = 3;
 /// Key prefix of partition records.
 pub(super) const PARTITION_PREFIX: u8 = 4;
+/// Key prefix of the timestamps of slices.
+pub(super) const SLICE_PREFIX: u8 = 5;
 pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const ROWS_KEY: &[u8] = b"\0rows";
 pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
 pub(super) const FEED_FLOOR_KEY: &[u8] = b"\0trimmed";
 pub(super) const CYCLES_KEY: &[u8] = b"\0generations";
-pub(super) const HEAD_TIMES_KEYS: [&[u8]; 2] = [b"\0times0", b"\0times1"];
+pub(super) const SPARSE_KEY: &[u8] = b"\0sparse";
+pub(super) const LENT_KEY: &[u8] = b"\0lent";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const GC_LEDGER_KEY: &[u8] = b"\0collected";
 

@@ -190,8 +190,7 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        // The copy would have to rebuild the head in memory, and that of a split would then spill it.
-        self.spill(true)?;
+        self.lend_heads()?;
         self.flush_memtables()?;
         let checkpoint = Checkpoint::new(&self.db).map_err(|e| self.error(&e))?;
         checkpoint.create_checkpoint(dir).map_err(|e| self.error(&e))?;

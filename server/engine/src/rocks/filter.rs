@@ -48,8 +48,6 @@ pub(super) struct FilterState {
     pub(super) cells_dropped: AtomicU64,
     /// Number of filters created, one per compaction.
     pub(super) compactions: AtomicU64,
-    /// The merge operator has met an oversized head record in the cycle before this one.
-    pub(super) oversized_below: AtomicU64,
 }
 
 impl FilterState {
@@ -63,7 +61,6 @@ impl FilterState {
             clock,
             cells_dropped: AtomicU64::new(0),
             compactions: AtomicU64::new(0),
-            oversized_below: AtomicU64::new(0),
         }
     }
 

@@ -4,7 +4,8 @@
 //! files of the parent    [a..f] [g..k] [l..r] [s..z]
 //! narrowed to [a, n)     [a..f] [g..k] [l..r]          s..z is unlinked; a range deletion hides n..r until compaction
 //! ```
-//! Nothing is rewritten, so both children keep sharing the file that straddles their boundary.
+//! Nothing is rewritten, so both children keep sharing the file that straddles their boundary. They also share the heads
+//! in memory, whose cursors hide the other rows.
 
 use super::batch::range_keys;
 use super::db::{ROWS_KEY, RocksEngine};
@@ -46,6 +47,7 @@ impl RocksEngine {
     pub(super) fn load_extent(&self) -> Result<(), EngineError> {
         if let Some(value) = self.db.get_cf(self.state_cf(), ROWS_KEY).map_err(|e| self.error(&e))? {
             let (rows, ..) = read_rows(&value).map_err(|e| self.corruption(format!("row range: {e}")))?;
+            self.series.set_rows(&rows);
             self.extent.lock().rows = rows;
         }
         Ok(())
@@ -54,8 +56,8 @@ impl RocksEngine {
     /// Implements [`crate::Engine::narrow`].
     pub(super) fn narrow_to(&self, rows: &RowRange) -> Result<(), EngineError> {
         self.check()?;
-        self.spill(true)?;
-        // A seal must not copy foreign rows to where they have already been deleted.
+        // A seal or a spill must not copy foreign rows to where they have already been deleted.
+        let _spilling = self.series.spilling.lock();
         let _editing = self.series.editing.lock();
         let mut batch = rocksdb::WriteBatch::default();
         for (cf, prefix) in self.row_ordered_ranges(&self.partitions(usize::MAX)?) {
@@ -67,6 +69,7 @@ impl RocksEngine {
                 batch.delete_range_cf(cf, from, to);
             }
         }
+        self.narrow_runs(rows, &mut batch)?;
         batch.put_cf(self.state_cf(), ROWS_KEY, encode_rows(rows, FamilyId(0)));
         let mut row_cache = RowCacheBatch::begin(&self.row_cache);
         row_cache.delete_range();
@@ -80,6 +83,7 @@ impl RocksEngine {
         self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.range_count.store(clipped.tombstones.len(), Ordering::Relaxed);
         *ranges = Arc::new(clipped);
+        self.series.set_rows(rows);
         *self.extent.lock() = Extent {
             rows: rows.clone(),
             measured: None,

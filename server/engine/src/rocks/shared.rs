@@ -7,7 +7,7 @@
 //! entries         row tombstones, families with LZ4         scans; compaction filter
 //! entries.zstd    families with zstd                        the same
 //! entries.none    families without compression              the same
-//! series.*        the journal, head, blocks and directory   see `series`
+//! series.*        the journal, head, blocks and summaries   see `series`
 //! feed            feed records by sequence number           appends, and trims at the front
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
@@ -16,6 +16,7 @@
 
 use super::error;
 use super::filter::{FilterFactory, FilterState};
+use super::series::LentHeads;
 use super::series::options::column_families;
 use crate::api::EngineError;
 use crate::row_cache::RowCacheBudget;
@@ -80,7 +81,9 @@ pub struct RocksSettings {
     /// The tombstones that all reads hold for their current rows.
     pub tombstone_bytes: usize,
     /// A spill or a seal writes this much at a time. Commits wait for that write.
-    pub slice_bytes: usize,
+    pub batch_bytes: usize,
+    /// The rows that one summary covers. An overwrite or a delete makes aggregates read that many until it is rebuilt.
+    pub run_rows: usize,
     /// Whether RocksDB starts compactions by itself. A simulation starts them, so that its runs can be repeated.
     pub compacts_automatically: bool,
 }
@@ -97,7 +100,8 @@ impl Default for RocksSettings {
             block_bytes: 16 << 10,
             row_cache_bytes: 64 << 20,
             tombstone_bytes: 1 << 30,
-            slice_bytes: 256 << 10,
+            batch_bytes: 256 << 10,
+            run_rows: 2_048,
             compacts_automatically: true,
         }
     }
@@ -112,6 +116,7 @@ pub struct RocksShared {
     pub(super) tombstone_memory: ByteBudget,
     /// The memory of all heads.
     pub(super) head_bytes: Arc<AtomicU64>,
+    pub(super) lent_heads: LentHeads,
     /// The number of running settles.
     settling: (Mutex<i32>, Condvar),
     /// The directories of the open engines.
@@ -186,6 +191,7 @@ impl RocksShared {
             row_cache: RowCacheBudget::new(settings.row_cache_bytes),
             tombstone_memory: ByteBudget::new(settings.tombstone_bytes),
             head_bytes: Arc::default(),
+            lent_heads: LentHeads::default(),
             settling: Default::default(),
             claimed: Default::default(),
             settings,

@@ -196,6 +196,10 @@ impl<'a> Sweeper<'a> {
         if obsolete.is_empty() {
             return Ok(());
         }
+        // INV-125: a compaction may have dropped cells that were expired before the TTL was raised.
+        for tombstone in obsolete.tombstones.iter().filter(|tombstone| tombstone.is_expiry()) {
+            engine.discard_summaries(tombstone)?;
+        }
         engine.wait_for_write_stall()?;
         let mut current = engine.ranges.write();
         engine.write(|batch| range_keys(obsolete).for_each(|key| batch.delete_cf(engine.state_cf(), key)))?;

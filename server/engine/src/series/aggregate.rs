@@ -7,12 +7,12 @@
 //! otherwise                     merge the selected columns of all parts, and take the winner at each timestamp
 //! ```
 //! Only the second case decodes commit timestamps. Late data lies between the timestamps of the main part, so the test
-//! compares timestamps and not only their spans.
+//! compares timestamps and not only their spans. A large time block is aggregated one piece at a time.
 
-use super::block::for_each_segment;
 use super::decoded::Decoded;
-use super::joined::{for_each_value, is_points};
-use super::point::{Points, RawPoint};
+use super::limits::CELLS_MAX;
+use super::pieces::{Cutter, Unit, for_each_unit};
+use super::point::RawPoint;
 use super::regular::RegularPoints;
 use super::{Arena, ColumnRef, ColumnSet, DecodeScratch, InlineValue, Segment};
 use crate::api::error::EngineError;
@@ -149,28 +149,48 @@ impl BlockAggregator {
     /// Adds the union of a time block's stored values.
     pub(crate) fn add<'v>(
         &mut self,
-        parts: impl Iterator<Item = &'v [u8]> + Clone,
+        parts: impl Iterator<Item = &'v [u8]>,
         target: &mut Target<'_>,
     ) -> Result<(), BlockError> {
-        let (mut segments, mut points, mut runs) = (Vec::new(), Vec::new(), Vec::new());
-        for part in parts.clone() {
-            for_each_value(part, |value| {
-                if is_points(value) {
-                    let all = Points::parse(value)?.iter();
-                    points.reserve(all.len());
-                    points.extend(all.filter(|raw| target.timestamps.contains(raw.timestamp())));
-                    runs.push(value);
-                    return Ok(());
-                }
-                for_each_segment(value, |segment| {
-                    segments.push(segment);
-                    Ok(())
-                })
+        let mut units = Vec::new();
+        for part in parts {
+            for_each_unit(part, |unit| {
+                units.push(unit);
+                Ok(())
             })?;
+        }
+        if units.len() == 1 || units.iter().map(|unit| unit.cells_bound()).sum::<usize>() <= CELLS_MAX {
+            return self.add_units(&units, target);
+        }
+        let mut cutter = Cutter::default();
+        units.iter().try_for_each(|unit| cutter.add(*unit))?;
+        let pieces = cutter.finish(CELLS_MAX / 2);
+        let needed = target.timestamps;
+        for times in pieces.iter().map(|piece| piece.intersect(needed)) {
+            if times.from <= times.to {
+                let overlapping = (0..units.len()).filter(|at| pieces.overlaps(*at, times));
+                target.timestamps = times;
+                self.add_units(&Vec::from_iter(overlapping.map(|at| units[at])), target)?;
+            }
+        }
+        target.timestamps = needed;
+        Ok(())
+    }
+
+    fn add_units(&mut self, units: &[Unit<'_>], target: &mut Target<'_>) -> Result<(), BlockError> {
+        let (mut segments, mut points) = (Vec::new(), Vec::new());
+        for unit in units {
+            match unit {
+                Unit::Segment(bytes) => segments.push(Segment::parse(bytes)?),
+                Unit::Points(all) => {
+                    points.reserve(all.len());
+                    points.extend(all.iter().filter(|raw| target.timestamps.contains(raw.timestamp())));
+                }
+            }
         }
         points.sort_by_key(|raw| raw.timestamp());
         if !self.read_timestamps(&segments, &points, target)? {
-            return self.merged(parts, target);
+            return self.merged(units.iter(), target);
         }
         for (segment, timestamps) in segments.iter().zip(&self.timestamps) {
             if !target.within(timestamps).is_empty() {
@@ -183,7 +203,7 @@ impl BlockAggregator {
                 .columns
                 .add_points(&regular, &self.timestamps[segments.len()], target),
             None if points.is_empty() => Ok(()),
-            None => self.merged(runs.into_iter(), target),
+            None => self.merged(units.iter().filter(|unit| matches!(unit, Unit::Points(_))), target),
         }
     }
 
@@ -216,16 +236,17 @@ impl BlockAggregator {
         Ok(increases(&self.union))
     }
 
-    /// Merges stored values and adds the winning entry at each coordinate.
-    fn merged<'v>(
+    /// Merges units and adds the winning entry at each coordinate.
+    fn merged<'u>(
         &mut self,
-        values: impl Iterator<Item = &'v [u8]>,
+        units: impl Iterator<Item = &'u Unit<'u>>,
         target: &mut Target<'_>,
     ) -> Result<(), BlockError> {
         let set = &mut self.column_set;
         set.clear();
-        for value in values {
-            set.add_selected(value, &|qualifier| target.selects(qualifier), &mut self.columns.scratch)?;
+        let is_selected = |qualifier: &[u8]| target.selects(qualifier);
+        for unit in units {
+            set.add_unit((*unit, target.timestamps), &is_selected, &mut self.columns.scratch)?;
         }
         set.normalize();
         self.columns.decoded_cells += set.len();

@@ -40,6 +40,26 @@ fn open(block: &[u8]) -> Result<Reader<'_>, Malformed> {
     }
 }
 
+/// Verifies a block's checksum.
+pub(super) fn verify(block: &[u8]) -> Result<(), Malformed> {
+    open(block).map(drop)
+}
+
+/// Calls `each` with every segment of a block, without verifying its checksum.
+pub(super) fn for_each_segment_bytes<'a>(
+    block: &'a [u8],
+    mut each: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
+) -> Result<(), Malformed> {
+    let Some(([BLOCK, segments @ ..], _)) = block.split_last_chunk::<4>() else {
+        return Err(Malformed("not a block of format 1"));
+    };
+    let mut r = Reader::new(segments);
+    while !r.is_empty() {
+        each(r.slice(block.len(), "segment too long")?)?;
+    }
+    Ok(())
+}
+
 /// Encodes blocks. Reuse it to avoid reallocating its buffers.
 #[derive(Default)]
 pub struct Encoder {
@@ -156,6 +176,22 @@ pub fn for_each_segment<'a>(
         each(Segment::parse(r.slice(block.len(), "segment too long")?)?)?;
     }
     Ok(())
+}
+
+/// The number of points in a stored value. It decodes none.
+pub(crate) fn count_points(value: &[u8]) -> Result<u64, Malformed> {
+    let mut count = 0;
+    for_each_value(value, |value| {
+        if is_points(value) {
+            count += Points::parse(value)?.len();
+            return Ok(());
+        }
+        for_each_segment(value, |segment| {
+            count += segment.points_len();
+            Ok(())
+        })
+    })?;
+    Ok(count as u64)
 }
 
 /// Splits a block into one block per segment, oldest first.

@@ -9,7 +9,7 @@
 use super::block::Merger;
 use super::columns::ColumnSet;
 use super::journal::Write;
-use super::merge_operator::PACKED_POINTS_MIN;
+use super::limits::PACKED_POINTS_MIN;
 use super::point::{Point, PointBuilder};
 use super::record_key::time_block;
 use crate::key;

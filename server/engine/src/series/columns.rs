@@ -16,11 +16,13 @@ use super::block::{self, BLOCK};
 use super::encoding::values::DecodeScratch;
 use super::inline_value::{Arena, InlineValue};
 use super::joined::for_each_value;
+use super::pieces::Unit;
 use super::point::{Point, Points, RawPoint};
 use super::regular::RegularPoints;
 use super::segment::{ColumnRef, Segment};
 use hashbrown::HashMap;
 use std::cmp::Ordering;
+use tidemark_base::TimestampRange;
 use tidemark_base::codec::{Malformed, same_name};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -183,6 +185,32 @@ impl ColumnSet {
         })
     }
 
+    /// Adds the selected entries of a unit. It may leave out those outside `times`, so that the units of a large time
+    /// block do not add up. Call [`ColumnSet::clip`] after the last one to leave out all of them.
+    pub(super) fn add_unit(
+        &mut self,
+        (unit, times): (Unit<'_>, TimestampRange),
+        only: &impl Fn(&[u8]) -> bool,
+        scratch: &mut DecodeScratch,
+    ) -> Result<(), Malformed> {
+        match unit {
+            Unit::Segment(bytes) => {
+                self.clip(times);
+                self.add_segment(&Segment::parse(bytes)?, only, scratch)
+            }
+            Unit::Points(points) => self.add_points(points, only),
+        }
+    }
+
+    /// Removes the entries outside `times`. Call it before normalising.
+    pub(super) fn clip(&mut self, times: TimestampRange) {
+        if self.points.iter().all(|point| times.contains(point.timestamp)) {
+            return;
+        }
+        self.remove_entries(|_, point, _, _| times.contains(point.timestamp));
+        self.remove_unused_points();
+    }
+
     /// Fills an empty set with regular points, which must strictly increase. The result is normalised.
     pub(super) fn fill(&mut self, regular: &RegularPoints<'_, '_>) {
         self.points.extend(regular.points.iter().map(|raw| raw.point()));
@@ -317,7 +345,16 @@ impl ColumnSet {
     }
 
     /// Removes the entries of a normalised set for which `keep` returns false. Returns true if there were any.
-    pub fn retain(&mut self, mut keep: impl FnMut(&[u8], Point, InlineValue, &Arena) -> bool) -> bool {
+    pub fn retain(&mut self, keep: impl FnMut(&[u8], Point, InlineValue, &Arena) -> bool) -> bool {
+        let changed = self.remove_entries(keep);
+        if changed {
+            self.remove_unused_points();
+            self.normalize();
+        }
+        changed
+    }
+
+    fn remove_entries(&mut self, mut keep: impl FnMut(&[u8], Point, InlineValue, &Arena) -> bool) -> bool {
         let mut changed = false;
         for column in &mut self.columns {
             let mut kept = 0;
@@ -331,10 +368,6 @@ impl ColumnSet {
             changed |= kept < column.points.len();
             column.points.truncate(kept);
             column.values.truncate(kept);
-        }
-        if changed {
-            self.remove_unused_points();
-            self.normalize();
         }
         changed
     }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! entry  := partition length varint | newest start i64 | n varint, n x run | n varint, n x count
-//!           | (0x00 | 0x01 column*)
+//!           | n varint, n x late | (0x00 | 0x01 column*)
+//! late   := newest partition index, less the last of the range, varint | extra indexes varint | greatest HLC u64
 //! count  := newest partition index, less that of the count, varint | points varint
 //! run    := first partition index, as a difference from the end of the previous run, varint | extra indexes varint
 //! column := qualifier slice | newest start of the entry, less that of the column, varint
@@ -12,16 +13,31 @@
 //!
 //! The counts bound the versions of a column, which shows that a version limit is not reached. A point is counted at or
 //! after its partition. Old counts are moved up and added, by at most half of their age, so an entry has about 15.
+//!
+//! The late ranges say which partitions have received late parts of this row family, and when (INV-108). One device's
+//! backlog thus does not make an incremental backup read the other rows of those partitions.
 
 use super::block::{for_each_segment, is_block};
 use super::joined::for_each_value;
 use super::limits::QUALIFIER_BYTES_MAX;
 use super::point::Points;
 use std::ops::Range;
+use tidemark_base::Hlc;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
-/// The most columns that an entry lists. Reads of a wider row family find its columns in the blocks.
-const COLUMNS_MAX: usize = 1_024;
+/// The most columns that an entry lists: as many as one row mutation can write. Reads of a wider row family find its
+/// columns in the blocks.
+const COLUMNS_MAX: usize = 100_000;
+/// The most late ranges. Beyond that, those of the earliest commits are joined.
+const LATE_RANGES_MAX: usize = 3;
+
+/// Partitions that have received late parts.
+#[derive(Clone, Copy, Debug)]
+struct Late {
+    first: i64,
+    last: i64,
+    greatest_hlc: Hlc,
+}
 
 /// A decoded directory entry. Call [`DirectoryEntry::normalize`] between adding to it and reading it.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +48,7 @@ pub(crate) struct DirectoryEntry {
     runs: Vec<(i64, i64)>,
     /// Partition indexes and numbers of points.
     counts: Vec<(i64, u64)>,
+    late: Vec<Late>,
     names: Vec<u8>,
     /// A range of `names`, and the column's newest start.
     columns: Vec<(Range<usize>, i64)>,
@@ -48,6 +65,7 @@ impl DirectoryEntry {
             newest_start: None,
             runs: Vec::new(),
             counts: Vec::new(),
+            late: Vec::new(),
             names: Vec::new(),
             columns: Vec::new(),
             next_column: 0,
@@ -59,9 +77,11 @@ impl DirectoryEntry {
         self.newest_start = None;
         self.runs.clear();
         self.counts.clear();
+        self.late.clear();
         self.names.clear();
         self.columns.clear();
-        (self.next_column, self.is_too_wide) = (0, false);
+        self.next_column = 0;
+        self.is_too_wide = false;
     }
 
     /// The qualifiers in order, each with the start of the newest sealed block that may hold it. `None` if the row
@@ -123,6 +143,52 @@ impl DirectoryEntry {
         Ok(())
     }
 
+    /// The start of the newest block that may hold a column which `found` lacks; `None` if there is no such column.
+    pub(crate) fn newest_missing_from(&self, found: &DirectoryEntry) -> Option<i64> {
+        if found.is_too_wide {
+            return None;
+        }
+        let Some(columns) = self.columns() else {
+            return self.newest_start;
+        };
+        let is_found = |name: &[u8]| {
+            (found.columns)
+                .binary_search_by(|(other, _)| found.names[other.clone()].cmp(name))
+                .is_ok()
+        };
+        columns
+            .filter(|(name, _)| !is_found(name))
+            .map(|(_, newest)| newest)
+            .max()
+    }
+
+    /// Takes the columns of `found`. Returns false if they are the same.
+    pub(crate) fn replace_columns(&mut self, found: DirectoryEntry) -> bool {
+        if self.columns().map(Vec::from_iter) == found.columns().map(Vec::from_iter) {
+            return false;
+        }
+        self.names = found.names;
+        self.columns = found.columns;
+        self.is_too_wide = found.is_too_wide;
+        true
+    }
+
+    /// Notes that the part last listed, of the time block at `start`, is late.
+    pub(crate) fn add_late(&mut self, start: i64, greatest_hlc: Hlc) {
+        let index = start.div_euclid(self.partition_micros);
+        self.late.push(Late {
+            first: index,
+            last: index,
+            greatest_hlc,
+        });
+    }
+
+    /// True if the partition at `start` may have a late part with a commit at or after `hlc`.
+    pub(crate) fn has_late(&self, start: i64, hlc: Hlc) -> bool {
+        let index = start.div_euclid(self.partition_micros.max(1));
+        (self.late.iter()).any(|late| late.greatest_hlc >= hlc && (late.first..=late.last).contains(&index))
+    }
+
     fn add_column(&mut self, qualifier: &[u8], start: i64) {
         // The blocks of a row tend to repeat their columns.
         if let Some((name, newest)) = self.columns.get_mut(self.next_column)
@@ -162,6 +228,14 @@ impl DirectoryEntry {
             let index = newest.div_euclid(length).wrapping_sub(r.varint()? as i64);
             self.counts.push((index, r.varint()?));
         }
+        for _ in 0..r.length(bytes.len(), "too many late ranges")? {
+            let last = newest.div_euclid(length).wrapping_sub(r.varint()? as i64);
+            self.late.push(Late {
+                first: last.wrapping_sub(r.varint()? as i64),
+                last,
+                greatest_hlc: Hlc(r.u64()?),
+            });
+        }
         self.is_too_wide |= r.u8()? == 0;
         while !r.is_empty() {
             let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
@@ -181,7 +255,19 @@ impl DirectoryEntry {
             touches
         });
         self.normalize_counts();
+        self.normalize_late();
         self.normalize_columns();
+    }
+
+    fn normalize_late(&mut self) {
+        self.late.sort_by_key(|late| std::cmp::Reverse(late.greatest_hlc));
+        while self.late.len() > LATE_RANGES_MAX
+            && let Some(earliest) = self.late.pop()
+        {
+            let joined = &mut self.late[LATE_RANGES_MAX - 1];
+            joined.first = joined.first.min(earliest.first);
+            joined.last = joined.last.max(earliest.last);
+        }
     }
 
     fn newest_index(&self) -> i64 {
@@ -227,6 +313,12 @@ impl DirectoryEntry {
         for (index, points) in &self.counts {
             put_varint(out, self.newest_index().wrapping_sub(*index) as u64);
             put_varint(out, *points);
+        }
+        put_varint(out, self.late.len() as u64);
+        for late in &self.late {
+            put_varint(out, self.newest_index().wrapping_sub(late.last) as u64);
+            put_varint(out, late.last.wrapping_sub(late.first) as u64);
+            out.extend_from_slice(&late.greatest_hlc.0.to_le_bytes());
         }
         out.push(u8::from(!self.is_too_wide));
         for (qualifier, start) in self.columns().into_iter().flatten() {
@@ -274,9 +366,9 @@ mod tests {
 
     #[test]
     fn golden() {
-        let expected = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 0, 1, 1, 1, b't', 0];
+        let expected = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 0, 1, 0, 1, 1, b't', 0];
         assert_eq!(encoded(250, ["t".to_owned()]), expected);
-        for length in 0..16 {
+        for length in 0..17 {
             assert!(DirectoryEntry::new().add_encoded(&expected[..length]).is_err());
         }
     }

@@ -10,7 +10,6 @@ use crate::read::scanner::Scanner;
 use crate::series::builder::RecordBuilder;
 use crate::series::cursor::{MapRowFamilies, Tier};
 use crate::series::gc::{Edits, Rewrite};
-use crate::series::merge_operator::merge_values;
 use crate::series::merging_iterator::MergingIterator;
 use crate::series::record_key::{push_record_key, row_family_len, time_block};
 use crate::series::{Merger, PointBuilder};
@@ -516,7 +515,7 @@ proptest! {
             let value = &[write.header, write.body].concat()[..];
             let there = records.get(key).cloned();
             let values = there.iter().map(|v| &v[..]).chain([value]);
-            let value = merge_values(values.clone()).filter(|_| values.count() > 1).unwrap_or_else(|| value.to_vec());
+            let value = crate::series::joined::join(values.clone()).ok().filter(|_| values.count() > 1).unwrap_or_else(|| value.to_vec());
             records.insert(key.to_vec(), value);
         };
         for (write, timestamps) in &puts {

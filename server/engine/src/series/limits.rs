@@ -11,7 +11,10 @@ pub const SEGMENT_VALUES_BYTES: usize = 1 << 20;
 pub const VALUE_BYTES_MAX: usize = tidemark_base::limits::VALUE_BYTES_MAX;
 /// The maximum length of a qualifier.
 pub const QUALIFIER_BYTES_MAX: usize = tidemark_base::limits::QUALIFIER_BYTES_MAX;
-/// A head record beyond this size makes the engine spill it from memory, or seal its cycle.
+/// More raw points than a device that reports once a minute writes to an hourly block. That many are worth encoding
+/// at once, and again at the seal.
+pub(crate) const PACKED_POINTS_MIN: usize = 64;
+/// A head record beyond this size makes the engine spill it from memory.
 pub const HEAD_RECORD_BYTES_TARGET: usize = 4 << 20;
 /// Larger blocks are sealed as several parts; see docs/internals/formats/series-block.md.
 pub const BLOCK_BYTES_TARGET: usize = 1 << 20;

@@ -24,14 +24,19 @@
 //! write     builder           turns a row mutation's cells into records
 //!           journal           the series writes of one commit
 //!           head/             recent writes in memory
-//!           merge_operator    RocksDB's merge operator for the part of the head that has been spilled
+//!           slicing           divides a spill into slices of time, and encodes their records
 //!           seal_policy       decides when the head is sealed
+//!           run_summary       the statistics of a time block of many rows
+//!           additions         what late parts add to a sealed time block
+//!           gaps              where the rows of a run lack points
 //!           gc                rewrites records for the GC sweep
 //!           overwrites        detects overwritten cells in a time block
 //! read      cursor            how readers find the parts of a time block
 //!           directory         the partitions and columns of a row's sealed blocks
 //!           iterator          presents records as ordinary cell entries
 //!           row_family        loads the time blocks of one row and family on demand
+//!           open_column       the cells of one of its columns in key order
+//!           pieces            divides a large time block for decoding
 //!           parts             a buffer for stored values
 //!           column_list       the qualifiers of one row and family
 //!           merging_iterator  combines cell records and series records
@@ -56,6 +61,7 @@
 //! A changed encoding needs a new number, because old blocks must stay readable. The choice among encodings may change
 //! between releases: blocks of the same entries then differ in bytes, but merging remains correct.
 
+pub(crate) mod additions;
 pub(crate) mod aggregate;
 #[cfg(test)]
 mod aggregate_tests;
@@ -67,6 +73,7 @@ pub(crate) mod cursor;
 mod decoded;
 pub(crate) mod directory;
 mod encoding;
+pub(crate) mod gaps;
 pub(crate) mod gc;
 pub(crate) mod head;
 mod inline_value;
@@ -74,16 +81,19 @@ pub(crate) mod iterator;
 pub(crate) mod joined;
 pub(crate) mod journal;
 pub mod limits;
-pub(crate) mod merge_operator;
 pub(crate) mod merging_iterator;
+mod open_column;
 pub(crate) mod overwrites;
 pub(crate) mod parts;
+pub(crate) mod pieces;
 mod point;
 pub(crate) mod record_key;
 mod regular;
 pub(crate) mod row_family;
+pub(crate) mod run_summary;
 pub(crate) mod seal_policy;
 mod segment;
+pub(crate) mod slicing;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -91,7 +101,7 @@ pub(crate) mod time_spans;
 pub(crate) mod transfer;
 
 pub use block::{Encoder, Merger, for_each_segment};
-pub(crate) use block::{is_block, segments_as_blocks};
+pub(crate) use block::{count_points, is_block, segments_as_blocks};
 pub use columns::{Column, ColumnSet, digest};
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;

@@ -3,7 +3,7 @@
 //! ```text
 //! row family  esc(row) | family be32                        also the key of a directory entry
 //! record      row family | 0x02 | !start (8)                names a time block, for example in the cursor of a copy
-//! head        cycle be64 | record
+//! head        slice be64 | record
 //! block       family be32 | partition (8) | esc(row) | !start (8) | cycle be64 | part be32
 //! ```
 //! `start` is the first timestamp of the time block, encoded so that the newest sorts first. `partition` is the first
@@ -70,6 +70,11 @@ pub(crate) fn time_block(timestamp: i64, length: i64) -> i64 {
     timestamp.saturating_sub(timestamp.rem_euclid(length.max(1)))
 }
 
+/// The last timestamp of that time block.
+pub(crate) fn time_block_end(timestamp: i64, length: i64) -> i64 {
+    timestamp.saturating_add(length.max(1) - 1 - timestamp.rem_euclid(length.max(1)))
+}
+
 /// The length of the `esc(row) | family` prefix of a key.
 pub(crate) fn row_family_len(key: &[u8]) -> Result<usize, Malformed> {
     let end = key::escaped_len(key)? + FAMILY_BYTES;
@@ -115,15 +120,15 @@ pub(crate) fn family_of(row_family: &[u8]) -> FamilyId {
     FamilyId(u32::from_be_bytes(row_family.last_chunk().copied().unwrap_or_default()))
 }
 
-/// The key of a record, or of a bound for records, in a cycle of the head.
-pub(crate) fn head_key(cycle: u64, record: &[u8]) -> Vec<u8> {
-    [&cycle.to_be_bytes(), record].concat()
+/// The key of a record, or of a bound for records, in a slice of the head.
+pub(crate) fn head_key(slice: u64, record: &[u8]) -> Vec<u8> {
+    [&slice.to_be_bytes(), record].concat()
 }
 
-/// Splits a head key into its cycle and record key.
+/// Splits a head key into its slice and record key.
 pub(crate) fn split_head_key(key: &[u8]) -> Result<(u64, &[u8]), Malformed> {
-    let (cycle, record) = key.split_first_chunk().ok_or(MALFORMED)?;
-    Ok((u64::from_be_bytes(*cycle), record))
+    let (slice, record) = key.split_first_chunk().ok_or(MALFORMED)?;
+    Ok((u64::from_be_bytes(*slice), record))
 }
 
 /// The length of the partitions of a family whose time blocks have `block_micros`.

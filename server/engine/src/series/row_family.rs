@@ -5,17 +5,25 @@
 //! open     finds a column's newest time block at or before a start, and decodes it
 //! ```
 //! A column is searched from the newest time block that may hold it, so the cost of its latest cell does not depend on
-//! the length of the history (INV-75). Time blocks are decoded whole while memory allows, otherwise one column at a
-//! time. Encoded parts are buffered up to a limit and read again beyond it, so a row with years of data costs time but
-//! not memory. A read of latest cells first takes the newest raw point alone, which usually has them all.
+//! the length of the history (INV-75). A read of latest cells first takes the newest raw point alone, which usually has
+//! them all.
+//!
+//! Memory is bounded whatever the row holds (INV-126):
+//!
+//! ```text
+//! a long history   encoded parts are buffered up to a limit, and read again beyond it
+//! a wide row       time blocks are decoded for a batch of columns, which shrinks until its cells fit
+//! a fast row       each piece of a large time block counts as a time block of its own
+//! ```
 
-use super::block::{fill_regular, unite};
+use super::block::{count_points, fill_regular, unite};
 use super::column_list::{ColumnList, ListedColumn};
-use super::columns::{Column, ColumnSet, digest};
+use super::columns::ColumnSet;
 use super::cursor::{RowFamilyCursor, Tier};
 use super::encoding::values::DecodeScratch;
-use super::merge_operator::count_points;
+use super::open_column::OpenColumn;
 use super::parts::{Parts, newest_points};
+use super::pieces::{Cutter, Pieces, cells_bound, for_each_unit};
 use super::record_key::family_of;
 use super::summary;
 use crate::api::error::EngineError;
@@ -23,24 +31,27 @@ use crate::range_entry::RangeEntries;
 use crate::read::plan;
 use crate::read::selection::Selection;
 use crate::read::values::Comparison;
-use std::cmp::Reverse;
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{FamilyId, TimestampRange};
+use tidemark_base::{FamilyId, FamilySettings, TimestampRange};
 
 /// The most decoded sets whose allocations the next row family reuses.
 const REUSED_SETS_MAX: usize = 16;
-/// The index of the set that holds one column of a time block that is not decoded whole.
-const SINGLE_COLUMN: usize = 0;
 /// The index of the set that holds the newest point.
-const NEWEST_POINT: usize = 1;
+const NEWEST_POINT: usize = 0;
+/// An empty set takes as much memory as this many cells.
+const SET_CELLS_MIN: usize = 16;
+/// A batch of columns whose cells do not fit shrinks to this fraction.
+const BATCH_DIVISOR: usize = 4;
 
 /// Limits on what the iterator buffers for one row family.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BufferLimits {
     /// Bytes of encoded parts.
     pub(super) bytes_max: usize,
-    /// Decoded cells, at about 20 bytes each. May be exceeded by one time block.
+    /// Decoded cells, at about 20 bytes each. May be exceeded by one time block, which is cut into pieces if it has
+    /// twice as many.
     pub(super) cells_max: usize,
     /// Encoded bytes read from one row family. Reading more fails with [`EngineError::NotInMemory`].
     pub(super) read_bytes_max: usize,
@@ -80,6 +91,22 @@ impl TimeWindow {
         TimeWindow {
             family,
             timestamps: TimestampRange { to, ..timestamps },
+            length,
+        }
+    }
+
+    /// The window of those `timestamps` that have not expired.
+    pub(crate) fn live(
+        family: &FamilySettings,
+        length: i64,
+        timestamps: TimestampRange,
+        now_micros: i64,
+    ) -> TimeWindow {
+        let live_from = |ttl: i64| now_micros.saturating_sub(ttl).saturating_add(1);
+        let from = timestamps.from.max(family.ttl_micros.map_or(i64::MIN, live_from));
+        TimeWindow {
+            family: family.id,
+            timestamps: TimestampRange { from, ..timestamps },
             length,
         }
     }
@@ -124,8 +151,8 @@ pub(super) struct RowFamilyReader<G> {
     oldest: i64,
     newest: i64,
     columns: ColumnList,
-    /// The time blocks in the head, newest first, with their parts if they are buffered.
-    head: Vec<(i64, Option<Range<usize>>)>,
+    /// The time blocks in the head, newest first.
+    head: Vec<Fetched>,
     /// The time blocks found so far, newest first.
     blocks: Vec<TimeBlock>,
     /// No time block starts at or before this.
@@ -135,9 +162,11 @@ pub(super) struct RowFamilyReader<G> {
     read_bytes: usize,
     /// The timestamp of [`NEWEST_POINT`], if that has all cells of the row family from there on.
     newest_point: Option<i64>,
-    /// [`SINGLE_COLUMN`], [`NEWEST_POINT`], then `whole_sets` decoded time blocks, then spare sets.
+    /// [`NEWEST_POINT`], then `decoded_sets` time blocks, then spare sets.
     sets: Vec<ColumnSet>,
-    whole_sets: usize,
+    /// The indexes of the columns that the time blocks are decoded for; `None` for all.
+    batch: Option<Range<usize>>,
+    decoded_sets: usize,
     decoded_cells: usize,
     open: OpenColumn,
     scratch: DecodeScratch,
@@ -149,22 +178,27 @@ struct TimeBlock {
     newest_through: i64,
     /// The sealed parts and those in the head, if all are buffered.
     parts: Option<[Range<usize>; 2]>,
-    /// The index of its set, if it is decoded whole.
+    /// The index of its set, if it is decoded.
     set: Option<usize>,
+    piece: Option<Piece>,
 }
 
-/// One column of one time block, in entry key order.
-#[derive(Default)]
-struct OpenColumn {
-    set: usize,
-    column: usize,
-    cells: usize,
-    /// The column's indexes in key order. Empty if its timestamps are distinct: key order is then its reverse.
-    order: Vec<u32>,
+/// What a [`TimeBlock`] is of a large one.
+struct Piece {
+    /// The start of the whole.
+    time_block: i64,
+    times: TimestampRange,
+    of: Arc<Pieces>,
 }
 
-/// The start of a time block, and its parts if they fitted into the buffer.
-type Fetched = Option<(i64, Option<Range<usize>>)>;
+/// A time block of one tier.
+#[derive(Clone)]
+struct Fetched {
+    start: i64,
+    /// `None` if they did not fit into the buffer.
+    parts: Option<Range<usize>>,
+    cells_bound: usize,
+}
 
 impl<G: RowFamilyCursor> RowFamilyReader<G> {
     pub(super) fn new(cursor: G, limits: BufferLimits, windows: Vec<TimeWindow>) -> RowFamilyReader<G> {
@@ -184,8 +218,9 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             parts: Parts::default(),
             read_bytes: 0,
             newest_point: None,
-            sets: vec![ColumnSet::new(), ColumnSet::new()],
-            whole_sets: 0,
+            sets: vec![ColumnSet::new()],
+            batch: None,
+            decoded_sets: 0,
             decoded_cells: 0,
             open: OpenColumn::default(),
             scratch: DecodeScratch::default(),
@@ -226,11 +261,20 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
         self.blocks.clear();
         self.empty_through = None;
         self.parts.clear();
-        (self.read_bytes, self.newest_point) = (0, None);
-        // Spare sets keep their memory, so only those that the last row family needed are kept.
-        self.sets
-            .truncate(NEWEST_POINT + 1 + self.whole_sets.min(REUSED_SETS_MAX));
-        (self.whole_sets, self.decoded_cells) = (0, 0);
+        self.read_bytes = 0;
+        self.newest_point = None;
+        self.start_batch(None);
+    }
+
+    /// Forgets the decoded time blocks.
+    fn start_batch(&mut self, batch: Option<Range<usize>>) {
+        // Spare sets keep their memory, so only those that the last batch needed are kept.
+        self.sets.truncate(1 + self.decoded_sets.min(REUSED_SETS_MAX));
+        self.sets[NEWEST_POINT + 1..].iter_mut().for_each(ColumnSet::clear);
+        self.blocks.iter_mut().for_each(|block| block.set = None);
+        self.batch = batch;
+        self.decoded_sets = 0;
+        self.decoded_cells = 0;
     }
 
     /// The starts of the family's time blocks that the read needs; `None` if the family is not selected.
@@ -264,7 +308,7 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
         }
         let mut through = Some(self.newest);
         while let Some(newest) = through.filter(|newest| *newest >= self.oldest) {
-            let Some((start, parts)) = self.fetch(self.oldest..=newest, Tier::Sealed)? else {
+            let Some(Fetched { start, parts, .. }) = self.fetch(self.oldest..=newest, Tier::Sealed)? else {
                 break;
             };
             self.list_parts(start, parts.clone(), Tier::Sealed)?;
@@ -278,18 +322,20 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
     fn list_head(&mut self) -> Result<(), Failure> {
         let mut through = Some(self.newest);
         while let Some(newest) = through.filter(|newest| *newest >= self.oldest) {
-            let Some((start, parts)) = self.fetch(self.oldest..=newest, Tier::Head)? else {
+            let Some(fetched) = self.fetch(self.oldest..=newest, Tier::Head)? else {
                 break;
             };
-            self.head.push((start, parts.clone()));
+            self.head.push(fetched.clone());
+            let Fetched { start, parts, .. } = fetched;
             through = start.checked_sub(1);
             // Nearly every read decodes the newest time block. Doing so now saves a pass over its raw points.
             let is_newest = self.head.len() == 1 && self.cursor.directory()?.newest_start() <= Some(start);
             if is_newest
                 && let Some(block) = self.find_block(start)?
                 && !self.take_newest_point(block)?
-                && let Some(set) = self.decode_whole(block)?
+                && self.blocks[block].piece.is_none()
             {
+                let set = self.decoded(block)?;
                 for column in self.sets[set].columns() {
                     self.columns.add(&column.qualifier, start, start);
                 }
@@ -317,7 +363,7 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
     /// An upper bound on the versions of any column within the read's window and above it.
     pub(super) fn versions_max(&mut self) -> Result<u64, Failure> {
         let mut points = self.cursor.directory()?.points_from(self.oldest);
-        for (_, parts) in &self.head {
+        for Fetched { parts, .. } in &self.head {
             let Some(parts) = parts else { return Ok(u64::MAX) };
             for part in self.parts.get(parts.clone()) {
                 points = points.saturating_add(count_points(part)?);
@@ -336,11 +382,14 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
     }
 
     /// Reads the newest time block in `starts` from one tier.
-    fn fetch(&mut self, starts: RangeInclusive<i64>, tier: Tier) -> Result<Fetched, Failure> {
+    fn fetch(&mut self, starts: RangeInclusive<i64>, tier: Tier) -> Result<Option<Fetched>, Failure> {
         let (parts, bytes_max) = (&mut self.parts, self.limits.bytes_max);
-        let (first, mut fits) = (parts.len(), true);
+        let first = parts.len();
+        let mut fits = true;
+        let mut cells = 0;
         let start = self.cursor.time_block(starts, tier, &mut |part| {
             self.read_bytes = self.read_bytes.saturating_add(part.len());
+            cells += cells_bound(part);
             fits &= parts.bytes() + part.len() <= bytes_max;
             if fits {
                 parts.push(part);
@@ -354,7 +403,11 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
         if !fits {
             parts.discard(Some(added.clone()));
         }
-        Ok(start.map(|start| (start, fits.then_some(added))))
+        Ok(start.map(|start| Fetched {
+            start,
+            parts: fits.then_some(added),
+            cells_bound: cells,
+        }))
     }
 
     /// Returns the index of the newest time block that starts at or before `through`.
@@ -368,65 +421,130 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             Some(known) => known.newest_through + 1,
             None => self.oldest,
         };
-        let head = self.head.get(self.head.partition_point(|(start, _)| *start > through));
-        let head = head.filter(|(start, _)| *start >= oldest).cloned();
-        let oldest = head.as_ref().map_or(oldest, |(start, _)| *start);
+        let head = self.head.get(self.head.partition_point(|head| head.start > through));
+        let head = head.filter(|head| head.start >= oldest).cloned();
+        let oldest = head.as_ref().map_or(oldest, |head| head.start);
         let sealed = self.fetch(oldest..=through, Tier::Sealed)?;
-        let Some(start) = sealed.as_ref().or(head.as_ref()).map(|(start, _)| *start) else {
+        let Some(start) = sealed.as_ref().or(head.as_ref()).map(|tier| tier.start) else {
             match self.blocks.get_mut(at) {
                 Some(known) => known.newest_through = through,
                 None => self.empty_through = Some(through),
             }
             return Ok((at < self.blocks.len()).then_some(at));
         };
-        let parts_of = |tier: Fetched| {
-            tier.filter(|(of, _)| *of == start)
-                .map_or(Some(0..0), |(_, parts)| parts)
-        };
+        let tiers = [sealed, head].map(|tier| tier.filter(|tier| tier.start == start));
+        let cells: usize = tiers.iter().flatten().map(|tier| tier.cells_bound).sum();
+        let [sealed, head] = tiers.map(|tier| tier.map_or(Some(0..0), |tier| tier.parts));
         let block = TimeBlock {
             start,
             newest_through: through,
-            parts: parts_of(sealed)
-                .zip(parts_of(head))
-                .map(|(sealed, head)| [sealed, head]),
+            parts: sealed.zip(head).map(|(sealed, head)| [sealed, head]),
             set: None,
+            piece: None,
         };
-        self.blocks.insert(at, block);
+        if cells <= 2 * self.limits.cells_max {
+            self.blocks.insert(at, block);
+            return Ok(Some(at));
+        }
+        let pieces = self.cut(&block)?;
+        let newer = pieces.partition_point(|piece| piece.start > through);
+        self.blocks.splice(at..at, pieces);
+        Ok(Some(at + newer))
+    }
+
+    /// Divides a large time block into its pieces, newest first.
+    fn cut(&mut self, block: &TimeBlock) -> Result<Vec<TimeBlock>, Failure> {
+        let mut cutter = Cutter::default();
+        for_each_part((&self.parts, &mut self.cursor), block, |part| {
+            for_each_unit(part, |unit| cutter.add(unit))
+        })?;
+        let pieces = Arc::new(cutter.finish(self.limits.cells_max));
+        let as_block = |times: TimestampRange| {
+            let start = times.from.max(block.start);
+            TimeBlock {
+                start,
+                newest_through: match times.to {
+                    i64::MAX => block.newest_through.max(start),
+                    last => last,
+                },
+                parts: block.parts.clone(),
+                set: None,
+                piece: Some(Piece {
+                    time_block: block.start,
+                    times,
+                    of: pieces.clone(),
+                }),
+            }
+        };
+        Ok(pieces.iter().rev().map(as_block).collect())
+    }
+
+    /// Like [`Self::find_block`], but ignores the time blocks that start after `newest`, unless they are its pieces.
+    fn find_piece(&mut self, through: i64, newest: i64) -> Result<Option<usize>, Failure> {
+        let Some(mut at) = self.find_block(through.min(newest))? else {
+            return Ok(None);
+        };
+        let whole = self.blocks[at].whole_start();
+        while at > 0 && self.blocks[at - 1].whole_start() == whole && self.blocks[at - 1].start <= through {
+            at -= 1;
+        }
         Ok(Some(at))
     }
 
-    /// Decodes all selected columns of a time block, if the limit allows. Returns the index of its set.
-    fn decode_whole(&mut self, block: usize) -> Result<Option<usize>, Failure> {
-        if self.blocks[block].set.is_none() && self.decoded_cells < self.limits.cells_max {
-            self.whole_sets += 1;
-            let set = NEWEST_POINT + self.whole_sets;
-            if set == self.sets.len() {
-                self.sets.push(ColumnSet::new());
-            }
-            self.decode(block, None, set)?;
-            // Count an empty set too, to bound the number of sets.
-            self.decoded_cells += self.sets[set].len().max(1);
-            self.blocks[block].set = Some(set);
-        }
-        Ok(self.blocks[block].set)
+    /// Makes the batch contain `column`, and leave room for decoding a time block.
+    fn prepare_batch(&mut self, column: usize, block: usize) {
+        let columns = self.columns().len();
+        let batch = self.batch.clone().unwrap_or(0..columns);
+        let length = if !batch.contains(&column) {
+            batch.len()
+        } else if self.blocks[block].set.is_none() && self.decoded_cells > self.limits.cells_max {
+            batch.len().div_ceil(BATCH_DIVISOR)
+        } else {
+            return;
+        };
+        self.start_batch(Some(column..columns.min(column + length)));
     }
 
-    /// Decodes one column of a time block, or all selected ones, into a set.
-    fn decode(&mut self, block: usize, column: Option<usize>, set: usize) -> Result<(), Failure> {
-        let only = column.map(|column| &self.columns.get()[column].qualifier[..]);
+    /// The index of the set with the batch's columns of a time block.
+    fn decoded(&mut self, block: usize) -> Result<usize, Failure> {
+        if let Some(set) = self.blocks[block].set {
+            return Ok(set);
+        }
+        self.decoded_sets += 1;
+        let set = NEWEST_POINT + self.decoded_sets;
+        if set == self.sets.len() {
+            self.sets.push(ColumnSet::new());
+        }
+        self.decode(block, set)?;
+        self.decoded_cells += self.sets[set].len().max(SET_CELLS_MIN);
+        self.blocks[block].set = Some(set);
+        Ok(set)
+    }
+
+    fn decode(&mut self, block: usize, set: usize) -> Result<(), Failure> {
+        let columns = self.columns.get();
+        let batch =
+            (self.batch.as_ref()).map(|at| &columns[at.start].qualifier[..]..=&columns[at.end - 1].qualifier[..]);
         let is_selected = column_filter(self.selection.as_ref(), self.family);
-        let is_wanted = |qualifier: &[u8]| only.map_or_else(|| is_selected(qualifier), |only| only == qualifier);
-        let (block, set) = (&self.blocks[block], &mut self.sets[set]);
-        set.clear();
-        let parts = block.parts.clone();
-        let parts = parts.map(|[sealed, head]| self.parts.get(sealed).chain(self.parts.get(head)));
-        let is_whole = only.is_none() && restriction(self.selection.as_ref()).is_none();
-        let mut add = |part: &[u8]| set.add_selected(part, &is_wanted, &mut self.scratch);
-        match parts {
+        let is_wanted = |name: &[u8]| batch.as_ref().is_none_or(|batch| batch.contains(&name)) && is_selected(name);
+        let (block, set, scratch) = (&self.blocks[block], &mut self.sets[set], &mut self.scratch);
+        let is_whole = batch.is_none() && restriction(self.selection.as_ref()).is_none();
+        let stored = (&self.parts, &mut self.cursor);
+        match (&block.piece, block.parts.clone()) {
             // This reads regular raw points by column.
-            Some(parts) if is_whole => return Ok(unite(set, parts, &mut self.scratch)?),
-            Some(mut parts) => parts.try_for_each(&mut add)?,
-            None => read_again(&mut self.cursor, block.start, Tier::All, &mut add)?,
+            (None, Some([sealed, head])) if is_whole => {
+                return Ok(unite(set, self.parts.get(sealed).chain(self.parts.get(head)), scratch)?);
+            }
+            (None, _) => for_each_part(stored, block, |part| set.add_selected(part, &is_wanted, scratch))?,
+            (Some(Piece { times, of, .. }), _) => {
+                let mut next = 0;
+                for_each_part(stored, block, |part| {
+                    of.for_each_unit((part, &mut next), *times, |unit| {
+                        set.add_unit((unit, *times), &is_wanted, scratch)
+                    })
+                })?;
+                set.clip(*times);
+            }
         }
         set.normalize();
         Ok(())
@@ -442,15 +560,13 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             return Ok(self.newest_point);
         }
         let ListedColumn { oldest, newest, .. } = self.columns()[column];
-        let mut through = Some(through.min(newest).min(self.newest));
-        while let Some(newest) = through.filter(|newest| *newest >= oldest) {
-            let Some(block) = self.find_block(newest)? else { break };
-            let set = match self.decode_whole(block)? {
-                Some(set) => set,
-                None => self
-                    .decode(block, Some(column), SINGLE_COLUMN)
-                    .map(|()| SINGLE_COLUMN)?,
+        let mut through = Some(through.min(self.newest));
+        while let Some(bound) = through.filter(|bound| newest.min(*bound) >= oldest) {
+            let Some(block) = self.find_piece(bound, newest)? else {
+                break;
             };
+            self.prepare_batch(column, block);
+            let set = self.decoded(block)?;
             let start = self.blocks[block].start;
             if let Some(found) = self.sets[set].find(&self.columns()[column].qualifier) {
                 self.open.reset(&self.sets[set], set, found);
@@ -473,7 +589,7 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
     ) -> Result<Option<i64>, Failure> {
         while let Some(through) = start.checked_sub(1).filter(|at| *at >= self.columns()[column].oldest) {
             let Some(block) = self.find_block(through)? else { break };
-            let Some([sealed, head]) = self.blocks[block].parts.clone() else {
+            let (Some([sealed, head]), None) = (self.blocks[block].parts.clone(), &self.blocks[block].piece) else {
                 return Ok(Some(through));
             };
             for part in self.parts.get(head).chain(self.parts.get(sealed)) {
@@ -527,6 +643,25 @@ fn column_filter(selection: Option<&Selection>, family: FamilyId) -> impl Fn(&[u
     move |qualifier| qualifiers.is_none_or(|q| q.may_select(family, qualifier))
 }
 
+impl TimeBlock {
+    /// The start of the stored time block.
+    fn whole_start(&self) -> i64 {
+        self.piece.as_ref().map_or(self.start, |piece| piece.time_block)
+    }
+}
+
+/// Calls `each` with the parts of a time block, always in the same order.
+fn for_each_part(
+    (buffer, cursor): (&Parts, &mut impl RowFamilyCursor),
+    block: &TimeBlock,
+    each: impl FnMut(&[u8]) -> Result<(), Malformed>,
+) -> Result<(), Failure> {
+    match block.parts.clone() {
+        Some([sealed, head]) => Ok(buffer.get(sealed).chain(buffer.get(head)).try_for_each(each)?),
+        None => read_again(cursor, block.whole_start(), Tier::All, each),
+    }
+}
+
 /// Calls `each` with the parts of a time block that did not fit into the buffer.
 fn read_again(
     cursor: &mut impl RowFamilyCursor,
@@ -541,38 +676,6 @@ fn read_again(
         }
     })?;
     Ok(result?)
-}
-
-impl OpenColumn {
-    /// Leaves out the cell at the timestamp of the newest point. Returns false if no other remains.
-    fn leave_out(&mut self, column_set: &ColumnSet, newest_point: Option<i64>) -> bool {
-        let last = column_set.columns()[self.column].points.last();
-        if last.is_some_and(|at| Some(column_set.points()[*at as usize].timestamp) == newest_point) {
-            self.cells -= 1;
-            self.order.drain(..self.order.len().min(1));
-        }
-        self.cells > 0
-    }
-
-    /// Orders a column's cells like their keys: by descending timestamp, descending commit timestamp, then digest.
-    fn reset(&mut self, column_set: &ColumnSet, set: usize, column: usize) {
-        let Column { points, values, .. } = &column_set.columns()[column];
-        (self.set, self.column, self.cells) = (set, column, points.len());
-        self.order.clear();
-        let table = column_set.points();
-        if column_set.is_plain()
-            || points.is_sorted_by(|a, b| table[*a as usize].timestamp < table[*b as usize].timestamp)
-        {
-            return;
-        }
-        self.order.extend((0..points.len() as u32).rev());
-        let point = |at: &u32| table[points[*at as usize] as usize];
-        // Digests only order conflicting values with one commit timestamp (R5).
-        if !self.order.is_sorted_by(|a, b| point(a) > point(b)) {
-            let digest = |at: &u32| values[*at as usize].with_bytes(column_set.arena(), digest);
-            self.order.sort_by_key(|at| (Reverse(point(at)), digest(at)));
-        }
-    }
 }
 
 #[cfg(test)]

@@ -192,9 +192,75 @@ fn other_rows_families_and_columns_are_not_loaded() {
 }
 
 #[test]
+fn a_latest_read_of_thousands_of_columns_loads_one_time_block() {
+    let mut store = Store::default();
+    let names = Vec::from_iter((0..2_000).map(|n| format!("q{n:04}")));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    (0..3).for_each(|n| store.put(Tier::Sealed, "r", "m", n * LENGTH, &names));
+    assert_eq!(store.read(&latest()).unwrap().matches("@20").count(), names.len());
+    assert_eq!(store.loaded, [20]);
+}
+
+/// Reads the whole row family of a store with small limits. Returns its cells, and the most that were decoded at once.
+fn read_in_little_memory(store: &mut Store, cells_max: usize) -> (usize, usize) {
+    let limits = BufferLimits {
+        bytes_max: 0,
+        cells_max,
+        ..BufferLimits::DEFAULT
+    };
+    store.row_families.seek(&[]).unwrap();
+    let mut reader = RowFamilyReader::new(store, limits, Vec::new());
+    assert!(reader.enter().is_ok());
+    let (mut cells, mut decoded) = (0, 0);
+    for column in 0..reader.columns().len() {
+        let mut through = i64::MAX;
+        while let Ok(Some(start)) = reader.open(column, through) {
+            cells += reader.cells();
+            decoded = decoded.max(reader.sets.iter().map(ColumnSet::len).sum());
+            through = start - 1;
+        }
+    }
+    (cells, decoded)
+}
+
+/// INV-126.
+#[test]
+fn a_wide_row_is_decoded_for_a_batch_of_columns_at_a_time() {
+    let mut store = Store::default();
+    let names = Vec::from_iter((0..400).map(|n| format!("q{n:03}")));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    (0..20).for_each(|n| store.put(Tier::Sealed, "r", "m", n * LENGTH, &names));
+    let (cells, decoded) = read_in_little_memory(&mut store, 2_500);
+    assert_eq!(cells, 20 * 400);
+    assert!(decoded <= 3_000, "{decoded}");
+    assert!(store.loaded.len() < 20 * 8, "{} loads", store.loaded.len());
+}
+
+/// INV-126.
+#[test]
+fn a_fast_row_is_decoded_in_pieces_even_if_its_parts_overlap() {
+    let mut store = Store::default();
+    let mut key = Vec::new();
+    push_record_key(&mut key, b"r", family("m"), 0);
+    for part in 0..10 {
+        let point = |n: i64| {
+            let mut point = PointBuilder::new(n * 10 + part, CommitTs::MIN);
+            point.push(b"x", b"v");
+            point.finish()
+        };
+        let points = Vec::from_iter((0..1_000).map(point));
+        let block = Merger::new().merge(points.iter().map(Vec::as_slice)).unwrap();
+        store.row_families.insert(Tier::Sealed, &key, block);
+    }
+    let (cells, decoded) = read_in_little_memory(&mut store, 1_000);
+    assert_eq!(cells, 10_000);
+    assert!(decoded <= 2_200, "{decoded}");
+}
+
+#[test]
 fn a_row_family_too_wide_for_the_directory_is_listed_from_its_blocks() {
     let mut store = Store::with_history();
-    let names: Vec<String> = (0..5_000).map(|n| format!("q{n:04}")).collect();
+    let names: Vec<String> = (0..100_001).map(|n| format!("q{n:06}")).collect();
     store.put(
         Tier::Sealed,
         "r",

@@ -10,7 +10,7 @@
 //! A head holds one time block when its seal becomes due, and two if the seal takes until the next is due. Anything
 //! beyond that is the *backlog*: seals then stop yielding their core, and the node throttles writes (ADR 48).
 
-use super::merge_operator::PACKED_POINTS_MIN;
+use super::limits::PACKED_POINTS_MIN;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -214,18 +214,22 @@ impl HeadLoad {
         }
         let has_paused = now.saturating_sub(self.unchanged.1) >= PAUSE_MIN;
         let is_slow_to_read = has_paused && self.bytes >= FINISHED_BYTES_MIN && self.is_dense();
-        let mut plan = SealPlan {
-            carried: BTreeMap::new(),
-            is_overdue: self.backlog_bytes() >= FINISHED_BYTES_MIN,
-        };
+        let mut plan = self.plan();
         if self.bytes >= CYCLE_BYTES_MAX || is_slow_to_read {
+            plan.carried.clear();
             return Some(plan);
-        }
-        for (family, load) in &self.families {
-            plan.carried.extend(load.unfinished().map(|starts| (*family, starts)));
         }
         let age = now.saturating_sub(*self.since.get_or_insert(now));
         (self.volume().is_due() || age >= self.age_max()).then_some(plan)
+    }
+
+    /// The plan for a seal that leaves the unfinished time blocks.
+    pub(crate) fn plan(&self) -> SealPlan {
+        let unfinished = |(family, load): (&FamilyId, &FamilyLoad)| Some((*family, load.unfinished()?));
+        SealPlan {
+            carried: self.families.iter().filter_map(unfinished).collect(),
+            is_overdue: self.backlog_bytes() >= FINISHED_BYTES_MIN,
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`TimeSpans`]: a small superset of the timestamps that a cycle of the head holds.
+//! [`TimeSpans`]: a small superset of the timestamps that a slice of the head holds.
 
 use tidemark_base::TimestampRange;
 use tidemark_base::codec::{Malformed, Reader};
@@ -13,6 +13,9 @@ pub(crate) struct TimeSpans(Vec<TimestampRange>);
 impl TimeSpans {
     pub(crate) fn add(&mut self, added: TimestampRange) {
         let first = self.0.partition_point(|span| span.to < added.from.saturating_sub(1));
+        if (self.0.get(first)).is_some_and(|span| span.from <= added.from && added.to <= span.to) {
+            return;
+        }
         let end = self.0.partition_point(|span| span.from <= added.to.saturating_add(1));
         let joined = self.0.drain(first..end).fold(added, TimestampRange::hull);
         self.0.insert(first, joined);

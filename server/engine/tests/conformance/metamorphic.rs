@@ -167,6 +167,7 @@ fn shared(block_bytes: usize, memtable_bytes: usize) -> Arc<RocksShared> {
             memtables_bytes: 16 << 20,
             memtable_bytes,
             block_bytes,
+            run_rows: 2,
             ..RocksSettings::default()
         })
         .unwrap()

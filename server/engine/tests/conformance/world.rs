@@ -138,6 +138,7 @@ pub fn shared() -> &'static Arc<RocksShared> {
             block_cache_bytes: 8 << 20,
             memtables_bytes: 64 << 20,
             memtable_bytes: 4 << 20,
+            run_rows: 2,
             ..RocksSettings::default()
         })
         .unwrap()

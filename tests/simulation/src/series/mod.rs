@@ -51,7 +51,7 @@ const POLL: Duration = Duration::from_millis(150);
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
 
 /// The coverage marks that only this story hits.
-pub(crate) fn marks() -> [&'static str; 7] {
+pub(crate) fn marks() -> [&'static str; 8] {
     [
         crash::IN_SPILL,
         crash::IN_SEAL,
@@ -59,6 +59,7 @@ pub(crate) fn marks() -> [&'static str; 7] {
         crash::AFTER_FLUSH,
         CoverageMark::UnfinishedSealFound.name(),
         CoverageMark::PartitionDropped.name(),
+        CoverageMark::SummaryRead.name(),
         ENDED,
     ]
 }

@@ -5,12 +5,13 @@
 //! its readings must be exactly those that messages 1 to 7 have left and its own TTL keeps.
 
 use crate::retention::days_ago;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
-use tidemark_base::{ReadSpec, RowRange};
+use tidemark_base::aggregate::{Accumulator, AggregateSpec, Aggregates, Buckets, Interval, Window};
+use tidemark_base::{ReadSpec, RowRange, TableSchema};
 use tidemark_client::{RowMutation, Timestamp};
 use tidemark_engine::Engine;
 
@@ -79,6 +80,7 @@ impl Model {
         let family = family.context("the table has lost its family")?;
         let now_micros = days_ago(0);
         let mut rows: BTreeMap<Vec<u8>, (usize, Readings)> = BTreeMap::new();
+        check_aggregates(engine, &schema, now_micros)?;
         let mut cursor = engine.read(&ReadSpec::default(), now_micros)?;
         while cursor.advance()? {
             let cell = cursor.cell();
@@ -112,4 +114,31 @@ impl Model {
         }
         Ok(is_current)
     }
+}
+
+/// INV-125: an hourly aggregate of all devices, which reads summaries, equals that of a scan.
+fn check_aggregates(engine: &dyn Engine, schema: &TableSchema, now_micros: i64) -> Result<()> {
+    let spec = AggregateSpec {
+        buckets: Some(Buckets::new(Interval::Micros(3_600_000_000), None)?),
+        ..AggregateSpec::default()
+    };
+    let [mut found, mut scanned] = [(); 2].map(|()| Aggregates::new(spec.clone(), schema, Window::default()));
+    engine.aggregate(&ReadSpec::default(), now_micros, &mut found, &|| true)?;
+    let mut cursor = engine.read(&ReadSpec::default(), now_micros)?;
+    while cursor.advance()? {
+        let cell = cursor.cell();
+        scanned.add(cell.row, cell.family, cell.qualifier, cell.timestamp, cell.value);
+    }
+    let [found, scanned] = [found, scanned].map(|aggregates| {
+        // The order of addition can change the last bits of a sum.
+        let mut groups = aggregates.finish().groups;
+        let sums = Vec::from_iter(
+            groups
+                .iter_mut()
+                .map(|(_, stats)| stats.sum.take().map(|sum| sum.value().to_f64() as f32)),
+        );
+        (groups, sums)
+    });
+    ensure!(found == scanned, "wrong readings: an aggregate differs from a scan");
+    Ok(())
 }

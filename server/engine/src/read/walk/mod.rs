@@ -36,6 +36,9 @@ use tidemark_base::read::{ReadFilter, ReadSpec};
 use tidemark_base::{CommitTs, FamilyId, FamilySettings, Hlc, RowRange, TableSchema, TimestampRange};
 use tidemark_runtime::ByteBudget;
 
+/// A larger time block is scanned, which reads it in pieces (INV-126).
+const TIME_BLOCK_BYTES_MAX: usize = 12 << 20;
+
 /// What a visitor needs of a row.
 #[derive(Clone, Copy)]
 pub(crate) struct Needs {
@@ -106,6 +109,8 @@ pub(crate) struct Walk<'a, C, G> {
     prefix: Vec<u8>,
     exceptions: Exceptions,
     parts: Parts,
+    /// `parts` lacks some of the time block.
+    is_too_large: bool,
 }
 
 pub(crate) fn is_one_row(range: &RowRange) -> bool {
@@ -156,6 +161,7 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
             prefix: Vec::new(),
             exceptions: Exceptions::default(),
             parts: Parts::default(),
+            is_too_large: false,
         })
     }
 
@@ -168,6 +174,11 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
             }
         }
         Ok(None)
+    }
+
+    /// Visits a range instead of those of the read.
+    pub(crate) fn visit(&mut self, rows: &RowRange, visitor: &mut impl Visitor) -> Result<(), EngineError> {
+        self.range(rows, visitor).map(drop)
     }
 
     fn range(&mut self, range: &RowRange, visitor: &mut impl Visitor) -> Result<Option<Option<Inside>>, EngineError> {
@@ -275,16 +286,7 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
         let Some(length) = family.layout.block_micros() else {
             return Ok(None);
         };
-        let live_from = |ttl: i64| self.source.now_micros.saturating_sub(ttl).saturating_add(1);
-        let mut window = TimeWindow {
-            family: family.id,
-            timestamps: needs.timestamps,
-            length,
-        };
-        window.timestamps.from = window
-            .timestamps
-            .from
-            .max(family.ttl_micros.map_or(i64::MIN, live_from));
+        let mut window = TimeWindow::live(family, length, needs.timestamps, self.source.now_micros);
         if let Some(inside) = inside {
             let rest = inside
                 .cell
@@ -340,7 +342,7 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
             };
             last = start.checked_sub(1);
             let timestamps = window.of_block(start);
-            if self.is_deleted(timestamps, window.family)? {
+            if self.is_too_large || self.is_deleted(timestamps, window.family)? {
                 pending = Some(hull(pending, timestamps));
                 continue;
             }
@@ -370,7 +372,13 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
     fn load_time_block(&mut self, first: i64, last: i64) -> Result<Option<i64>, EngineError> {
         self.check_cancelled()?;
         self.parts.clear();
-        (self.source.row_families).time_block(first..=last, Tier::All, &mut |part| self.parts.push(part))
+        self.is_too_large = false;
+        (self.source.row_families).time_block(first..=last, Tier::All, &mut |part| {
+            self.is_too_large |= self.parts.bytes() + part.len() > TIME_BLOCK_BYTES_MAX;
+            if !self.is_too_large {
+                self.parts.push(part);
+            }
+        })
     }
 
     /// Visits some timestamps of a series family cell by cell, with the walk's own iterators.

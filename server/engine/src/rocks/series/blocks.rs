@@ -1,11 +1,15 @@
 //! Adds blocks, for a seal or an import, together with what describes them: directory entries and partition records.
 //!
 //! ```text
-//! partition record := greatest HLC u64 | start of the newest time block i64 | a timestamp may repeat u8
+//! partition record := greatest HLC u64 | the same without late parts u64 | start of the newest time block i64
+//!                     | a timestamp may repeat u8
 //! ```
 //! A record covers every block that was ever added to its partition (INV-108). A backup or a copy that needs only later
-//! cells does not read the partition, and neither does a search for overwritten cells if no timestamp repeats.
+//! cells does not read the partition, and neither does a search for overwritten cells if no timestamp repeats. If
+//! only late parts are newer, it reads the rows whose directory entries list them.
 
+use super::keys::Keys;
+use super::runs::RunWriter;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::PARTITION_PREFIX;
@@ -13,6 +17,7 @@ use crate::rocks::view::ReadMode;
 use crate::series::directory::DirectoryEntry;
 use crate::series::journal::{Write, Writes, for_each_write};
 use crate::series::limits::BLOCK_BYTES_TARGET;
+use crate::series::parts::Parts;
 use crate::series::record_key::{
     family_of, parse_partition, partition_micros, partition_prefix, partition_start, push_block_prefix,
     row_family_prefix,
@@ -37,6 +42,8 @@ pub(super) fn partition_key(family: FamilyId, start: i64) -> Vec<u8> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PartitionRecord {
     pub(super) greatest_hlc: Hlc,
+    /// Without the parts that a directory entry lists as late.
+    pub(super) timely_hlc: Hlc,
     pub(super) newest_start: i64,
     /// False if no row has two points with one timestamp.
     pub(super) may_repeat: bool,
@@ -49,13 +56,19 @@ impl PartitionRecord {
     fn union(self, other: PartitionRecord) -> PartitionRecord {
         PartitionRecord {
             greatest_hlc: self.greatest_hlc.max(other.greatest_hlc),
+            timely_hlc: self.timely_hlc.max(other.timely_hlc),
             newest_start: self.newest_start.max(other.newest_start),
             may_repeat: self.may_repeat || other.may_repeat,
         }
     }
 
     fn encode(self) -> Vec<u8> {
-        let words = [self.greatest_hlc.0.to_le_bytes(), self.newest_start.to_le_bytes()];
+        let words = [
+            self.greatest_hlc.0,
+            self.timely_hlc.0,
+            self.newest_start.cast_unsigned(),
+        ]
+        .map(u64::to_le_bytes);
         [words.as_flattened(), &[u8::from(self.may_repeat)]].concat()
     }
 
@@ -63,6 +76,7 @@ impl PartitionRecord {
         let mut r = Reader::new(bytes);
         Ok(PartitionRecord {
             greatest_hlc: Hlc(r.u64()?),
+            timely_hlc: Hlc(r.u64()?),
             newest_start: r.i64()?,
             may_repeat: r.u8()? != 0,
         })
@@ -78,12 +92,39 @@ pub(super) struct Place<'a> {
     pub(super) cycle: u64,
     /// False if the time block has no other sealed part.
     pub(super) may_be_shared: bool,
+    /// The partition already had this time block or a later one, of any row.
+    pub(super) is_late: bool,
 }
 
-impl Place<'_> {
+impl<'a> Place<'a> {
+    /// For reading a time block.
+    pub(super) fn of_sealed(row_family: &'a [u8], start: i64, partition_micros: i64) -> Place<'a> {
+        Place {
+            row_family,
+            start,
+            partition_micros,
+            cycle: 0,
+            may_be_shared: true,
+            is_late: true,
+        }
+    }
+
     /// Replaces `out` with the common prefix of the time block's keys.
     pub(super) fn push_prefix(&self, out: &mut Vec<u8>) {
         push_block_prefix(out, self.row_family, self.partition(), self.start);
+    }
+
+    /// Replaces `parts` with the sealed parts of the time block.
+    pub(super) fn read_sealed(&self, blocks: &mut Keys<'_>, parts: &mut Parts) -> Result<(), EngineError> {
+        let mut prefix = Vec::new();
+        self.push_prefix(&mut prefix);
+        parts.clear();
+        blocks.seek(&prefix)?;
+        while let Some((_, part)) = blocks.entry().filter(|(key, _)| key.starts_with(&prefix)) {
+            parts.push(part);
+            blocks.next()?;
+        }
+        Ok(())
     }
 
     pub(super) fn partition(&self) -> i64 {
@@ -114,21 +155,26 @@ impl<'a> BlockWriter<'a> {
         }
     }
 
-    /// Adds a block or a point, as one part or, if it is large, as several from `first_part` on.
+    /// Adds a block or a point, as one part or, if it is large, as several from `first_part` on. Returns the number
+    /// of the next part.
     pub(super) fn put(
         &mut self,
         batch: &mut rocksdb::WriteBatch,
         (place, first_part): (Place<'_>, u32),
         value: &[u8],
-    ) -> Result<(), Malformed> {
+    ) -> Result<u32, Malformed> {
         if *place.row_family != self.row_family[..] {
             self.finish_row_family(batch);
             self.row_family.extend_from_slice(place.row_family);
         }
         self.entry.add_part(place.start, place.partition_micros, value)?;
         let summary = self.reader.summarize(value)?;
+        if place.is_late {
+            self.entry.add_late(place.start, summary.greatest_hlc);
+        }
         let added = PartitionRecord {
             greatest_hlc: summary.greatest_hlc,
+            timely_hlc: if place.is_late { Hlc::MIN } else { summary.greatest_hlc },
             newest_start: place.start,
             may_repeat: place.may_be_shared || !summary.increases,
         };
@@ -145,13 +191,12 @@ impl<'a> BlockWriter<'a> {
             key.truncate(key.len() - size_of::<u32>());
         };
         if value.len() <= BLOCK_BYTES_TARGET || !is_block(value) {
-            put(first_part, value)
-        } else {
-            (first_part..)
-                .zip(segments_as_blocks(value)?)
-                .for_each(|(n, part)| put(n, &part))
+            put(first_part, value);
+            return Ok(first_part + 1);
         }
-        Ok(())
+        let parts = segments_as_blocks(value)?;
+        (first_part..).zip(&parts).for_each(|(n, part)| put(n, part));
+        Ok(first_part + parts.len() as u32)
     }
 
     /// Completes a batch. Returns true if it starts a partition.
@@ -214,6 +259,7 @@ impl RocksEngine {
         let malformed = |e: Malformed| EngineError::Invalid(format!("invalid entry batch: {e}"));
         for_each_write(imported.bytes(), |write| writes.push(write)).map_err(malformed)?;
         let (mut writer, mut blocks) = (BlockWriter::new(self), self.block_keys(ReadMode::Normal));
+        let mut runs = RunWriter::new(self);
         let (mut placed, mut prefix, mut block) = (BTreeSet::new(), Vec::new(), Vec::new());
         for of_row_family in writes.chunk_by(|a, b| (a.row, a.family) == (b.row, b.family)) {
             let row_family = row_family_prefix(of_row_family[0].row, of_row_family[0].family);
@@ -226,6 +272,7 @@ impl RocksEngine {
                     partition_micros: partition_micros(length.unwrap_or(1)),
                     cycle: *self.series.cycles().end(),
                     may_be_shared: false,
+                    is_late: false,
                 };
                 place.push_prefix(&mut prefix);
                 let may_exist = listed.partition_at_or_before(start) == Some(place.partition());
@@ -238,8 +285,10 @@ impl RocksEngine {
                 write.header.clone_into(&mut block);
                 block.extend_from_slice(write.body);
                 writer.put(batch, (place, IMPORTED_PART), &block).map_err(malformed)?;
+                runs.discard(&place)?;
             }
         }
+        runs.finish(batch);
         writer.finish(batch)
     }
 

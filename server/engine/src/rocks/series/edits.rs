@@ -1,6 +1,7 @@
 //! Writes the edits of a GC sweep. An edit of a series entry rewrites every part that holds it.
 
 use super::blocks::partition_key;
+use super::runs::RunWriter;
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::read::iterator::Placement;
@@ -8,7 +9,6 @@ use crate::rocks::RocksEngine;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::Merger;
 use crate::series::gc::{Edits, Rewrite};
-use crate::series::merge_operator::ReadModeGuard;
 use crate::series::record_key::{
     RecordKey, family_of, head_key, partition_micros, partition_start, push_block_prefix, row_family_len,
 };
@@ -83,7 +83,7 @@ impl RocksEngine {
     }
 
     /// Writes buffered edits. Records are read again while seals, spills and imports are excluded,
-    /// so points written since the sweep read them are preserved. Later points are merged on top of the new value.
+    /// so points written since the sweep read them are preserved. Later points become other parts.
     ///
     /// Heads in memory cannot be edited. Those that the sweep has read, with journal entries before `seen`, are spilled
     /// if they matter.
@@ -95,16 +95,23 @@ impl RocksEngine {
         let _editing = self.series.editing.lock();
         edits.dropped.iter().try_for_each(|family| self.purge_family(*family))?;
         let mut merger = Merger::new();
+        let mut runs = RunWriter::new(self);
         for record in edits.series.prefixes() {
+            let mut has_changed_blocks = false;
             self.for_each_part(record, |cf, key, value| {
                 match edits.series.rewrite(&mut merger, record, record, value)? {
-                    Rewrite::Unchanged => {}
+                    Rewrite::Unchanged => return Ok(()),
                     Rewrite::Replace(value) => edits.batch.put_cf(cf, key, value),
                     Rewrite::Delete => edits.batch.delete_cf(cf, key),
                 }
+                has_changed_blocks |= std::ptr::eq(cf, self.blocks_cf());
                 Ok(())
             })?;
+            if has_changed_blocks {
+                runs.discard_record(record)?;
+            }
         }
+        runs.finish(&mut edits.batch);
         self.write_edits(edits.batch)
     }
 
@@ -115,8 +122,13 @@ impl RocksEngine {
         mut each: impl FnMut(&ColumnFamily, &[u8], &[u8]) -> Result<(), Malformed>,
     ) -> Result<(), EngineError> {
         let malformed = |e: Malformed| self.corruption(format!("{e}: series record {record:02x?}"));
-        for key in self.series.cycles().map(|cycle| head_key(cycle, record)) {
-            let _read_mode = ReadModeGuard::begin();
+        for key in self
+            .series
+            .slices
+            .load_full()
+            .iter()
+            .map(|slice| head_key(slice.number, record))
+        {
             if let Some(value) = self
                 .db
                 .get_pinned_cf(self.head_cf(), &key)
@@ -157,8 +169,12 @@ impl RocksEngine {
             partition_key(family, i64::MAX),
         );
         let view = ReadView::all(ReadMode::Bulk);
-        let heads = self.series.cycles();
-        let heads = heads.map(|n| (self.head_cf(), n.to_be_bytes().to_vec(), self.head_keys(n, &view)));
+        self.delete_runs(&mut batch, family, i64::MAX);
+        let slices = self.series.slices.load_full();
+        let heads = slices
+            .iter()
+            .map(|slice| slice.number)
+            .map(|n| (self.head_cf(), n.to_be_bytes().to_vec(), self.head_keys(n, &view)));
         for (cf, prefix, mut keys) in heads.chain([(self.directory_cf(), Vec::new(), self.directory_keys(&view))]) {
             keys.seek(&[])?;
             while let Some(key) = keys.key() {

@@ -7,7 +7,9 @@ use crate::key;
 use crate::rocks::RocksEngine;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::cursor::{RowFamilyCursor, Tier};
+use crate::series::directory::DirectoryEntry;
 use crate::series::overwrites::OverwriteDetector;
+use crate::series::parts::Parts;
 use crate::series::record_key::{
     BLOCK_SUFFIX_BYTES, PARTITION_PREFIX_BYTES, parse_partition, partition_micros, partition_prefix, partition_start,
 };
@@ -95,7 +97,7 @@ impl RocksEngine {
                 .as_ref()
                 .and_then(|schema| first_live_partition(schema, family, now_micros));
             if let Some(live) = live.filter(|live| oldest < *live) {
-                self.drop_partitions(family, oldest, live)?;
+                self.drop_partitions(family, live)?;
                 next = first_from(&partition_prefix(family, live))?;
                 cut.push((family, next.is_none_or(|(next, _)| next != family)));
                 continue;
@@ -113,9 +115,9 @@ impl RocksEngine {
         Ok(cut)
     }
 
-    fn drop_partitions(&self, family: FamilyId, from: i64, to: i64) -> Result<(), EngineError> {
-        let records = [i64::MIN, to].map(|start| partition_key(family, start));
-        let [from, to] = [from, to].map(|start| partition_prefix(family, start));
+    fn drop_partitions(&self, family: FamilyId, live: i64) -> Result<(), EngineError> {
+        let records = [i64::MIN, live].map(|start| partition_key(family, start));
+        let [from, to] = [i64::MIN, live].map(|start| partition_prefix(family, start));
         // The files go first, because deleting them can uncover older keys. The range deletion covers those, and the
         // files that RocksDB skips: those in level 0 or in a compaction.
         let deleted = self.db.delete_file_in_range_cf(self.blocks_cf(), from, to);
@@ -123,6 +125,7 @@ impl RocksEngine {
         self.write(|batch| {
             batch.delete_range_cf(self.blocks_cf(), from, to);
             batch.delete_range_cf(self.state_cf(), &records[0], &records[1]);
+            self.delete_runs(batch, family, live);
         })?;
         self.request_flush();
         mark(CoverageMark::PartitionDropped);
@@ -172,7 +175,8 @@ impl RocksEngine {
         Ok(total)
     }
 
-    /// Deletes the directory entries of the row families in `rows` that have no block left (INV-68).
+    /// Removes from the directory the row families in `rows` that have no block left, and the columns that have no cell
+    /// left, for which a read of latest values would search the whole history (INV-68, INV-75).
     pub(in crate::rocks) fn prune_directory(&self, rows: &RowRange) -> Result<(), EngineError> {
         let (lower, upper) = key::bounds(rows);
         let mut from = self.uses_series().then_some(lower);
@@ -190,13 +194,10 @@ impl RocksEngine {
                 let Some(row_family) = row_families.row_family().map(<[u8]>::to_vec) else {
                     break;
                 };
-                let is_listed = row_families.directory()?.newest_start().is_some();
-                if is_listed
-                    && row_families
-                        .time_block(i64::MIN..=i64::MAX, Tier::Sealed, &mut |_| {})?
-                        .is_none()
-                {
-                    batch.delete_cf(self.directory_cf(), row_family);
+                match pruned_entry(&mut row_families)? {
+                    Pruned::Unchanged => {}
+                    Pruned::Empty => batch.delete_cf(self.directory_cf(), row_family),
+                    Pruned::Entry(entry) => batch.put_cf(self.directory_cf(), row_family, entry),
                 }
                 row_families.next_row_family()?;
             }
@@ -208,6 +209,41 @@ impl RocksEngine {
         }
         Ok(())
     }
+}
+
+enum Pruned {
+    Unchanged,
+    Empty,
+    Entry(Vec<u8>),
+}
+
+/// Looks for the newest block of each column that the current row family's entry lists. That is usually the first.
+fn pruned_entry(row_families: &mut impl RowFamilyCursor) -> Result<Pruned, EngineError> {
+    let mut listed = row_families.directory()?.clone();
+    if listed.newest_start().is_none() {
+        return Ok(Pruned::Unchanged);
+    }
+    let (mut found, mut parts) = (DirectoryEntry::new(), Parts::default());
+    let mut through = Some(i64::MAX);
+    while let Some(last) = through {
+        parts.clear();
+        let Some(start) = row_families.time_block(i64::MIN..=last, Tier::Sealed, &mut |part| parts.push(part))? else {
+            break;
+        };
+        let added = parts.iter().try_for_each(|part| found.add_part(start, 1, part));
+        added.map_err(|e| row_families.corruption(format!("{e}: the series block at {start}")))?;
+        found.normalize();
+        through = listed.newest_missing_from(&found).min(start.checked_sub(1));
+    }
+    if found.newest_start().is_none() {
+        return Ok(Pruned::Empty);
+    }
+    if !listed.replace_columns(found) {
+        return Ok(Pruned::Unchanged);
+    }
+    let mut entry = Vec::new();
+    listed.encode(&mut entry);
+    Ok(Pruned::Entry(entry))
 }
 
 #[cfg(test)]

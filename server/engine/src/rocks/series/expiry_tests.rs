@@ -181,3 +181,40 @@ fn a_large_tablet_is_rewritten_for_replays_and_deletes_but_not_for_appends() {
     assert_eq!((stored(&engine), directory_entries(&engine)), (3 * CELLS, 3));
     assert!(block_bytes(&engine) < bytes * 13 / 16);
 }
+
+/// INV-75.
+#[test]
+fn a_swept_column_leaves_the_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir, None);
+    put(&engine, "r", 0..3 * PARTITION, 1);
+    let mut batch = engine.write_batch();
+    for (qualifier, timestamp) in [(b"a", 70), (b"a", 600), (b"b", 600)] {
+        batch.put_cell(CellRef {
+            row: b"r",
+            family: family(),
+            qualifier,
+            timestamp,
+            commit_ts: commit_ts(2),
+            value: b"v",
+        });
+    }
+    for qualifier in [b"a", b"b"] {
+        batch.put_tombstone(TombstoneRef {
+            row: b"r",
+            scope: Scope::Column {
+                family: family(),
+                qualifier,
+            },
+            timestamps: TimestampRange::one(600),
+            commit_ts: commit_ts(3),
+        });
+    }
+    batch.commit().unwrap();
+    engine.seal_all().unwrap();
+    engine.collect_as_large(safe_point(3)).unwrap();
+    let mut row_families = engine.row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::ALL);
+    row_families.seek(&[]).unwrap();
+    let columns = Vec::from_iter(row_families.directory().unwrap().columns().unwrap());
+    assert_eq!(columns, [(&b"a"[..], 60), (b"q", 660)]);
+}

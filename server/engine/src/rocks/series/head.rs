@@ -1,64 +1,61 @@
-//! The head in memory, its journal, and spills (ADR 67).
+//! The heads in memory and their journal (ADR 67).
 //!
 //! ```text
 //! commit   one journal entry in the RocksDB batch, and then the same writes appended to the open head
-//! freeze   opens the next head; a seal or a spill does this first
-//! spill    copies frozen heads to the open cycle of the head on disk, and then drops them
+//! freeze   opens the next head; a seal, a spill or a checkpoint does this first
 //! drop     deletes the head's journal entries and forgets it, in one step for readers
 //! open     appends the whole journal to one head
 //! ```
 //! INV-106: the journal holds what the heads in memory hold. RocksDB may flush whenever it likes, and the applied index
-//! that it then makes durable never gets ahead of the series data. A spill only copies, like a seal (INV-69).
+//! that it then makes durable never gets ahead of the series data.
 
 use super::keys::Keys;
+use super::slices::SPILL_FLUSH_BYTES_MIN;
 use super::state::Journaled;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
-use crate::rocks::db::HEAD_TIMES_KEYS;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::head::{HeadCursor, MemoryHead};
+use crate::series::joined::for_each_value;
 use crate::series::journal::Write;
-use crate::series::merge_operator::merge_values;
 use crate::series::parts::Parts;
-use crate::series::record_key::{RecordKey, head_key};
 use crate::series::time_spans::TimeSpans;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tidemark_base::FamilyId;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{FamilyId, TimestampRange};
 use tidemark_runtime::mutant;
 
-/// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
-const SPILL_FLUSH_DIVISOR: u64 = 6;
-const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
+/// Each checkpoint freezes a head, and a read looks into all of them. More than this are spilled.
+const HEADS_MAX: usize = 8;
 /// A flush without a spill must leave room for this fraction of the budget, so that flushes do not get ever smaller.
 const FLUSH_ROOM_DIVISOR: u64 = 32;
 
-/// A cursor over a cycle on disk or over a head in memory.
+/// A cursor over a slice on disk, with its timestamps, or over a head in memory.
 pub(super) enum Head<'a> {
-    Disk(Keys<'a>),
+    Disk(Keys<'a>, Arc<TimeSpans>),
     Memory(HeadCursor),
 }
 
 impl Head<'_> {
     pub(super) fn key(&self) -> Option<&[u8]> {
         match self {
-            Head::Disk(keys) => keys.key(),
+            Head::Disk(keys, _) => keys.key(),
             Head::Memory(cursor) => cursor.key(),
         }
     }
 
     pub(super) fn seek(&mut self, target: &[u8]) -> Result<(), EngineError> {
         match self {
-            Head::Disk(keys) => keys.seek(target),
+            Head::Disk(keys, _) => keys.seek(target),
             Head::Memory(cursor) => cursor.seek(target),
         }
     }
 
     pub(super) fn seek_before(&mut self, target: Option<&[u8]>) -> Result<(), EngineError> {
         match self {
-            Head::Disk(keys) => keys.seek_before(target),
+            Head::Disk(keys, _) => keys.seek_before(target),
             Head::Memory(cursor) => cursor.seek_before(target),
         }
     }
@@ -66,93 +63,65 @@ impl Head<'_> {
     /// Calls `each` with the parts of the current record.
     pub(super) fn for_each_part(&mut self, each: &mut dyn FnMut(&[u8])) {
         match self {
-            Head::Disk(keys) => keys.entry().into_iter().for_each(|(_, part)| each(part)),
+            Head::Disk(keys, _) => keys.entry().into_iter().for_each(|(_, part)| each(part)),
             Head::Memory(cursor) => cursor.for_each_part(each),
         }
     }
 }
 
-/// Reads the first record of any of the heads into `key` and `parts`, and moves past it. Returns false at the end.
-pub(super) fn take_record(heads: &mut [Head<'_>], key: &mut Vec<u8>, parts: &mut Parts) -> Result<bool, EngineError> {
-    let Some(first) = heads.iter().filter_map(Head::key).min() else {
-        return Ok(false);
-    };
-    first.clone_into(key);
+/// Replaces `key` with that of the first record of any of the heads. Returns false at the end.
+pub(super) fn first_key(heads: &[Head<'_>], key: &mut Vec<u8>) -> bool {
+    let first = heads.iter().filter_map(Head::key).min();
+    first.inspect(|first| (*first).clone_into(key)).is_some()
+}
+
+/// Moves the heads past the record at [`first_key`]. Replaces `parts`, if given, with its blocks and runs of points.
+pub(super) fn take_record(
+    heads: &mut [Head<'_>],
+    key: &mut Vec<u8>,
+    mut parts: Option<&mut Parts>,
+) -> Result<(), EngineError> {
     let length = key.len();
     key.push(0);
-    parts.clear();
+    if let Some(parts) = &mut parts {
+        parts.clear();
+    }
     for head in heads.iter_mut().filter(|head| head.key() == Some(&key[..length])) {
-        head.for_each_part(&mut |part| parts.push(part));
+        if let Some(parts) = &mut parts {
+            head.for_each_part(&mut |part| push_values(parts, part));
+        }
         head.seek(key)?;
     }
     key.pop();
-    Ok(true)
+    Ok(())
 }
 
-pub(super) fn memory_cursor<'a>(head: &Arc<MemoryHead>, view: &ReadView<'_>) -> Head<'a> {
-    let (bounds, may_wait) = ((view.lower, view.upper), view.mode != ReadMode::MemoryOnly);
-    Head::Memory(HeadCursor::new(head.clone(), bounds, view.only_row(), may_wait))
-}
-
-/// Adds records to a cycle on disk. Its user holds the editing lock until the batch is written.
-pub(super) struct HeadWriter<'a> {
-    engine: &'a RocksEngine,
-    cycle: u64,
-    last: Option<RecordKey>,
-}
-
-impl HeadWriter<'_> {
-    pub(super) fn new(engine: &RocksEngine, cycle: u64) -> HeadWriter<'_> {
-        HeadWriter {
-            engine,
-            cycle,
-            last: None,
-        }
+fn push_values(parts: &mut Parts, part: &[u8]) {
+    let pushed = for_each_value(part, |value| {
+        parts.push(value);
+        Ok(())
+    });
+    // Whoever decodes it reports that it is malformed.
+    if pushed.is_err() {
+        parts.push(part);
     }
-
-    pub(super) fn merge(
-        &mut self,
-        batch: &mut rocksdb::WriteBatch,
-        key: &[u8],
-        parts: &Parts,
-    ) -> Result<Vec<u8>, Malformed> {
-        let (record, value) = (RecordKey::parse(key)?, merge_values(parts.iter()));
-        let value = value.ok_or(Malformed("malformed parts"))?;
-        if self.last.replace(record) != Some(record) {
-            let (from, length) = (record.start, self.engine.block_micros_of(record.family));
-            let to = length.map_or(i64::MAX, |length| from.saturating_add(length - 1));
-            self.engine.head_times(self.cycle).add(TimestampRange { from, to });
-        }
-        batch.merge_cf(self.engine.head_cf(), head_key(self.cycle, key), &value);
-        Ok(value)
-    }
-
-    /// INV-109: the cycle's timestamps are in the same write as its records.
-    pub(super) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) {
-        if self.last.take().is_some() {
-            let times = self.engine.head_times(self.cycle).encode();
-            batch.put_cf(self.engine.state_cf(), head_times_key(self.cycle), times);
-        }
-    }
-}
-
-pub(super) fn head_times_key(cycle: u64) -> &'static [u8] {
-    HEAD_TIMES_KEYS[(cycle % 2) as usize]
 }
 
 impl RocksEngine {
-    /// The timestamps that a live cycle on disk may hold.
-    pub(super) fn head_times(&self, cycle: u64) -> parking_lot::MutexGuard<'_, TimeSpans> {
-        self.series.head_times[(cycle % 2) as usize].lock()
-    }
-
-    pub(super) fn load_head_times(&self) -> Result<(), EngineError> {
-        for cycle in self.series.cycles() {
-            let stored = self.db.get_cf(self.state_cf(), head_times_key(cycle));
-            let times = TimeSpans::decode(&stored.map_err(|e| self.error(&e))?.unwrap_or_default());
-            *self.head_times(cycle) = times.map_err(|e| self.corruption(format!("{e}: the head's timestamps")))?;
+    /// A cursor over the tablet's own rows in a head.
+    pub(super) fn memory_cursor<'a>(&self, head: &Arc<MemoryHead>, view: &ReadView<'_>) -> Head<'a> {
+        let own = self.series.rows.load();
+        let mut lower = view.lower.unwrap_or_default();
+        let mut upper = view.upper.into_iter().chain(own.upper.as_deref()).min();
+        let only_row = view.only_row();
+        if lower < &own.lower[..] {
+            match only_row {
+                Some(_) => upper = Some(lower),
+                None => lower = &own.lower,
+            }
         }
-        Ok(())
+        let may_wait = view.mode != ReadMode::MemoryOnly;
+        Head::Memory(HeadCursor::new(head.clone(), (Some(lower), upper), only_row, may_wait))
     }
 
     /// Rebuilds the head from the journal. It spills meanwhile if the node has less memory than it had.
@@ -162,10 +131,17 @@ impl RocksEngine {
         let journal = self.db.raw_iterator_cf_opt(self.journal_cf(), ReadMode::Bulk.options());
         let mut entries = Keys::new(self, journal, &[], 0);
         entries.seek(&[])?;
+        let lent = self.take_lent_heads()?;
         while let Some((key, writes)) = entries.entry() {
             let malformed = |e: Malformed| self.corruption(format!("{e}: journal entry {key:02x?}"));
             let number = key.try_into().map_err(|_| malformed(Malformed("invalid key")))?;
-            (self.series.journal_end).store(u64::from_be_bytes(number) + 1, Ordering::Release);
+            let number = u64::from_be_bytes(number);
+            if let Some(lent) = lent.iter().find(|(_, keys)| keys.contains(&number)) {
+                self.adopt_head(lent.clone());
+                entries.seek(&lent.1.end.to_be_bytes())?;
+                continue;
+            }
+            self.series.journal_end.store(number + 1, Ordering::Release);
             let (head, mut bytes) = (self.open_head(), 0);
             let count = |write: &Write<'_>| bytes += (write.row.len() + write.header.len() + write.body.len()) as u64;
             mutant!(JournalNotReplayed => break);
@@ -178,6 +154,18 @@ impl RocksEngine {
             entries.next()?;
         }
         Ok(())
+    }
+
+    /// Takes a frozen head in place of its journal entries, which come next.
+    fn adopt_head(&self, (head, keys): Journaled) {
+        self.freeze_head();
+        self.series.journal_end.store(keys.end, Ordering::Release);
+        self.series.load.lock().inherit(head.bytes());
+        let mut heads = Vec::clone(&self.series.heads.load());
+        let open = heads.pop().map(|(open, _)| (open, keys.end..u64::MAX));
+        heads.push((head, keys));
+        heads.extend(open);
+        self.series.heads.store(Arc::new(heads));
     }
 
     fn open_head(&self) -> Arc<MemoryHead> {
@@ -270,9 +258,12 @@ impl RocksEngine {
         memtables < head.min(excess + budget / FLUSH_ROOM_DIVISOR)
     }
 
-    /// True if the open head has a record that is too large to stay in memory.
+    /// True if the heads should be spilled although memory is not short: they are too many, or a record is too large.
     pub(super) fn is_head_oversized(&self) -> bool {
-        self.open_head().is_oversized()
+        let heads = self.series.heads.load();
+        let start = self.series.sealed_journal_end.load(Ordering::Acquire);
+        let mut unsealed = heads.iter().filter(|(_, keys)| keys.start >= start);
+        unsealed.clone().count() > HEADS_MAX || unsealed.any(|(head, _)| head.is_oversized())
     }
 
     /// The first journal key that a head in memory may hold.
@@ -293,84 +284,11 @@ impl RocksEngine {
     ) -> Result<bool, EngineError> {
         let heads = self.series.heads.load_full();
         let heads = heads.iter().filter(|(_, keys)| keys.start < end);
-        let mut heads = Vec::from_iter(heads.map(|(head, _)| memory_cursor(head, &ReadView::all(ReadMode::Bulk))));
+        let mut heads = Vec::from_iter(heads.map(|(head, _)| self.memory_cursor(head, &ReadView::all(ReadMode::Bulk))));
         records.try_fold(false, |found, record| {
             heads.iter_mut().try_for_each(|head| head.seek(record))?;
             Ok(found || heads.iter().any(|head| head.key() == Some(record)))
         })
-    }
-
-    /// Moves all heads in memory to disk, where the next flush makes them durable. For tests.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn spill_all(&self) -> Result<(), EngineError> {
-        self.spill(true)
-    }
-
-    /// Moves the heads in memory to disk, where the next flush makes them durable. Unless `is_whole`, it leaves those
-    /// that a seal is about to drop. The caller holds no lock but `sealing` and `sweeping`.
-    pub(in crate::rocks) fn spill(&self, is_whole: bool) -> Result<(), EngineError> {
-        let _one = self.series.spilling.lock();
-        self.check()?;
-        let end = {
-            let _writer = self.lock_writer()?;
-            self.freeze_head()
-        };
-        let start = if is_whole {
-            0
-        } else {
-            self.series.sealed_journal_end.load(Ordering::Acquire)
-        };
-        let heads = self.series.heads.load_full();
-        let spilled = Vec::from_iter(
-            heads
-                .iter()
-                .filter(|(_, keys)| (start..end).contains(&keys.start))
-                .cloned(),
-        );
-        drop(heads);
-        spilled.into_iter().try_for_each(|head| self.spill_head(head))
-    }
-
-    fn spill_head(&self, (head, keys): Journaled) -> Result<(), EngineError> {
-        let mut cursor = [memory_cursor(&head, &ReadView::all(ReadMode::Bulk))];
-        cursor[0].seek(&[])?;
-        let flush_bytes = (self.shared.memtables_bytes_max() / SPILL_FLUSH_DIVISOR).max(SPILL_FLUSH_BYTES_MIN);
-        let (mut key, mut parts, mut unflushed) = (Vec::new(), Parts::default(), 0);
-        loop {
-            self.check_running()?;
-            let editing = self.series.editing.lock();
-            // A seal has dropped it, and a sweep may have edited the copies since.
-            if !self
-                .series
-                .heads
-                .load()
-                .iter()
-                .any(|(other, _)| Arc::ptr_eq(other, &head))
-            {
-                return Ok(());
-            }
-            let mut writer = HeadWriter::new(self, *self.series.cycles().end());
-            let mut batch = rocksdb::WriteBatch::default();
-            while batch.size_in_bytes() < self.shared.settings.slice_bytes
-                && take_record(&mut cursor, &mut key, &mut parts)?
-            {
-                let merged = writer.merge(&mut batch, &key, &parts);
-                merged.map_err(|e| self.corruption(format!("{e}: series record {key:02x?}")))?;
-            }
-            writer.finish(&mut batch);
-            let bytes = batch.size_in_bytes() as u64;
-            self.write_raw(batch)?;
-            self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
-            if cursor[0].key().is_none() {
-                return self.drop_heads(keys, rocksdb::WriteBatch::default(), || {});
-            }
-            parking_lot::MutexGuard::unlock_fair(editing);
-            unflushed += bytes;
-            if unflushed >= flush_bytes {
-                unflushed = 0;
-                self.flush_memtables()?;
-            }
-        }
     }
 }
 

@@ -175,7 +175,6 @@ fn a_read_opens_the_head_on_disk_only_for_its_timestamps() {
         (row_families.time_block(i64::MIN..=i64::MAX, Tier::Head, &mut |_| is_found = true)).unwrap();
         is_found
     };
-    // Each parity of a cycle is used twice.
     for first in [10_000, 20_000, 30_000, 40_000] {
         put(&engine, first..first + 10, 1);
         put(&engine, first + 5_000..first + 5_010, 1);

@@ -3,7 +3,6 @@
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::watched::Watched;
-use crate::series::merge_operator::ReadModeGuard;
 use rocksdb::DBRawIterator;
 
 /// Iterates over the keys with a prefix, which it hides from the caller. The iterator's bounds must enforce the prefix.
@@ -47,7 +46,6 @@ impl<'a> Keys<'a> {
         if is_forward && has_arrived(self) {
             return Ok(());
         }
-        let _read_mode = ReadModeGuard::begin();
         self.floor.truncate(self.prefix_len);
         self.floor.extend_from_slice(target);
         for _ in 0..if is_forward { self.steps_max } else { 0 } {
@@ -62,7 +60,6 @@ impl<'a> Keys<'a> {
 
     /// Moves to the last key before `target`, or to the last of all.
     pub(super) fn seek_before(&mut self, target: Option<&[u8]>) -> Result<(), EngineError> {
-        let _read_mode = ReadModeGuard::begin();
         match target {
             Some(target) => self
                 .iterator
@@ -81,7 +78,6 @@ impl<'a> Keys<'a> {
         self.floor.clear();
         self.floor.extend_from_slice(key);
         self.floor.push(0);
-        let _read_mode = ReadModeGuard::begin();
         self.iterator.next();
         self.check(true)
     }

@@ -2,36 +2,47 @@
 //!
 //! ```text
 //! write --> journal     one entry per commit
-//!       --> head        in memory; spilled to disk by cycle, row and time block if memory is short
+//!       --> head        in memory; spilled to disk in slices of time if memory is short
 //!            | seal
 //!            +--> blocks      by family, partition, row and time block; encoded, immutable
 //!            +--> directory   by row and family: the partitions and columns of its blocks
+//!            +--> runs        by family, time block and range of rows: the statistics of their blocks
 //!
-//! options          merge operators and compaction filters      row_families  the cursor that all reads use
-//! head             the journal, freezing and spilling          keys       the iterator below that cursor
-//! seal             closes, copies and deletes a cycle          blocks     adds blocks and what describes them
-//! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
-//! expiry           drops and examines whole partitions         small_files       merges what an import leaves
+//! head             the journal and the heads in memory         row_families      the cursor that all reads use
+//! slices           the head on disk, and spills                keys              the iterator below that cursor
+//! lending          hands heads to the children of a split      tablet_iterator   both layouts in key order
+//! seal             closes, copies and deletes a cycle          blocks            adds blocks and what describes them
+//! runs/            keeps and reads the summaries               small_files       merges what an import leaves
+//! edits            rewrites parts for a GC sweep               sparse            keeps tiny partitions in few files
+//! expiry           drops and examines whole partitions         options           merge operators, compaction filters
 //! state            the cycles, heads and locks in memory
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
 mod blocks;
+#[cfg(test)]
+mod cost_tests;
 mod edits;
 mod expiry;
 mod head;
 mod keys;
+mod lending;
 pub(super) mod options;
 mod row_families;
+mod runs;
 mod seal;
+mod slices;
 mod small_files;
+mod sparse;
 pub(super) mod state;
 mod tablet_iterator;
 #[cfg(test)]
 mod tests;
 
 pub(super) use edits::EditBatch;
+pub(super) use lending::LentHeads;
 pub(super) use row_families::RocksRowFamilies;
+pub(super) use runs::RunCursor;
 pub(super) use tablet_iterator::TabletIterator;
 
 use super::db::{CYCLES_KEY, RocksEngine};
@@ -50,6 +61,8 @@ use tidemark_runtime::{CoverageMark, mark, mutant};
 const JOURNAL: &str = "series.journal";
 const HEAD: &str = "series.head";
 const BLOCKS: &str = "series.blocks";
+const SPARSE: &str = "series.sparse";
+const RUNS: &str = "series.runs";
 const DIRECTORY: &str = "series.directory";
 
 /// The most partitions that are remembered for size estimates.
@@ -70,16 +83,13 @@ impl RocksEngine {
         let oldest = mutant!(UnfinishedSealForgotten => open, else oldest);
         self.series.oldest.store(oldest, Ordering::Release);
         self.series.open.store(open, Ordering::Release);
-        let mut head = self.head_keys(open, &ReadView::all(ReadMode::Bulk));
-        head.seek(&[])?;
-        if head.key().is_some() {
-            let bytes = self.bytes_in(self.head_cf(), &open.to_be_bytes(), &(open + 1).to_be_bytes());
-            self.series.load.lock().inherit(bytes.max(1));
-        }
-        self.load_head_times()?;
+        self.load_sparse()?;
+        self.load_slices()?;
         self.replay_journal()?;
         self.refresh_partitions()?;
-        if head.key().is_some() || open > 0 || self.journal_end() > 0 || !self.series.partitions.load().is_empty() {
+        self.find_pending_runs()?;
+        let has_head = !self.series.slices.load().is_empty() || self.journal_end() > 0;
+        if has_head || open > 0 || !self.series.partitions.load().is_empty() {
             self.cf_mask.fetch_or(1 << SERIES_CF_INDEX, Ordering::Release);
         }
         Ok(())
@@ -122,7 +132,13 @@ impl RocksEngine {
         let mut ranges = Vec::from_iter(self.cell_cfs_in_use().map(|at| (self.entries_cf(at), Vec::new())));
         if self.uses_series() {
             ranges.push((self.directory_cf(), Vec::new()));
-            ranges.extend(self.series.cycles().map(|n| (self.head_cf(), head_key(n, &[]))));
+            ranges.extend(
+                self.series
+                    .slices
+                    .load()
+                    .iter()
+                    .map(|slice| (self.head_cf(), head_key(slice.number, &[]))),
+            );
             let prefixes = partitions
                 .iter()
                 .map(|(family, start)| partition_prefix(*family, *start));
@@ -159,9 +175,9 @@ impl RocksEngine {
         sizes.into_iter().sum()
     }
 
-    fn head_keys(&self, cycle: u64, view: &ReadView<'_>) -> Keys<'_> {
+    fn head_keys(&self, slice: u64, view: &ReadView<'_>) -> Keys<'_> {
         let mut options = view.mode.options();
-        options.set_iterate_lower_bound(head_key(cycle, view.lower.unwrap_or_default()));
+        options.set_iterate_lower_bound(head_key(slice, view.lower.unwrap_or_default()));
         // With both bounds inside one row, every seek has that row, so the files' row filters apply.
         let row = view.lower.zip(view.only_row()).map(|(lower, length)| &lower[..length]);
         let row_end = row.map(|row| [row, &[u8::MAX; RECORD_TAIL_BYTES]].concat());
@@ -169,12 +185,11 @@ impl RocksEngine {
         let is_within_row = row.zip(upper).is_some_and(|(row, upper)| upper.starts_with(row));
         options.set_total_order_seek(!is_within_row);
         options.set_iterate_upper_bound(match upper {
-            Some(upper) => head_key(cycle, upper),
-            None => head_key(cycle + 1, &[]),
+            Some(upper) => head_key(slice, upper),
+            None => head_key(slice + 1, &[]),
         });
         let iterator = self.db.raw_iterator_cf_opt(self.head_cf(), options);
-        // Every step merges the operands of a record.
-        Keys::new(self, iterator, &cycle.to_be_bytes(), 2)
+        Keys::new(self, iterator, &slice.to_be_bytes(), 8)
     }
 
     fn directory_keys(&self, view: &ReadView<'_>) -> Keys<'_> {
@@ -201,8 +216,9 @@ impl RocksEngine {
         schema.as_ref()?.family(family)?.layout.block_micros()
     }
 
-    pub(super) fn series_cfs(&self) -> [&ColumnFamily; 3] {
-        [self.head_cf(), self.blocks_cf(), self.directory_cf()]
+    pub(super) fn series_cfs(&self) -> [&ColumnFamily; 5] {
+        let [blocks, sparse] = [false, true].map(|is_sparse| self.blocks_cf_if(is_sparse));
+        [self.head_cf(), blocks, sparse, self.directory_cf(), self.runs_cf()]
     }
 
     pub(super) fn journal_cf(&self) -> &ColumnFamily {
@@ -214,7 +230,16 @@ impl RocksEngine {
     }
 
     pub(super) fn blocks_cf(&self) -> &ColumnFamily {
-        self.db.cf_handle(BLOCKS).expect("opened with this column family")
+        self.blocks_cf_if(self.series.is_sparse.load(Ordering::Acquire))
+    }
+
+    fn blocks_cf_if(&self, is_sparse: bool) -> &ColumnFamily {
+        let name = if is_sparse { SPARSE } else { BLOCKS };
+        self.db.cf_handle(name).expect("opened with this column family")
+    }
+
+    fn runs_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(RUNS).expect("opened with this column family")
     }
 
     pub(super) fn directory_cf(&self) -> &ColumnFamily {

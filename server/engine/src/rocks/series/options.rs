@@ -1,12 +1,10 @@
 //! The options, merge operators and compaction filters of the series column families.
 
-use super::{BLOCKS, DIRECTORY, HEAD, JOURNAL};
+use super::{BLOCKS, DIRECTORY, HEAD, JOURNAL, RUNS, SPARSE};
 use crate::key::escaped_len;
 use crate::rocks::filter::FilterState;
 use crate::series::Merger;
 use crate::series::directory::merge_entries;
-use crate::series::limits::HEAD_RECORD_BYTES_TARGET;
-use crate::series::merge_operator::merge_values;
 use crate::series::record_key::{PARTITION_PREFIX_BYTES, RecordKey, family_of, parse_block_key, split_head_key};
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
@@ -17,22 +15,18 @@ use std::sync::atomic::Ordering;
 use tidemark_base::schema::Compression;
 use tidemark_base::{TableSchema, limits};
 
-/// A latest-value read fetches one SST block from each sorted run of the head and the directory.
+/// A latest-value read fetches one SST block from each slice of the head, and each sorted run of the directory.
 const POINT_READ_BLOCK_BYTES: usize = 4 << 10;
-
-/// Tiered compaction rewrites a point about three times in an hour of a large fleet, and leaves about six sorted runs.
-const HEAD_OPTIONS: &str = "compaction_style=kCompactionStyleUniversal;level0_file_num_compaction_trigger=4;\
-    compaction_options_universal={size_ratio=20;min_merge_width=3;max_size_amplification_percent=400;max_read_amp=8}";
 
 /// Late data makes a new file span old partitions. A small first level limits what merging that file rewrites.
 const BLOCKS_OPTIONS: &str = "max_bytes_for_level_base=33554432;target_file_size_base=33554432";
 
 /// Files move to the only other level without being rewritten, and a deletion reaches them at once.
-const JOURNAL_OPTIONS: &str = "num_levels=2;level0_file_num_compaction_trigger=1";
+const APPENDED_OPTIONS: &str = "num_levels=2;level0_file_num_compaction_trigger=1";
 
 const DIRECTORY_OPTIONS: &str = "level0_file_num_compaction_trigger=2";
 
-/// About one in a hundred sorted runs that lack a row is read in vain.
+/// About one in a hundred slices that lack a row is read in vain.
 const FILTER_BITS_PER_ROW: f64 = 10.0;
 
 /// Describes the column families. `base` gives the common options for a compression, and lets the caller change those
@@ -41,45 +35,33 @@ pub(in crate::rocks) fn column_families(
     base: impl Fn(Compression, fn(&mut BlockBasedOptions)) -> Options,
     filter: &Arc<FilterState>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
-    // Files end at a cycle or partition, so that those can be dropped without a compaction.
-    let cut_at = |options: &str, bytes: usize| {
-        format!("{options};sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={bytes}}}")
-    };
-
-    let mut head = base(Compression::Lz4, for_reads_of_rows);
-    let mut head = head.get_options_from_string(cut_at(HEAD_OPTIONS, size_of::<u64>()))?;
+    let mut head = base(Compression::Lz4, for_reads_of_rows).get_options_from_string(APPENDED_OPTIONS)?;
     let (row, has_row) = (|key| head_row(key).unwrap_or(key), |key: &[u8]| head_row(key).is_some());
     head.set_prefix_extractor(SliceTransform::create(c"tidemark.row", row, Some(has_row)));
-    let state = filter.clone();
-    let merge = move |key: &[u8], existing: Option<&[u8]>, operands: &MergeOperands| {
-        let values: Vec<&[u8]> = existing.into_iter().chain(operands.iter()).collect();
-        // `None` makes RocksDB keep the inputs and report corruption.
-        let merged = merge_values(values.iter().copied())?;
-        if merged.len() > HEAD_RECORD_BYTES_TARGET
-            && let Ok((cycle, _)) = split_head_key(key)
-        {
-            state.oversized_below.fetch_max(cycle + 1, Ordering::Relaxed);
-        }
-        Some(merged)
-    };
-    head.set_merge_operator_associative("tidemark.head", merge);
 
     // Blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
-    let blocks = cut_at(BLOCKS_OPTIONS, PARTITION_PREFIX_BYTES);
-    let blocks = base(Compression::Zstd, |_| {}).get_options_from_string(blocks)?;
+    let sparse = base(Compression::Zstd, |_| {}).get_options_from_string(BLOCKS_OPTIONS)?;
+    // Files end at a partition, so that it can be dropped without a compaction.
+    let cut =
+        format!("sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={PARTITION_PREFIX_BYTES}}}");
+    let blocks = sparse.clone().get_options_from_string(cut)?;
+
+    let mut runs = base(Compression::Zstd, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
+    runs.set_merge_operator_associative("tidemark.runs", super::runs::merge);
 
     let mut directory = base(Compression::Lz4, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
     directory.set_merge_operator_associative("tidemark.directory", merge_directory);
 
-    let journal = base(Compression::None, |_| {}).get_options_from_string(JOURNAL_OPTIONS)?;
-    let filtered = [(HEAD, head), (BLOCKS, blocks), (DIRECTORY, directory)].map(|(name, mut options)| {
-        let state = filter.clone();
-        options.set_compaction_filter_factory(SeriesFilterFactory { name, state });
-        ColumnFamilyDescriptor::new(name, options)
-    });
+    let journal = base(Compression::None, |_| {}).get_options_from_string(APPENDED_OPTIONS)?;
+    let filtered =
+        [(HEAD, head), (BLOCKS, blocks), (SPARSE, sparse), (DIRECTORY, directory)].map(|(name, mut options)| {
+            let state = filter.clone();
+            options.set_compaction_filter_factory(SeriesFilterFactory { name, state });
+            ColumnFamilyDescriptor::new(name, options)
+        });
     Ok(filtered
         .into_iter()
-        .chain([ColumnFamilyDescriptor::new(JOURNAL, journal)])
+        .chain([(JOURNAL, journal), (RUNS, runs)].map(|(name, options)| ColumnFamilyDescriptor::new(name, options)))
         .collect())
 }
 
@@ -87,7 +69,7 @@ fn for_point_reads(blocks: &mut BlockBasedOptions) {
     blocks.set_block_size(POINT_READ_BLOCK_BYTES);
 }
 
-/// A spill of a large fleet holds only some of its rows. The filter lets a read of one row skip the other sorted runs.
+/// A spill of a large fleet holds only some of its rows. The filter lets a read of one row skip the other slices.
 fn for_reads_of_rows(blocks: &mut BlockBasedOptions) {
     for_point_reads(blocks);
     blocks.set_bloom_filter(FILTER_BITS_PER_ROW, false);
@@ -95,7 +77,7 @@ fn for_reads_of_rows(blocks: &mut BlockBasedOptions) {
     blocks.set_whole_key_filtering(false);
 }
 
-/// The cycle and row that a head key starts with.
+/// The slice and row that a head key starts with.
 fn head_row(key: &[u8]) -> Option<&[u8]> {
     let (_, record) = split_head_key(key).ok()?;
     key.get(..size_of::<u64>() + escaped_len(record).ok()?)
@@ -149,7 +131,7 @@ impl SeriesFilter {
         let schema = self.schema.as_ref()?;
         let record = match self.name {
             HEAD => RecordKey::parse(split_head_key(key).ok()?.1).ok()?,
-            BLOCKS => parse_block_key(key).ok()?,
+            BLOCKS | SPARSE => parse_block_key(key).ok()?,
             // INV-68: an expired block may still be stored, so its entry must stay.
             _ => return Some(schema.is_dropped(family_of(key))),
         };

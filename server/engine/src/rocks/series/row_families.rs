@@ -5,7 +5,7 @@
 //! one that was created later could miss files that have expired in between.
 
 use super::blocks::{PartitionRecord, PartitionRecords};
-use super::head::{Head, memory_cursor};
+use super::head::Head;
 use super::keys::Keys;
 use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
@@ -25,8 +25,8 @@ use tidemark_base::{FamilyId, Hlc, TimestampRange};
 pub(in crate::rocks) struct RocksRowFamilies<'a> {
     engine: &'a RocksEngine,
     pub(super) should_continue: CancelCheck<'a>,
-    /// One per live cycle and per head in memory.
-    heads: Vec<Head<'a>>,
+    /// One per slice and per head in memory.
+    pub(super) heads: Vec<Head<'a>>,
     directory: Keys<'a>,
     /// One per partition that the read is expected to need. Further partitions share the last.
     blocks: Vec<Keys<'a>>,
@@ -56,18 +56,15 @@ impl RocksEngine {
             Some(_) => 1,
             None => 1 + self.series.partitions.load().iter().filter(is_needed).count(),
         };
-        let on_disk = self
-            .series
-            .cycles()
-            .filter(|cycle| self.head_times(*cycle).overlaps(times))
-            .map(|cycle| Head::Disk(self.head_keys(cycle, view)));
+        let slices = self.series.slices.load();
+        let on_disk = slices.iter().filter(|slice| slice.times.overlaps(times));
         let in_memory = self.series.heads.load();
         let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);
         RocksRowFamilies {
             engine: self,
             should_continue: &|| true,
-            heads: on_disk
-                .chain(in_memory.map(|(head, _)| memory_cursor(head, view)))
+            heads: (on_disk.map(|slice| self.slice_cursor(slice, view)))
+                .chain(in_memory.map(|(head, _)| self.memory_cursor(head, view)))
                 .collect(),
             directory: self.directory_keys(view),
             blocks: (0..iterators).map(|_| self.block_keys(view.mode)).collect(),
@@ -84,7 +81,13 @@ impl RocksEngine {
     }
 }
 
-impl RocksRowFamilies<'_> {
+impl<'a> RocksRowFamilies<'a> {
+    /// The iterator over the blocks that is used for a partition.
+    pub(super) fn blocks_of(&mut self, family: FamilyId, partition: i64) -> &mut Keys<'a> {
+        let at = self.iterator_for(family, partition);
+        &mut self.blocks[at]
+    }
+
     fn seek_lists(&mut self, key: &[u8]) -> Result<(), EngineError> {
         self.heads.iter_mut().try_for_each(|head| head.seek(key))?;
         self.directory.seek(key)
@@ -93,12 +96,13 @@ impl RocksRowFamilies<'_> {
     /// The newest partition at or before `partition` that [`RowFamilyCursor::skip_below`] does not pass over.
     fn changed_partition(&self, family: FamilyId, partition: i64) -> Option<i64> {
         let through = self.records.as_ref()?.range((family, i64::MIN)..=(family, partition));
-        let is_wanted = |record: &PartitionRecord| {
-            record.greatest_hlc >= self.least_hlc && (record.may_repeat || !self.wants_only_repeats)
+        let is_wanted = |start: i64, record: &PartitionRecord| {
+            let has_late = || record.greatest_hlc >= self.least_hlc && self.entry.has_late(start, self.least_hlc);
+            (record.timely_hlc >= self.least_hlc || has_late()) && (record.may_repeat || !self.wants_only_repeats)
         };
         through
             .rev()
-            .find_map(|((_, start), record)| is_wanted(record).then_some(*start))
+            .find_map(|((_, start), record)| is_wanted(*start, record).then_some(*start))
     }
 
     /// Enters the row family of the least or the greatest current key.
@@ -315,7 +319,7 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
             .records
             .iter()
             .flatten()
-            .filter(|(_, record)| record.greatest_hlc < hlc);
+            .filter(|(_, record)| record.timely_hlc < hlc);
         let end = |((family, start), _): (&(FamilyId, i64), _)| {
             Some(start.saturating_add(partition_micros(self.engine.block_micros_of(*family)?)))
         };

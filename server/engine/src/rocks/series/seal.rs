@@ -2,26 +2,28 @@
 //!
 //! ```text
 //! close     new writes go to the next head in memory, and spills to the next cycle
-//! slices    each record of the closed ones -> blocks and a directory entry, or -> the next cycle
+//! batches   each record of the closed ones -> blocks and a directory entry, or -> the next cycle
 //! retire    the closed cycle and its heads are deleted; their files go after the next flush
 //! ```
-//! INV-69: every step is an ordinary write, and flushes are atomic, so a crash keeps a prefix of the steps. A slice
+//! INV-69: every step is an ordinary write, and flushes are atomic, so a crash keeps a prefix of the steps. A batch
 //! only copies entries, and readers take the union of all parts. No prefix can therefore change what a read returns. A
-//! sweep edits all copies of an entry, and a slice excludes it from reading to writing, so a slice revives nothing.
+//! sweep edits all copies of an entry, and a batch excludes it from reading to writing, so a batch revives nothing.
 
 use super::blocks::{BlockWriter, PartitionRecords, Place};
-use super::head::{Head, HeadWriter, head_times_key, memory_cursor, take_record};
+use super::head::{Head, first_key, take_record};
 use super::keys::Keys;
+use super::runs::RunWriter;
+use super::slices::{SliceWriter, first_slice, slice_key};
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::CYCLES_KEY;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::joined::{is_points, raw_points};
-use crate::series::limits::BLOCK_BYTES_TARGET;
+use crate::series::limits::{BLOCK_BYTES_TARGET, CELLS_MAX};
 use crate::series::parts::Parts;
+use crate::series::pieces::cells_bound;
 use crate::series::record_key::{BLOCK_SUFFIX_BYTES, RecordKey, partition_micros, row_family_len};
 use crate::series::seal_policy::SealPlan;
-use crate::series::time_spans::TimeSpans;
 use crate::series::{Merger, is_block};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,11 +32,14 @@ use tidemark_base::TableSchema;
 use tidemark_base::codec::Malformed;
 use tidemark_runtime::{CoverageMark, Yielder, failpoint, mark, mutant};
 
-/// A slice ends after reading this much, even if it has little to write. Sweeps wait for all of it.
-const SLICE_READ_BYTES: usize = 4 << 20;
+/// A batch ends after reading this much, even if it has little to write. Sweeps wait for all of it.
+const BATCH_READ_BYTES: usize = 4 << 20;
 
 /// A larger record of an unfinished time block is sealed as a part instead of being carried over.
 const CARRIED_BYTES_MAX: usize = 64 << 10;
+
+/// A read of one row looks into every slice. A seal is due at this many, and leaves one.
+const SLICES_MAX: usize = 48;
 
 /// A seal ends with a flush if that lets it delete this much.
 const RETIRED_BYTES_MIN: u64 = 8 << 20;
@@ -49,7 +54,9 @@ impl RocksEngine {
             self.spill(false)?;
         }
         if !failpoint::is_armed("seal") {
-            return self.seal(|| self.due_seal(now), usize::MAX);
+            let finished = self.seal(|| self.due_seal(now), usize::MAX)?;
+            self.summarize_if_quiet()?;
+            return Ok(finished);
         }
         let finished = self.seal(|| self.due_seal(now), RECORDS_BEFORE_FAILPOINT)?;
         if self.series.cycles().count() > 1 {
@@ -62,17 +69,20 @@ impl RocksEngine {
 
     /// Implements [`crate::Maintenance::needs_sealing`].
     pub(in crate::rocks) fn is_seal_due(&self, now: Duration) -> bool {
-        self.is_head_oversized() || self.due_seal(now).is_some()
+        self.is_head_oversized() || self.due_seal(now).is_some() || self.has_summary_work()
     }
 
     /// The plan for the next seal, if one is due. An unfinished seal is always due.
     fn due_seal(&self, now: Duration) -> Option<SealPlan> {
         let (oldest, open) = self.series.cycles().into_inner();
-        if oldest < open || self.filter.oversized_below.load(Ordering::Relaxed) > open {
-            Some(SealPlan::default())
-        } else {
-            self.series.load.lock().due(now)
+        if oldest < open {
+            return Some(SealPlan::default());
         }
+        let mut load = self.series.load.lock();
+        if self.series.slices.load().len() >= SLICES_MAX {
+            return load.due(now).or_else(|| Some(load.plan()));
+        }
+        load.due(now)
     }
 
     /// Seals the whole head now, including unfinished time blocks. Blocks the caller; reads and writes continue.
@@ -81,7 +91,8 @@ impl RocksEngine {
         if self.series.cycles().count() > 1 {
             self.seal(|| Some(SealPlan::default()), usize::MAX)?;
         }
-        self.seal(|| Some(SealPlan::default()), usize::MAX).map(drop)
+        self.seal(|| Some(SealPlan::default()), usize::MAX)?;
+        self.summarize(u64::MAX)
     }
 
     /// Starts or continues a seal, but stops after copying at most one record. For tests of interrupted seals.
@@ -107,18 +118,22 @@ impl RocksEngine {
                 return Err(EngineError::Cancelled);
             }
             self.check()?;
-            from = sealer.slice(&key)?;
+            from = sealer.write_batch(&key)?;
             if sealer.records_left == 0 {
                 return Ok(false);
             }
         }
         self.retire_cycle(cycle)?;
         self.refresh_partitions()?;
-        let retired = self.bytes_in(self.head_cf(), &[], &(cycle + 1).to_be_bytes())
+        let retired = self.bytes_in(self.head_cf(), &[], &first_slice(cycle + 1).to_be_bytes())
             + self.bytes_in(self.journal_cf(), &[], &self.journal_start().to_be_bytes());
         if retired >= RETIRED_BYTES_MIN {
             self.flush_memtables()?;
         }
+        // Only now, because flushing this would start a compaction of the files that the flush has just deleted. From
+        // the first cycle on, because deleting files can uncover older keys, and a crash can come before this write.
+        let retired = [0, first_slice(cycle + 1)].map(u64::to_be_bytes);
+        self.write(|batch| batch.delete_range_cf(self.head_cf(), retired[0], retired[1]))?;
         Ok(true)
     }
 
@@ -143,15 +158,17 @@ impl RocksEngine {
     fn retire_cycle(&self, cycle: u64) -> Result<(), EngineError> {
         let next = cycle + 1;
         let mut batch = rocksdb::WriteBatch::default();
-        // From the first cycle on, because deleting files can uncover older keys.
-        batch.delete_range_cf(self.head_cf(), 0u64.to_be_bytes(), next.to_be_bytes());
         batch.put_cf(self.state_cf(), CYCLES_KEY, encode_cycles(next, next));
-        batch.delete_cf(self.state_cf(), head_times_key(cycle));
         let _editing = self.series.editing.lock();
+        let slices = Vec::clone(&self.series.slices.load());
+        let (retired, kept): (Vec<_>, Vec<_>) = slices.into_iter().partition(|slice| slice.cycle() < next);
+        for slice in retired {
+            batch.delete_cf(self.state_cf(), slice_key(slice.number));
+        }
         let sealed = 0..self.series.sealed_journal_end.load(Ordering::Acquire);
         self.drop_heads(sealed, batch, || {
             self.series.oldest.store(next, Ordering::Release);
-            *self.head_times(cycle) = TimeSpans::default();
+            self.series.slices.store(Arc::new(kept));
         })?;
         self.series.closed_bytes.store(0, Ordering::Relaxed);
         Ok(())
@@ -159,8 +176,11 @@ impl RocksEngine {
 
     /// Deletes the files before a cycle and a journal key, whose deletion must have been flushed.
     pub(in crate::rocks) fn delete_retired_files(&self, (cycle, key): (u64, u64)) -> Result<(), EngineError> {
-        // The end of the range is inclusive, and a head key is longer than its cycle.
-        let ends = [(self.head_cf(), cycle), (self.journal_cf(), key.saturating_sub(1))];
+        // The end of the range is inclusive, and a head key is longer than its slice number.
+        let ends = [
+            (self.head_cf(), first_slice(cycle)),
+            (self.journal_cf(), key.saturating_sub(1)),
+        ];
         for (cf, end) in ends.into_iter().filter(|(_, end)| *end > 0) {
             if self.bytes_in(cf, &[], &end.to_be_bytes()) > 0 {
                 let deleted = self
@@ -205,7 +225,8 @@ struct Sealer<'a> {
     merger: Merger,
     yielder: Yielder,
     writer: BlockWriter<'a>,
-    carried: HeadWriter<'a>,
+    runs: RunWriter<'a>,
+    carried: SliceWriter<'a>,
     key: Vec<u8>,
 }
 
@@ -236,33 +257,37 @@ impl<'a> Sealer<'a> {
             merger: Merger::new(),
             yielder: Yielder::default(),
             writer: BlockWriter::new(engine),
-            carried: HeadWriter::new(engine, cycle + 1),
+            runs: RunWriter::new(engine),
+            carried: SliceWriter::new(engine),
             key: Vec::new(),
         })
     }
 
     /// Copies records from the key `from` on, in one atomic write. Returns the next key, unless it reached the end.
-    fn slice(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+    fn write_batch(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let engine = self.engine;
         let _editing = engine.series.editing.lock();
         let (view, end) = (
             ReadView::all(ReadMode::Bulk),
             engine.series.sealed_journal_end.load(Ordering::Acquire),
         );
-        let mut heads = vec![Head::Disk(engine.head_keys(self.cycle, &view))];
+        let slices = engine.series.slices.load_full();
+        let on_disk = slices.iter().filter(|slice| slice.cycle() == self.cycle);
+        let mut heads = Vec::from_iter(on_disk.map(|slice| engine.slice_cursor(slice, &view)));
         let in_memory = engine.series.heads.load_full();
         let closed = in_memory.iter().filter(|(_, keys)| keys.start < end);
-        heads.extend(closed.map(|(head, _)| memory_cursor(head, &view)));
+        heads.extend(closed.map(|(head, _)| engine.memory_cursor(head, &view)));
         heads.iter_mut().try_for_each(|head| head.seek(from))?;
         let mut blocks = engine.block_keys(ReadMode::Bulk);
         let (mut read, mut key, mut parts) = (0, Vec::new(), Parts::default());
         // On saturated cores a seal that yields gets a fifth of one, which may never catch up.
         let may_yield = !self.plan.is_overdue && engine.sealing_backlog_bytes() == 0;
-        while read < SLICE_READ_BYTES
-            && self.batch.size_in_bytes() < engine.shared.settings.slice_bytes
+        while read < BATCH_READ_BYTES
+            && self.batch.size_in_bytes() < engine.shared.settings.batch_bytes
             && self.records_left > 0
-            && take_record(&mut heads, &mut key, &mut parts)?
+            && first_key(&heads, &mut key)
         {
+            take_record(&mut heads, &mut key, Some(&mut parts))?;
             read += key.len() + parts.bytes();
             self.record(&key, &mut parts, &mut blocks)?;
             self.records_left -= 1;
@@ -271,9 +296,11 @@ impl<'a> Sealer<'a> {
             }
         }
         self.writer.finish(&mut self.batch)?;
+        self.runs.finish(&mut self.batch);
         self.carried.finish(&mut self.batch);
         let bytes = self.batch.size_in_bytes() as u64;
-        engine.write_raw(std::mem::take(&mut self.batch))?;
+        // INV-125: a reader must see the blocks and their summaries from one moment.
+        engine.write_edits(std::mem::take(&mut self.batch))?;
         engine.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
         let left = engine.series.closed_bytes.load(Ordering::Relaxed);
         engine
@@ -302,14 +329,10 @@ impl<'a> Sealer<'a> {
         // Without the family's settings, the partition is unknown.
         let Some(length) = block_micros.filter(|_| !is_carried) else {
             mutant!(SealLosesOpenBlock => return Ok(()));
-            let value = self.carried.merge(&mut self.batch, key, parts).map_err(malformed)?;
-            self.carried_bytes += value.len() as u64;
-            let (row, points) = (&row_family[..row_family.len() - size_of::<u32>()], raw_points(&value));
-            engine
-                .series
-                .load
-                .lock()
-                .sample(row, family, start, points.map_err(malformed)?);
+            self.carried
+                .put(&mut self.batch, (key, parts), |_| true)
+                .map_err(malformed)?;
+            self.carried_bytes += parts.bytes() as u64;
             return Ok(());
         };
         let mut place = Place {
@@ -318,23 +341,48 @@ impl<'a> Sealer<'a> {
             partition_micros: partition_micros(length),
             cycle: self.cycle,
             may_be_shared: engine.series.imports.load(Ordering::Relaxed) != self.before.0,
+            is_late: false,
         };
         let sealed = self.before.1.get(&(family, place.partition()));
-        place.may_be_shared |= sealed.is_some_and(|sealed| start <= sealed.newest_start);
+        place.is_late = sealed.is_some_and(|sealed| start <= sealed.newest_start);
+        place.may_be_shared |= place.is_late;
+        self.runs.add(&place, parts, blocks)?;
         // A single late point is not worth reading and encoding its block again.
-        let is_point = |part: &[u8]| is_points(part) && raw_points(part) == Ok(1);
         if self.is_resumed || place.may_be_shared && !only(parts).is_some_and(is_point) {
             place.push_prefix(&mut self.key);
             place.may_be_shared = self.take_sealed_parts(blocks, parts)?;
         }
-        // An encoded value is not encoded again.
-        let written = match only(parts).filter(|part| is_block(part) || is_point(part)) {
-            Some(part) => self.writer.put(&mut self.batch, (place, 0), part),
-            None => {
-                (self.merger.merge(parts.iter())).and_then(|block| self.writer.put(&mut self.batch, (place, 0), &block))
+        self.put_blocks(place, parts).map_err(malformed)
+    }
+
+    /// Merges the parts into one block. Those of a fast row become several, so that none needs much memory (INV-126).
+    fn put_blocks(&mut self, mut place: Place<'_>, parts: &Parts) -> Result<(), Malformed> {
+        let mut groups = Vec::new();
+        let mut cells = 0;
+        for (at, part) in parts.iter().enumerate() {
+            let added = cells_bound(part);
+            cells += added;
+            if at == 0 || cells > CELLS_MAX {
+                groups.push(at);
+                cells = added;
             }
-        };
-        written.map_err(malformed)
+        }
+        place.may_be_shared |= groups.len() > 1;
+        groups.push(parts.len());
+        let mut number = 0;
+        for bounds in groups.windows(2) {
+            let group = parts.get(bounds[0]..bounds[1]);
+            number = match group.clone().next() {
+                // An encoded value is not encoded again.
+                Some(part) if bounds[1] - bounds[0] == 1 && (is_block(part) || is_point(part)) => {
+                    self.writer.put(&mut self.batch, (place, number), part)?
+                }
+                _ => self
+                    .writer
+                    .put(&mut self.batch, (place, number), &self.merger.merge(group)?)?,
+            };
+        }
+        Ok(())
     }
 
     /// Deletes the small sealed parts of the time block at `self.key`, and adds them to `parts`. Otherwise a repeated
@@ -361,4 +409,8 @@ impl<'a> Sealer<'a> {
 
 fn only(parts: &Parts) -> Option<&[u8]> {
     parts.iter().next().filter(|_| parts.len() == 1)
+}
+
+fn is_point(part: &[u8]) -> bool {
+    is_points(part) && raw_points(part) == Ok(1)
 }

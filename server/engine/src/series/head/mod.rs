@@ -18,6 +18,7 @@ pub(crate) use cursor::HeadCursor;
 
 use super::journal::{Write, for_each_write};
 use super::limits::HEAD_RECORD_BYTES_TARGET;
+use super::point::{Points, RawPoint};
 use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::{Mutex, RwLock};
 use std::hash::BuildHasher;
@@ -36,6 +37,8 @@ const CHUNK_POINTS: usize = 16;
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// A write searches this many of its row's newest records, and otherwise starts another. Readers unite them.
 const SEARCHED_RECORDS_MAX: usize = 16;
+/// About this many chunks show where the timestamps of a head lie.
+const SAMPLED_CHUNKS: usize = 1_024;
 /// Rows sorted per acquisition of the lock that the writer needs: a few milliseconds of work.
 const SORTED_ROWS_PER_LOCK: usize = 8 << 10;
 
@@ -141,6 +144,24 @@ impl MemoryHead {
     /// True if a record has become too large for a reader to copy.
     pub(crate) fn is_oversized(&self) -> bool {
         self.is_oversized.load(Ordering::Relaxed)
+    }
+
+    /// The timestamps of some raw points, which are spread like those of all.
+    pub(crate) fn sample_timestamps(&self) -> Vec<i64> {
+        let content = self.content.read();
+        let mut sample = Vec::new();
+        // An odd step does not keep meeting the same chunk of each row.
+        for chunk in content
+            .chunks
+            .iter()
+            .step_by((content.chunks.len() / SAMPLED_CHUNKS) | 1)
+        {
+            if let Ok(points) = Points::parse(content.part(chunk, chunk.points.into())) {
+                let step = points.len().div_ceil(CHUNK_POINTS);
+                sample.extend(points.iter().step_by(step).map(RawPoint::timestamp));
+            }
+        }
+        sample
     }
 
     /// All rows in key order. `None` if `may_wait` is false and more than a moment's work is needed.

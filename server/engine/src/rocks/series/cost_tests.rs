@@ -1,0 +1,253 @@
+//! What reads and writes of a fleet cost, in bytes and files: small versions of `./x floors`.
+
+use super::tests::commit_ts;
+use crate::api::{Maintenance, RowReader};
+use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
+use crate::{Engine, EntrySpec};
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::aggregate::{AggregateSpec, Aggregates, Buckets, Interval, Window};
+use tidemark_base::read::QualifierFilter;
+use tidemark_base::schema::Layout;
+use tidemark_base::value::ValueType;
+use tidemark_base::{
+    CellRef, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
+};
+use tidemark_runtime::ManualClock;
+use xxhash_rust::xxh3::xxh3_64;
+
+const MINUTE: i64 = 60_000_000;
+const HOUR: i64 = 60 * MINUTE;
+const METRICS: [&str; 10] = ["c0", "c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8", "c9"];
+
+fn schema() -> TableSchema {
+    let mut schema = TableSchema::new(RegionId(1));
+    schema.families = vec![FamilySettings::new("m", 0)];
+    schema.families[0].layout = Layout::Series { block_micros: HOUR };
+    schema.families[0].types.default = ValueType::Float64;
+    schema
+}
+
+fn open_in(dir: &Path, shared: &Arc<RocksShared>) -> RocksEngine {
+    let engine = RocksEngine::open(dir, shared, ManualClock::new(0).shared()).unwrap();
+    engine.set_schema(Arc::new(schema()));
+    engine
+}
+
+/// With an empty block cache.
+fn open(dir: &Path) -> RocksEngine {
+    open_in(dir, &RocksShared::new(RocksSettings::default()).unwrap())
+}
+
+fn noise(a: i64, b: i64) -> u64 {
+    xxh3_64([a.to_le_bytes(), b.to_le_bytes()].as_flattened())
+}
+
+/// Writes ten metrics with two decimals for each device and timestamp.
+fn put(engine: &RocksEngine, points: impl Iterator<Item = (i64, i64)>, commit: u64) {
+    let mut batch = engine.write_batch();
+    let family = FamilyId::derive("m", 0);
+    for (device, timestamp) in points {
+        let row = format!("device-{device:05}");
+        for (metric, name) in (0..).zip(METRICS) {
+            let value = (2_000 + noise(device * 10 + metric, timestamp) % 200) as f64 / 100.0;
+            batch.put_cell(CellRef {
+                row: row.as_bytes(),
+                family,
+                qualifier: name.as_bytes(),
+                timestamp,
+                commit_ts: commit_ts(commit),
+                value: &value.to_be_bytes(),
+            });
+        }
+    }
+    batch.commit().unwrap();
+}
+
+/// One minute of a fleet. One reading in a hundred arrives 70 minutes late, and one device's clock is half an hour fast.
+fn put_minute(engine: &RocksEngine, devices: i64, minute: i64) {
+    let is_late = |device: i64, minute: i64| noise(device, minute).is_multiple_of(100);
+    let timely = (0..devices)
+        .filter(|device| !is_late(*device, minute))
+        .map(|device| (device, minute));
+    let late = (0..devices).filter(|device| minute >= 70 && is_late(*device, minute - 70));
+    let points = timely
+        .chain(late.map(|device| (device, minute - 70)))
+        .chain([(devices, minute + 30)]);
+    let with_phase = |(device, minute)| (device, minute * MINUTE + device % 60 * 1_000_000);
+    put(engine, points.map(with_phase), minute as u64 + 1);
+}
+
+/// The result of `read`, and the bytes that it has read from files.
+fn with_bytes_read<T>(read: impl FnOnce() -> T) -> (T, u64) {
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    (read(), counters.metric(PerfMetric::BlockReadByte))
+}
+
+/// The number of the first metric's samples within `timestamps`, from an hourly aggregate.
+fn count(engine: &RocksEngine, timestamps: TimestampRange, by_row: bool) -> u64 {
+    let spec = AggregateSpec {
+        buckets: Some(Buckets::new(Interval::Micros(HOUR), None).unwrap()),
+        by_row,
+        ..AggregateSpec::default()
+    };
+    let mut read = ReadSpec::default();
+    read.filter.timestamps = timestamps;
+    read.filter.qualifier = QualifierFilter::Exact(vec![METRICS[0].into()]);
+    let mut out = Aggregates::new(spec, &schema(), Window::default());
+    engine.aggregate(&read, 0, &mut out, &|| true).unwrap();
+    out.finish().groups.iter().map(|(_, stats)| stats.count).sum()
+}
+
+fn block_bytes(engine: &RocksEngine) -> u64 {
+    engine.property(engine.blocks_cf(), c"rocksdb.live-sst-files-size")
+}
+
+#[test]
+fn an_hourly_mean_of_a_fleet_reads_a_fiftieth_of_its_blocks_while_late_points_wait() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    for minute in 0..200 {
+        put_minute(&engine, 600, minute);
+        engine.seal_head(Duration::ZERO).unwrap();
+    }
+    engine.flush().unwrap();
+    drop(engine);
+    let engine = open(dir.path());
+    let sealed = TimestampRange {
+        from: 0,
+        to: 3 * HOUR - 1,
+    };
+    let (samples, bytes) = with_bytes_read(|| count(&engine, sealed, false));
+    assert_eq!(samples, count(&engine, sealed, true));
+    assert!(
+        bytes * 50 <= block_bytes(&engine),
+        "{bytes} of {}",
+        block_bytes(&engine)
+    );
+}
+
+#[test]
+fn the_last_five_minutes_read_one_slice_and_no_slice_is_compacted() {
+    for spilled_minutes in [13, 29, 57] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        for minute in 1..=58 {
+            put_minute(&engine, 300, 119 + minute);
+            if minute % spilled_minutes == 0 {
+                engine.spill_all().unwrap();
+                engine.flush().unwrap();
+            }
+        }
+        let stats = engine.shared.stats(std::iter::empty());
+        assert!(
+            stats.compaction_written_bytes * 20 < stats.flush_written_bytes,
+            "{stats:?}"
+        );
+        engine.flush().unwrap();
+        drop(engine);
+        for by_row in [false, true] {
+            let engine = open(dir.path());
+            let (from, to) = (173 * MINUTE, 178 * MINUTE - 1);
+            let (samples, bytes) = with_bytes_read(|| count(&engine, TimestampRange { from, to }, by_row));
+            assert!(samples > 1_450 && bytes <= 80 * samples, "{bytes} for {samples}");
+        }
+    }
+}
+
+#[test]
+fn the_children_of_a_split_share_the_head_of_their_parent() {
+    let dir = tempfile::tempdir().unwrap();
+    let shared = RocksShared::new(RocksSettings::default()).unwrap();
+    let parent = open_in(&dir.path().join("parent"), &shared);
+    (0..5).for_each(|minute| put(&parent, (0..1_000).map(|device| (device, minute * MINUTE)), 1));
+    let head_bytes = || shared.head_bytes.load(std::sync::atomic::Ordering::Relaxed);
+    let before = head_bytes();
+    let halves = [("", Some("device-00300")), ("device-00300", None)];
+    let children = halves.map(|(start, end)| {
+        let child = dir.path().join(format!("from-{start}"));
+        parent.checkpoint(&child).unwrap();
+        let child = open_in(&child, &shared);
+        let (start, end) = (start.into(), end.map(Into::into));
+        child.narrow(&RowRange { start, end }).unwrap();
+        child
+    });
+    drop(parent);
+    assert_eq!(head_bytes(), before, "a head was spilled or replayed");
+    for (child, samples) in children.into_iter().zip([1_500, 3_500]) {
+        assert_eq!(count(&child, TimestampRange::ALL, false), samples);
+        child.flush().unwrap();
+        let dir = child.dir().to_owned();
+        drop(child);
+        let restarted = open(&dir);
+        assert_eq!(count(&restarted, TimestampRange::ALL, true), samples);
+        restarted.seal_all().unwrap();
+        assert_eq!(count(&restarted, TimestampRange::ALL, false), samples);
+    }
+}
+
+#[test]
+fn daily_readings_share_a_file_until_their_partitions_grow() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let files = |engine: &RocksEngine| {
+        engine.seal_all().unwrap();
+        engine.flush().unwrap();
+        engine.compact();
+        engine.db.live_files().unwrap().len()
+    };
+    put(&engine, (0..300).map(|day| (0, day * 24 * HOUR)), 1);
+    assert!(files(&engine) < 20);
+    drop(engine);
+    let engine = open(dir.path());
+    assert_eq!(count(&engine, TimestampRange::ALL, false), 300);
+    let mut batch = engine.write_batch();
+    for n in 0..6_000 {
+        batch.put_cell(CellRef {
+            row: b"large",
+            family: FamilyId::derive("m", 0),
+            qualifier: b"blob",
+            timestamp: n % 300 * 24 * HOUR + n,
+            commit_ts: commit_ts(2),
+            value: &Vec::from_iter((0..512).flat_map(|word| noise(n, word).to_le_bytes())),
+        });
+    }
+    batch.commit().unwrap();
+    assert!(files(&engine) > 300);
+    assert_eq!(count(&engine, TimestampRange::ALL, false), 300);
+}
+
+/// INV-108.
+#[test]
+fn the_backlog_of_one_device_does_not_make_a_copy_read_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let day = |device: i64| (0..24 * 4).map(move |n| (device, n * 15 * MINUTE));
+    put(&engine, (0..600).filter(|device| *device != 300).flat_map(day), 1);
+    engine.seal_all().unwrap();
+    put(&engine, day(300), 2);
+    engine.seal_all().unwrap();
+    engine.flush().unwrap();
+    engine.compact();
+    let spec = EntrySpec {
+        rows: RowRange::all(),
+        times: TimestampRange::ALL,
+        after_hlc: commit_ts(1).hlc,
+        whole_row: &|_| false,
+        through_hlc: Hlc::MAX,
+        bytes_target: 1 << 20,
+        bytes_max: 1 << 20,
+    };
+    let (page, bytes) = with_bytes_read(|| engine.read_entries(&spec, &[], &|| true).unwrap());
+    assert!(bytes * 10 < block_bytes(&engine), "{bytes} of {}", block_bytes(&engine));
+    let other = tempfile::tempdir().unwrap();
+    let copy = open(other.path());
+    let mut batch = copy.write_batch();
+    batch.import(&page.entry_batch);
+    batch.commit().unwrap();
+    assert_eq!(count(&copy, TimestampRange::ALL, false), 24 * 4);
+}

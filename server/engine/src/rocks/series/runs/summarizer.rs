@@ -1,0 +1,270 @@
+//! Builds the summaries of pending runs from their sealed blocks, newest time block first.
+//!
+//! ```text
+//! before   |------------------------- pending -------------------------|
+//! after    |- summarized -|- plain: a wide row -|------- pending -------|     one step is one atomic write
+//! ```
+//! The same steps follow a seal, an import, a sweep and a split.
+
+use super::{KIND_GAPS, KIND_RUN, Run, State, block_times};
+use crate::api::EngineError;
+use crate::read::plan::Plan;
+use crate::rocks::RocksEngine;
+use crate::rocks::view::ReadMode;
+use crate::series::aggregate::BlockAggregator;
+use crate::series::count_points;
+use crate::series::gaps::{self, GapWriter};
+use crate::series::limits::POINTS_MAX;
+use crate::series::parts::Parts;
+use crate::series::pieces::columns_bound;
+use crate::series::run_summary::{Level, SummaryBuilder};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use tidemark_base::read::ReadFilter;
+use tidemark_base::{FamilyId, FamilySettings, TableSchema};
+use tidemark_runtime::Yielder;
+
+/// One call reads about this much, so that the seals of other tablets wait for a few seconds at most.
+const CALL_BYTES: u64 = 128 << 20;
+/// What a run costs beyond its blocks.
+const RUN_OVERHEAD_BYTES: u64 = 16 << 10;
+/// A run ends at this size, because spills and imports wait for it.
+const RUN_BYTES_MAX: usize = 8 << 20;
+/// A run ends between two rows if one has more columns than this, and several times as many as the other.
+const WIDE_COLUMNS: usize = 256;
+const WIDE_RATIO: usize = 4;
+/// A record is stored if the blocks are `run_rows` divided by this times as large: 32 times by default.
+const SIZE_RATIO_DIVISOR: usize = 64;
+/// Aggregates report this many outdated summaries between two calls. Later ones report the rest.
+const OUTDATED_MAX: usize = 4_096;
+
+/// What the summarizer has to do.
+#[derive(Default)]
+pub(in crate::rocks::series) struct SummaryWork {
+    /// The time blocks that may have pending runs. They are removed under the editing lock.
+    pub(super) pending: BTreeSet<(FamilyId, i64)>,
+    /// Runs whose columns have changed their types since they were summarized.
+    outdated: Vec<Run>,
+    /// The count of imports at the last call.
+    imports: u64,
+}
+
+/// The rows at the start of a pending run that become a run of their own.
+struct Step<'a> {
+    family: (&'a FamilySettings, &'a Plan),
+    summary: Option<SummaryBuilder>,
+    gaps: GapWriter,
+    rows: usize,
+    bytes: usize,
+    points: u64,
+    /// Of the first row.
+    columns: usize,
+    blocks: BlockAggregator,
+    timestamps: [Vec<i64>; 2],
+}
+
+impl Step<'_> {
+    fn ends_before(&self, parts: &Parts, rows_max: usize) -> bool {
+        let columns = parts.iter().map(columns_bound).max().unwrap_or(0);
+        let (narrow, wide) = (columns.min(self.columns), columns.max(self.columns));
+        let is_unlike = wide > WIDE_COLUMNS && wide > WIDE_RATIO * narrow;
+        self.rows > 0 && (self.rows >= rows_max || self.bytes >= RUN_BYTES_MAX || is_unlike)
+    }
+
+    fn add(&mut self, row: &[u8], parts: &Parts, run: &Run, block_micros: i64) {
+        if self.rows == 0 {
+            self.columns = parts.iter().map(columns_bound).max().unwrap_or(0);
+        }
+        self.rows += 1;
+        self.bytes += parts.bytes();
+        let points: u64 = parts.iter().map(|part| count_points(part).unwrap_or(0)).sum();
+        self.points += points;
+        let [timestamps, scratch] = &mut self.timestamps;
+        if points <= POINTS_MAX as u64 && gaps::timestamps(parts, timestamps, scratch).is_ok() {
+            (self.gaps).add_gaps(row, timestamps, block_times(run.start, block_micros));
+        }
+        // The run stays plain, and the read that takes its blocks reports what is wrong.
+        if (self.summary.as_mut()).is_some_and(|summary| summary.add(parts, self.family, &mut self.blocks).is_err()) {
+            self.summary = None;
+        }
+    }
+}
+
+impl RocksEngine {
+    /// For an engine that opens.
+    pub(in crate::rocks::series) fn find_pending_runs(&self) -> Result<(), EngineError> {
+        let mut runs = self.run_cursor();
+        let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
+        while let Some(run) = next {
+            if run.state == State::Pending {
+                self.series.summaries.lock().pending.insert((run.family, run.start));
+            }
+            next = runs.next()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn report_outdated(&self, run: &Run) {
+        let outdated = &mut self.series.summaries.lock().outdated;
+        if outdated.len() < OUTDATED_MAX {
+            outdated.push(run.clone());
+        }
+    }
+
+    pub(in crate::rocks::series) fn has_summary_work(&self) -> bool {
+        let work = self.series.summaries.lock();
+        !work.pending.is_empty() || !work.outdated.is_empty()
+    }
+
+    /// Does some of the work, unless an import or a sweep is running, which would undo it.
+    pub(in crate::rocks::series) fn summarize_if_quiet(&self) -> Result<(), EngineError> {
+        let imports = self.series.imports.load(Ordering::Relaxed);
+        let seen = std::mem::replace(&mut self.series.summaries.lock().imports, imports);
+        if seen != imports || self.sweeping.is_locked() {
+            return Ok(());
+        }
+        self.summarize(CALL_BYTES)
+    }
+
+    /// Summarizes pending runs until it has read `bytes_max`.
+    pub(in crate::rocks::series) fn summarize(&self, bytes_max: u64) -> Result<(), EngineError> {
+        let _one = self.series.sealing.lock();
+        let Some(schema) = self.schema.load_full() else {
+            return Ok(());
+        };
+        if !self.has_summary_work() {
+            return Ok(());
+        }
+        self.fit_files_to_partitions()?;
+        self.discard_outdated()?;
+        let plan = Plan::new(&ReadFilter::default(), Some(&schema))?;
+        let yielder = Yielder::default();
+        // The time block of the last step, and the row from which it has not been searched.
+        let mut position = (None, Bytes::new());
+        let mut bytes = 0;
+        while bytes < bytes_max {
+            self.check_running()?;
+            let editing = self.series.editing.lock();
+            let newest = self.series.summaries.lock().pending.last().copied();
+            let Some(block) = newest else { break };
+            let from = if position.0 == newest { position.1 } else { Bytes::new() };
+            position = (newest, Bytes::new());
+            if let Some(run) = self.first_pending(block, &from)? {
+                let (end, read) = self.summarize_step(run, (&schema, &plan))?;
+                position.1 = end.unwrap_or_default();
+                bytes += read + RUN_OVERHEAD_BYTES;
+            } else if from.is_empty() {
+                self.series.summaries.lock().pending.remove(&block);
+            }
+            parking_lot::MutexGuard::unlock_fair(editing);
+            yielder.yield_if_due();
+        }
+        Ok(())
+    }
+
+    fn discard_outdated(&self) -> Result<(), EngineError> {
+        let _editing = self.series.editing.lock();
+        let outdated = std::mem::take(&mut self.series.summaries.lock().outdated);
+        let (mut runs, mut batch) = (self.run_cursor(), rocksdb::WriteBatch::default());
+        for reported in outdated {
+            let found = runs.seek(reported.family, reported.start, &reported.rows.start)?;
+            if let Some(run) = found.filter(|run| (run.family, run.start) == (reported.family, reported.start)) {
+                let state = State::Pending;
+                self.put_unsummarized(&mut batch, &Run { state, ..run });
+            }
+        }
+        self.write_edits(batch)
+    }
+
+    fn first_pending(&self, block: (FamilyId, i64), from: &[u8]) -> Result<Option<Run>, EngineError> {
+        let mut runs = self.run_cursor();
+        let mut next = runs.seek(block.0, block.1, from)?;
+        while let Some(run) = next.filter(|run| (run.family, run.start) == block) {
+            if run.state == State::Pending {
+                return Ok(Some(run));
+            }
+            next = runs.next()?;
+        }
+        Ok(None)
+    }
+
+    /// Summarizes the first rows of a pending run. Returns their end and the size of their blocks. The caller holds the
+    /// editing lock.
+    fn summarize_step(
+        &self,
+        pending: Run,
+        (schema, plan): (&TableSchema, &Plan),
+    ) -> Result<(Option<Bytes>, u64), EngineError> {
+        let mut batch = rocksdb::WriteBatch::default();
+        let mut run = Run {
+            state: State::Plain,
+            ..pending.clone()
+        };
+        let mut bytes = 0;
+        if let Some(family) = schema.family(run.family)
+            && let Some(length) = family.layout.block_micros()
+        {
+            let mut step = Step {
+                family: (family, plan),
+                summary: Some(SummaryBuilder::new(schema, length)),
+                gaps: GapWriter::default(),
+                rows: 0,
+                bytes: 0,
+                points: 0,
+                columns: 0,
+                blocks: BlockAggregator::default(),
+                timestamps: Default::default(),
+            };
+            let mut blocks = self.block_keys(ReadMode::Bulk);
+            self.for_each_sealed(&mut blocks, (&pending, length), |row, parts| {
+                if step.ends_before(parts, self.shared.settings.run_rows) {
+                    run.rows.end = Some(Bytes::copy_from_slice(row));
+                    return Ok(false);
+                }
+                step.add(row, parts, &pending, length);
+                Ok(true)
+            })?;
+            bytes = step.bytes as u64;
+            self.put_summaries(&mut batch, &mut run, step);
+        }
+        batch.put_cf(self.runs_cf(), run.key(KIND_RUN), run.encode());
+        if let Some(end) = run
+            .rows
+            .end
+            .as_ref()
+            .filter(|end| Some(*end) != pending.rows.end.as_ref())
+        {
+            let mut rest = pending;
+            rest.rows.start = end.clone();
+            batch.put_cf(self.runs_cf(), rest.key(KIND_RUN), rest.encode());
+        }
+        let written = batch.size_in_bytes() as u64;
+        self.write_edits(batch)?;
+        self.unflushed_bytes.fetch_add(written, Ordering::Relaxed);
+        Ok((run.rows.end, bytes))
+    }
+
+    /// Stores those summaries of a step that are small enough, and sets the state of its run.
+    fn put_summaries(&self, batch: &mut rocksdb::WriteBatch, run: &mut Run, step: Step<'_>) {
+        let ratio = self.shared.settings.run_rows / SIZE_RATIO_DIVISOR;
+        let is_small = |record: &[u8]| record.len() * ratio <= step.bytes;
+        let Some(summaries) = step
+            .summary
+            .and_then(|summary| summary.finish(step.family.0, run.start))
+        else {
+            return;
+        };
+        for (level, summary) in [Level::Coarse, Level::Fine].into_iter().zip(summaries) {
+            if !is_small(&summary) {
+                break;
+            }
+            batch.put_cf(self.runs_cf(), run.key(level as u8), summary);
+            run.state = State::Summarized(level);
+        }
+        run.room = step.points;
+        if run.state != State::Plain && is_small(step.gaps.bytes()) {
+            batch.put_cf(self.runs_cf(), run.key(KIND_GAPS), step.gaps.bytes());
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds what late parts add to a sealed time block, so that its summary can be extended instead of rebuilt.
+//!
+//! ```text
+//! sealed   t=1 20.5   t=2 20.6
+//! late     t=3 20.4     a new cell: it is added
+//!          t=2 20.6     a replay: nothing is added
+//!          t=2 99.0     an overwrite, if it was committed later: no minimum or maximum can be taken back
+//! ```
+
+use super::limits::CELLS_MAX;
+use super::parts::Parts;
+use super::pieces::{cells_bound, for_each_unit};
+use super::{Arena, ColumnSet, InlineValue, Merger, Point};
+use tidemark_base::codec::Malformed;
+
+/// How late parts change the visible cells of a time block.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// They add cells, which the late parts now hold exactly. There may be none.
+    Adds,
+    /// They may replace a value.
+    Overwrites,
+}
+
+/// Compares time blocks. Reuse it to avoid reallocating its buffers.
+#[derive(Default)]
+pub(crate) struct Additions {
+    timestamps: Vec<i64>,
+    merger: Merger,
+}
+
+impl Additions {
+    /// Removes from `late` the cells that change nothing. It comes with its sorted timestamps.
+    pub(crate) fn reduce(&mut self, sealed: &Parts, (late, times): (&mut Parts, &[i64])) -> Result<Change, Malformed> {
+        if !self.has_any(sealed, times)? {
+            return Ok(Change::Adds);
+        }
+        if sealed.iter().map(cells_bound).sum::<usize>() > CELLS_MAX {
+            return Ok(Change::Overwrites);
+        }
+        let mut old = self.merger.union(sealed.iter())?;
+        let mut new = self.merger.union(late.iter())?;
+        // The read that takes the blocks instead reports a conflict.
+        if old.retain_winners().is_err() || new.retain_winners().is_err() {
+            return Ok(Change::Overwrites);
+        }
+        let mut overwrites = false;
+        new.retain(|qualifier, point, value, arena| {
+            let Some((old_point, old_value)) = cell_at(&old, qualifier, point.timestamp) else {
+                return true;
+            };
+            overwrites |=
+                point.commit_ts >= old_point.commit_ts && !are_equal((value, arena), (old_value, old.arena()));
+            false
+        });
+        if overwrites {
+            return Ok(Change::Overwrites);
+        }
+        late.clear();
+        if !new.is_empty() {
+            late.push(&self.merger.encode(&new));
+        }
+        Ok(Change::Adds)
+    }
+
+    fn has_any(&mut self, sealed: &Parts, times: &[i64]) -> Result<bool, Malformed> {
+        let mut is_shared = false;
+        for part in sealed.iter() {
+            for_each_unit(part, |unit| {
+                unit.timestamps(&mut self.timestamps)?;
+                is_shared |= self.timestamps.iter().any(|at| times.binary_search(at).is_ok());
+                Ok(())
+            })?;
+        }
+        Ok(is_shared)
+    }
+}
+
+/// The cell at a coordinate, in a set without overwritten ones.
+fn cell_at(set: &ColumnSet, qualifier: &[u8], timestamp: i64) -> Option<(Point, InlineValue)> {
+    let column = &set.columns()[set.find(qualifier)?];
+    let point = |at: &u32| set.points()[*at as usize];
+    let at = column.points.binary_search_by_key(&timestamp, |at| point(at).timestamp);
+    at.ok().map(|at| (point(&column.points[at]), column.values[at]))
+}
+
+fn are_equal((a, of_a): (InlineValue, &Arena), (b, of_b): (InlineValue, &Arena)) -> bool {
+    a.with_bytes(of_a, |a| b.with_bytes(of_b, |b| a == b))
+}
