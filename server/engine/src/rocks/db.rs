@@ -15,7 +15,7 @@
 //!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
 //!   0x03 | limit entry         -> empty; the same
 //!   0x04 | family | partition  -> a partition record; see `series::blocks`
-//!   0x05 | slice               -> the timestamps in a slice of the head; see `series::slices`
+//!   0x05 | slice               -> the timestamps and columns of a slice of the head; see `series::slices`
 //! feed:  sequence number u64 big endian -> offset | the record; see `feed`
 //! ```
 
@@ -47,7 +47,7 @@ pub(super) const RANGE_PREFIX: u8 = 2;
 pub(super) const LIMIT_PREFIX: u8 = 3;
 /// Key prefix of partition records.
 pub(super) const PARTITION_PREFIX: u8 = 4;
-/// Key prefix of the timestamps of slices.
+/// Key prefix of the records of slices.
 pub(super) const SLICE_PREFIX: u8 = 5;
 pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const ROWS_KEY: &[u8] = b"\0rows";

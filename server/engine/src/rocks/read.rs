@@ -2,7 +2,7 @@
 
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
-use super::series::{RocksRowFamilies, TabletIterator};
+use super::series::{Newest, RocksRowFamilies, TabletIterator};
 use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, EngineError};
 use crate::entry_batch::read::{EntryPage, EntrySpec, Snapshot, read_entries};
@@ -11,6 +11,7 @@ use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::scanner::Scanner;
+use crate::row_cache::is_cacheable_read;
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
 use crate::series::record_key::row_family_prefix;
@@ -32,13 +33,24 @@ impl RocksEngine {
         now_micros: i64,
         mode: ReadMode,
     ) -> Result<Scanner<TabletIterator<'_>>, EngineError> {
-        self.scanner_with(spec, now_micros, mode, |iter| iter)
+        self.open_scanner((spec, is_cacheable_read(spec)), now_micros, mode, |iter| iter)
     }
 
     /// Opens a scanner over the iterator that `wrap` returns.
     pub(super) fn scanner_with<'a, S: EntryIterator>(
         &'a self,
         spec: &ReadSpec,
+        now_micros: i64,
+        mode: ReadMode,
+        wrap: impl FnOnce(TabletIterator<'a>) -> S,
+    ) -> Result<Scanner<S>, EngineError> {
+        self.open_scanner((spec, false), now_micros, mode, wrap)
+    }
+
+    /// With `is_latest`, the scanner returns the newest visible cell of each column, and may lack older ones.
+    fn open_scanner<'a, S: EntryIterator>(
+        &'a self,
+        (spec, is_latest): (&ReadSpec, bool),
         now_micros: i64,
         mode: ReadMode,
         wrap: impl FnOnce(TabletIterator<'a>) -> S,
@@ -64,7 +76,16 @@ impl RocksEngine {
                 ReadMode::MemoryOnly => BufferLimits::NON_BLOCKING,
                 ReadMode::Normal | ReadMode::Bulk => BufferLimits::DEFAULT,
             };
-            (self.entry_iterator(view, windows, limits, &ranges), ranges.clone())
+            let mut cells = self.cell_iterator(&view);
+            let newest = if is_latest && self.uses_series() {
+                self.newest_points(&view, (&mut cells, &ranges))?
+            } else {
+                Newest::default()
+            };
+            (
+                self.with_series((cells, view), windows, limits, &newest),
+                ranges.clone(),
+            )
         };
         let scanner = Scanner::new(wrap(iter), spec, schema.as_deref(), ranges, now_micros)?;
         let scanner = scanner.with_tombstone_memory(&self.shared.tombstone_memory);
@@ -190,11 +211,21 @@ impl RocksEngine {
         limits: BufferLimits,
         _snapshot_guard: &RwLockReadGuard<'_, Arc<RangeEntries>>,
     ) -> TabletIterator<'_> {
-        let cells = self.cell_iterator(&view);
+        self.with_series((self.cell_iterator(&view), view), windows, limits, &Newest::default())
+    }
+
+    /// Adds the series cells to an iterator over cell records. The caller holds the snapshot guard.
+    fn with_series<'a>(
+        &'a self,
+        (cells, view): (CellIterator<'a>, ReadView<'_>),
+        windows: Vec<TimeWindow>,
+        limits: BufferLimits,
+        newest: &Newest,
+    ) -> TabletIterator<'a> {
         if !self.uses_series() {
             return TabletIterator::Cells(cells);
         }
-        let row_families = self.row_families(&view, needed_times(&windows));
+        let row_families = self.row_families_after(&view, needed_times(&windows), newest);
         let series = SeriesIterator::within(row_families, limits, windows);
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }

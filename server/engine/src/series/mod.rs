@@ -26,6 +26,7 @@
 //!           head/             recent writes in memory
 //!           slicing           divides a spill into slices of time, and encodes their records
 //!           seal_policy       decides when the head is sealed
+//!           column_names      the columns of a slice
 //!           run_summary       the statistics of a time block of many rows
 //!           additions         what late parts add to a sealed time block
 //!           gaps              where the rows of a run lack points
@@ -68,6 +69,7 @@ mod aggregate_tests;
 mod block;
 pub(crate) mod builder;
 mod column_list;
+pub(crate) mod column_names;
 mod columns;
 pub(crate) mod cursor;
 mod decoded;

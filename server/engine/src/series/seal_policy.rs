@@ -103,6 +103,8 @@ pub(crate) struct HeadLoad {
     families: BTreeMap<FamilyId, FamilyLoad>,
     /// Including bytes that were carried over or found on opening.
     bytes: u64,
+    /// Some of those, by a timestamp of their time block.
+    inherited: BTreeMap<i64, u64>,
     /// When [`HeadLoad::due`] first saw it non-empty.
     since: Option<Duration>,
     /// The age limit of the previous cycle; unknown after a restart.
@@ -153,9 +155,27 @@ impl HeadLoad {
         2 * dense.count() > self.sampled.len()
     }
 
-    /// Counts bytes that are no new writes. They do not make a time block current, so they are carried only once.
-    pub(crate) fn inherit(&mut self, bytes: u64) {
+    /// Counts bytes that are no new writes. They do not make a time block current, so they are carried only once. With
+    /// a `timestamp`, they make a seal due once the writes have left its time block: a restart or a split late in the
+    /// hour must not leave that hour unsealed.
+    pub(crate) fn inherit(&mut self, bytes: u64, timestamp: Option<i64>) {
         self.bytes += bytes;
+        if let Some(timestamp) = timestamp {
+            *self.inherited.entry(timestamp).or_default() += bytes;
+        }
+        if self.inherited.len() > BLOCKS_MAX
+            && let Some((_, oldest)) = self.inherited.pop_first()
+            && let Some(mut next) = self.inherited.first_entry()
+        {
+            *next.get_mut() += oldest;
+        }
+    }
+
+    fn has_finished_inherited(&self) -> bool {
+        let current = self.families.values().filter_map(FamilyLoad::unfinished);
+        let current = current.map(|starts| *starts.start()).max().unwrap_or(i64::MIN);
+        let finished: u64 = self.inherited.range(..current).map(|(_, bytes)| bytes).sum();
+        finished >= FINISHED_BYTES_MIN.max(self.volume().unfinished)
     }
 
     /// Starts over for the next cycle, and returns the bytes of this one.
@@ -220,7 +240,7 @@ impl HeadLoad {
             return Some(plan);
         }
         let age = now.saturating_sub(*self.since.get_or_insert(now));
-        (self.volume().is_due() || age >= self.age_max()).then_some(plan)
+        (self.volume().is_due() || self.has_finished_inherited() || age >= self.age_max()).then_some(plan)
     }
 
     /// The plan for a seal that leaves the unfinished time blocks.
@@ -321,8 +341,19 @@ mod tests {
         assert_eq!((carried(&mut load, 10), carried(&mut load, 7_209)), (None, None));
         assert_eq!(carried(&mut load, 7_210), Some(Some(0..=HOUR)));
         let mut next = HeadLoad::default();
-        next.inherit(100);
+        next.inherit(100, None);
         assert_eq!((carried(&mut next, 0), carried(&mut next, 60)), (None, Some(None)));
+    }
+
+    #[test]
+    fn an_hour_from_before_a_restart_is_sealed_once_the_writes_have_moved_on() {
+        let mut load = HeadLoad::default();
+        load.inherit(500_000_000, Some(HOUR - 1));
+        load.record(FAMILY, HOUR, 0, 1_000);
+        assert_eq!(carried(&mut load, 0), None);
+        write(&mut load, |_| 1);
+        assert_eq!(carried(&mut load, 0), Some(Some(HOUR..=2 * HOUR)));
+        assert_eq!(load.backlog_bytes(), 0);
     }
 
     #[test]
@@ -331,7 +362,7 @@ mod tests {
             let mut load = HeadLoad::default();
             load.record(FAMILY, block_micros, 0, 100);
             assert_eq!(load.close(), 100);
-            load.inherit(100);
+            load.inherit(100, None);
             assert_eq!(
                 [0, seconds - 1, seconds].map(|now| carried(&mut load, now)),
                 [None, None, Some(None)]

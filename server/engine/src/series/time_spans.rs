@@ -31,6 +31,11 @@ impl TimeSpans {
         self.0.iter().any(|span| span.from <= times.to && times.from <= span.to)
     }
 
+    /// The greatest timestamp.
+    pub(crate) fn last(&self) -> Option<i64> {
+        self.0.last().map(|span| span.to)
+    }
+
     /// `(from i64 | to i64)*`
     pub(crate) fn encode(&self) -> Vec<u8> {
         let bounds = self.0.iter().flat_map(|span| [span.from, span.to]);

@@ -15,6 +15,7 @@ use tidemark_base::value::ValueType;
 use tidemark_base::{
     CellRef, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
 };
+use tidemark_base::{Scope, TombstoneRef};
 use tidemark_runtime::ManualClock;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -95,7 +96,11 @@ fn count(engine: &RocksEngine, timestamps: TimestampRange, by_row: bool) -> u64 
         by_row,
         ..AggregateSpec::default()
     };
-    let mut read = ReadSpec::default();
+    // As in a tablet of a table that was created with split keys.
+    let mut read = ReadSpec {
+        ranges: vec![RowRange::prefix(b"device")],
+        ..ReadSpec::default()
+    };
     read.filter.timestamps = timestamps;
     read.filter.qualifier = QualifierFilter::Exact(vec![METRICS[0].into()]);
     let mut out = Aggregates::new(spec, &schema(), Window::default());
@@ -157,6 +162,55 @@ fn the_last_five_minutes_read_one_slice_and_no_slice_is_compacted() {
             assert!(samples > 1_450 && bytes <= 80 * samples, "{bytes} for {samples}");
         }
     }
+}
+
+#[test]
+fn a_latest_value_opens_no_slice_that_newer_points_supersede() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let odd = |name: &'static str, timestamp: i64| CellRef {
+        row: b"device-00007",
+        family: FamilyId::derive("m", 0),
+        qualifier: name.as_bytes(),
+        timestamp,
+        commit_ts: commit_ts(1),
+        value: &[0; 8],
+    };
+    let mut batch = engine.write_batch();
+    batch.put_cell(odd("rare", 0));
+    batch.commit().unwrap();
+    for minute in 0..40 {
+        put(&engine, (0..100).map(|device| (device, minute * MINUTE)), 2);
+        if minute % 8 == 5 {
+            engine.spill_all().unwrap();
+        }
+    }
+    let mut batch = engine.write_batch();
+    batch.put_tombstone(TombstoneRef {
+        row: b"device-00008",
+        scope: Scope::Row,
+        timestamps: TimestampRange {
+            from: 10 * MINUTE,
+            to: HOUR,
+        },
+        commit_ts: commit_ts(3),
+    });
+    batch.commit().unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+    let engine = open(dir.path());
+    let latest_minutes = |row: &str| {
+        let mut spec = ReadSpec::row(row.as_bytes());
+        spec.filter.latest = Some(1);
+        let mut cursor = engine.read(&spec, 0).unwrap();
+        Vec::from_iter(std::iter::from_fn(|| {
+            cursor.advance().unwrap().then(|| cursor.cell().timestamp / MINUTE)
+        }))
+    };
+    assert_eq!(latest_minutes("device-00001"), [39; 10]);
+    assert_eq!(with_bytes_read(|| latest_minutes("device-00090")), (vec![39; 10], 0));
+    assert_eq!(latest_minutes("device-00007"), [&[39; 10][..], &[0]].concat());
+    assert_eq!(latest_minutes("device-00008"), [9; 10]);
 }
 
 #[test]

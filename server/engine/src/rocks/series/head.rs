@@ -19,6 +19,7 @@ use crate::series::head::{HeadCursor, MemoryHead};
 use crate::series::joined::for_each_value;
 use crate::series::journal::Write;
 use crate::series::parts::Parts;
+use crate::series::slicing::HeadSample;
 use crate::series::time_spans::TimeSpans;
 use std::ops::Range;
 use std::sync::Arc;
@@ -142,11 +143,15 @@ impl RocksEngine {
                 continue;
             }
             self.series.journal_end.store(number + 1, Ordering::Release);
-            let (head, mut bytes) = (self.open_head(), 0);
-            let count = |write: &Write<'_>| bytes += (write.row.len() + write.header.len() + write.body.len()) as u64;
+            let head = self.open_head();
+            let mut load = self.series.load.lock();
+            let count = |write: &Write<'_>| {
+                let bytes = write.row.len() + write.header.len() + write.body.len();
+                load.inherit(bytes as u64, Some(write.start));
+            };
             mutant!(JournalNotReplayed => break);
             head.append(writes, count).map_err(malformed)?;
-            self.series.load.lock().inherit(bytes);
+            drop(load);
             let is_short = self.shared.memtables_bytes() > self.shared.memtables_bytes_max();
             if is_short && head.bytes() >= SPILL_FLUSH_BYTES_MIN {
                 self.spill(false)?;
@@ -160,7 +165,10 @@ impl RocksEngine {
     fn adopt_head(&self, (head, keys): Journaled) {
         self.freeze_head();
         self.series.journal_end.store(keys.end, Ordering::Release);
-        self.series.load.lock().inherit(head.bytes());
+        self.series
+            .load
+            .lock()
+            .inherit(head.bytes(), HeadSample::of(&head).median());
         let mut heads = Vec::clone(&self.series.heads.load());
         let open = heads.pop().map(|(open, _)| (open, keys.end..u64::MAX));
         heads.push((head, keys));
@@ -168,7 +176,7 @@ impl RocksEngine {
         self.series.heads.store(Arc::new(heads));
     }
 
-    fn open_head(&self) -> Arc<MemoryHead> {
+    pub(super) fn open_head(&self) -> Arc<MemoryHead> {
         let heads = self.series.heads.load();
         heads.last().expect("opening the engine creates a head").0.clone()
     }

@@ -15,7 +15,7 @@
 //! runs/            keeps and reads the summaries               small_files       merges what an import leaves
 //! edits            rewrites parts for a GC sweep               sparse            keeps tiny partitions in few files
 //! expiry           drops and examines whole partitions         options           merge operators, compaction filters
-//! state            the cycles, heads and locks in memory
+//! state            the cycles, heads and locks in memory       latest            skips slices for latest values
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
@@ -26,6 +26,7 @@ mod edits;
 mod expiry;
 mod head;
 mod keys;
+mod latest;
 mod lending;
 pub(super) mod options;
 mod row_families;
@@ -40,6 +41,7 @@ mod tablet_iterator;
 mod tests;
 
 pub(super) use edits::EditBatch;
+pub(super) use latest::Newest;
 pub(super) use lending::LentHeads;
 pub(super) use row_families::RocksRowFamilies;
 pub(super) use runs::RunCursor;

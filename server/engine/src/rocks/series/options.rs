@@ -52,7 +52,7 @@ pub(in crate::rocks) fn column_families(
     let mut directory = base(Compression::Lz4, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
     directory.set_merge_operator_associative("tidemark.directory", merge_directory);
 
-    let journal = base(Compression::None, |_| {}).get_options_from_string(APPENDED_OPTIONS)?;
+    let journal = base(Compression::Lz4, |_| {}).get_options_from_string(APPENDED_OPTIONS)?;
     let filtered =
         [(HEAD, head), (BLOCKS, blocks), (SPARSE, sparse), (DIRECTORY, directory)].map(|(name, mut options)| {
             let state = filter.clone();

@@ -7,6 +7,7 @@
 use super::blocks::{PartitionRecord, PartitionRecords};
 use super::head::Head;
 use super::keys::Keys;
+use super::latest::Newest;
 use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
 use crate::rocks::view::ReadView;
@@ -51,13 +52,25 @@ impl RocksEngine {
     /// Opens a cursor that may lack the time blocks outside `times`. The caller holds the snapshot guard; see
     /// [`RocksEngine::ranges`].
     pub(in crate::rocks) fn row_families(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksRowFamilies<'_> {
+        self.row_families_after(view, times, &Newest::default())
+    }
+
+    /// Like [`RocksEngine::row_families`], but the cursor may also lack the cells that `newest` supersedes.
+    pub(in crate::rocks) fn row_families_after(
+        &self,
+        view: &ReadView<'_>,
+        times: TimestampRange,
+        newest: &Newest,
+    ) -> RocksRowFamilies<'_> {
         let is_needed = |(_, start): &&(FamilyId, i64)| (times.from..=times.to).contains(start);
         let iterators = match view.only_row() {
             Some(_) => 1,
             None => 1 + self.series.partitions.load().iter().filter(is_needed).count(),
         };
         let slices = self.series.slices.load();
-        let on_disk = slices.iter().filter(|slice| slice.times.overlaps(times));
+        let on_disk = slices
+            .iter()
+            .filter(|slice| slice.times.overlaps(times) && !newest.supersedes(slice));
         let in_memory = self.series.heads.load();
         let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);
         RocksRowFamilies {

@@ -308,7 +308,7 @@ impl<'a> Sealer<'a> {
             .closed_bytes
             .store(left.saturating_sub(read as u64), Ordering::Relaxed);
         let carried = std::mem::take(&mut self.carried_bytes);
-        engine.series.load.lock().inherit(carried);
+        engine.series.load.lock().inherit(carried, None);
         Ok(heads.iter().filter_map(Head::key).min().map(<[u8]>::to_vec))
     }
 

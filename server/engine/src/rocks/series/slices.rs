@@ -3,8 +3,9 @@
 //! ```text
 //! slice number := cycle (40 bits) | index in the cycle (24 bits)
 //! ```
-//! A slice records the timestamps that it may hold, in the same write as its records, so a read of other times skips it
-//! (INV-109). A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
+//! A slice records the timestamps and the columns that it may hold, in the same write as its records (INV-109). A read of
+//! other times skips it, and so does a read of latest values if the head in memory has newer ones of all its columns.
+//! A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
 
 use super::head::{Head, first_key, take_record};
 use super::state::Journaled;
@@ -12,20 +13,24 @@ use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::SLICE_PREFIX;
 use crate::rocks::view::{ReadMode, ReadView};
+use crate::series::column_names::ColumnNames;
 use crate::series::head::MemoryHead;
 use crate::series::parts::Parts;
-use crate::series::record_key::head_key;
-use crate::series::slicing::{RecordPacker, main_slices};
+use crate::series::record_key::{RecordKey, head_key};
+use crate::series::slicing::{HeadSample, RecordPacker};
 use crate::series::time_spans::TimeSpans;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::TimestampRange;
-use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::codec::{Malformed, Reader, put_slice};
 
 const INDEX_BITS: u32 = 24;
 /// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
 const SPILL_FLUSH_DIVISOR: u64 = 6;
 pub(super) const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
+/// Estimates what a slice took in memory.
+const RAW_BYTES_PER_SPILLED_BYTE: u64 = 4;
 /// A spill releases the editing lock after reading this much, even if it has little to write.
 const BATCH_READ_BYTES: usize = 4 << 20;
 
@@ -34,6 +39,7 @@ const BATCH_READ_BYTES: usize = 4 << 20;
 pub(super) struct Slice {
     pub(super) number: u64,
     pub(super) times: Arc<TimeSpans>,
+    pub(super) columns: Arc<ColumnNames>,
 }
 
 impl Slice {
@@ -47,7 +53,7 @@ pub(super) fn first_slice(cycle: u64) -> u64 {
     cycle << INDEX_BITS
 }
 
-/// The key of a slice's timestamps in the state keyspace.
+/// The key of a slice's record in the state keyspace.
 pub(super) fn slice_key(number: u64) -> Vec<u8> {
     [&[SLICE_PREFIX][..], &number.to_be_bytes()].concat()
 }
@@ -58,6 +64,7 @@ pub(super) struct SliceWriter<'a> {
     /// Assigned with the first record, in the cycle that is open then.
     number: Option<u64>,
     times: TimeSpans,
+    columns: ColumnNames,
     has_added: bool,
     packer: RecordPacker,
 }
@@ -68,6 +75,7 @@ impl<'a> SliceWriter<'a> {
             engine,
             number: None,
             times: TimeSpans::default(),
+            columns: ColumnNames::default(),
             has_added: false,
             packer: RecordPacker::default(),
         }
@@ -90,6 +98,12 @@ impl<'a> SliceWriter<'a> {
         });
         batch.put_cf(self.engine.head_cf(), head_key(number, key), value);
         self.times.add(times);
+        let family = RecordKey::parse(key)?.family;
+        for part in parts.iter() {
+            for name in self.columns.missing(family, part)? {
+                self.columns.insert(family, name);
+            }
+        }
         self.has_added = true;
         Ok(())
     }
@@ -99,12 +113,19 @@ impl<'a> SliceWriter<'a> {
         let (Some(number), true) = (self.number, std::mem::take(&mut self.has_added)) else {
             return;
         };
-        batch.put_cf(self.engine.state_cf(), slice_key(number), self.times.encode());
+        let mut record = Vec::new();
+        put_slice(&mut record, &self.times.encode());
+        self.columns.encode(&mut record);
+        batch.put_cf(self.engine.state_cf(), slice_key(number), record);
+        let slice = Slice {
+            number,
+            times: Arc::new(self.times.clone()),
+            columns: Arc::new(self.columns.clone()),
+        };
         let mut slices = Vec::clone(&self.engine.series.slices.load());
-        let times = Arc::new(self.times.clone());
-        match slices.iter_mut().find(|slice| slice.number == number) {
-            Some(slice) => slice.times = times,
-            None => slices.push(Slice { number, times }),
+        match slices.iter_mut().find(|known| known.number == number) {
+            Some(known) => *known = slice,
+            None => slices.push(slice),
         }
         self.engine.series.slices.store(Arc::new(slices));
     }
@@ -113,20 +134,22 @@ impl<'a> SliceWriter<'a> {
 impl RocksEngine {
     pub(super) fn load_slices(&self) -> Result<(), EngineError> {
         let parse = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
+            let mut r = Reader::new(value);
             Ok(Slice {
                 number: u64::from_be_bytes(Reader::new(&key[1..]).array()?),
-                times: Arc::new(TimeSpans::decode(value)?),
+                times: Arc::new(TimeSpans::decode(r.slice(value.len(), "too many time spans")?)?),
+                columns: Arc::new(ColumnNames::decode(&mut r)?),
             })
         };
         let oldest = slice_key(first_slice(*self.series.cycles().start()));
         let stored = self.scan_state(&[SLICE_PREFIX], &oldest, usize::MAX)?;
         let slices = stored.iter().map(parse).collect::<Result<Vec<_>, Malformed>>();
-        let slices = slices.map_err(|e| self.corruption(format!("{e}: the timestamps of a slice")))?;
+        let slices = slices.map_err(|e| self.corruption(format!("{e}: the record of a slice")))?;
         let open = *self.series.cycles().end();
-        if slices.iter().any(|slice| slice.cycle() == open) {
-            let [from, to] = [open, open + 1].map(|cycle| first_slice(cycle).to_be_bytes());
-            let bytes = self.bytes_in(self.head_cf(), &from, &to);
-            self.series.load.lock().inherit(bytes.max(1));
+        for slice in slices.iter().filter(|slice| slice.cycle() == open) {
+            let [from, to] = [slice.number, slice.number + 1].map(u64::to_be_bytes);
+            let bytes = self.bytes_in(self.head_cf(), &from, &to).max(1) * RAW_BYTES_PER_SPILLED_BYTE;
+            self.series.load.lock().inherit(bytes, slice.times.last());
         }
         self.series.slices.store(Arc::new(slices));
         Ok(())
@@ -166,29 +189,51 @@ impl RocksEngine {
         let schema = self.schema.load_full();
         let families = schema.iter().flat_map(|schema| &schema.families);
         let block_micros = families.filter_map(|family| family.layout.block_micros()).min();
-        let slices = main_slices(head.sample_timestamps(), block_micros.unwrap_or(i64::MAX));
+        let sample = HeadSample::of(&head);
+        let mut usual = sample.usual_columns();
+        let slices = sample.main_slices(block_micros.unwrap_or(i64::MAX));
         let main = slices.iter().copied().reduce(TimestampRange::hull);
         let main = main.unwrap_or(TimestampRange::ALL);
         let mut unflushed = 0;
+        let mut strays = Vec::new();
         for slice in slices {
-            self.spill_slice(&head, |timestamp| slice.contains(timestamp), &mut unflushed)?;
+            strays.clear();
+            self.spill_slice((&head, None), &mut unflushed, |writer, batch, record| {
+                let has_strays = Cell::new(is_unusual(&mut usual, record)?);
+                if !has_strays.get() {
+                    writer.put(batch, record, |timestamp| {
+                        has_strays.set(has_strays.get() || !main.contains(timestamp));
+                        slice.contains(timestamp)
+                    })?;
+                }
+                if has_strays.get() {
+                    strays.push(record.0.to_vec());
+                }
+                Ok(())
+            })?;
         }
-        self.spill_slice(&head, |timestamp| !main.contains(timestamp), &mut unflushed)?;
+        self.spill_slice((&head, Some(&strays)), &mut unflushed, |writer, batch, record| {
+            let is_whole = is_unusual(&mut usual, record)?;
+            writer.put(batch, record, |timestamp| is_whole || !main.contains(timestamp))
+        })?;
         let _editing = self.series.editing.lock();
         self.drop_heads(keys, rocksdb::WriteBatch::default(), || {})
     }
 
+    /// Offers `put` the records of a head for a new slice: all, or those with the keys in `only`.
     fn spill_slice(
         &self,
-        head: &Arc<MemoryHead>,
-        takes: impl Fn(i64) -> bool,
+        (head, only): (&Arc<MemoryHead>, Option<&[Vec<u8>]>),
         unflushed: &mut u64,
+        mut put: impl FnMut(&mut SliceWriter<'_>, &mut rocksdb::WriteBatch, (&[u8], &Parts)) -> Result<(), Malformed>,
     ) -> Result<(), EngineError> {
         let mut cursor = [self.memory_cursor(head, &ReadView::all(ReadMode::Bulk))];
         cursor[0].seek(&[])?;
+        let mut only = only.map(<[_]>::iter);
         let flush_bytes = (self.shared.memtables_bytes_max() / SPILL_FLUSH_DIVISOR).max(SPILL_FLUSH_BYTES_MIN);
         let (mut key, mut parts, mut writer) = (Vec::new(), Parts::default(), SliceWriter::new(self));
-        while cursor[0].key().is_some() {
+        let mut has_more = true;
+        while has_more {
             self.check_running()?;
             let editing = self.series.editing.lock();
             // A seal has dropped it, and a sweep may have edited the copies since.
@@ -196,14 +241,19 @@ impl RocksEngine {
                 return Ok(());
             }
             let (mut batch, mut read) = (rocksdb::WriteBatch::default(), 0);
-            while batch.size_in_bytes() < self.shared.settings.batch_bytes
-                && read < BATCH_READ_BYTES
-                && first_key(&cursor, &mut key)
-            {
-                take_record(&mut cursor, &mut key, Some(&mut parts))?;
-                read += parts.bytes();
-                let added = writer.put(&mut batch, (&key, &parts), &takes);
-                added.map_err(|e| self.corruption(format!("{e}: series record {key:02x?}")))?;
+            while has_more && batch.size_in_bytes() < self.shared.settings.batch_bytes && read < BATCH_READ_BYTES {
+                match only.as_mut().map(Iterator::next) {
+                    Some(Some(next)) => cursor[0].seek(next)?,
+                    Some(None) => has_more = false,
+                    None => {}
+                }
+                has_more = has_more && first_key(&cursor, &mut key);
+                if has_more {
+                    take_record(&mut cursor, &mut key, Some(&mut parts))?;
+                    read += parts.bytes();
+                    let added = put(&mut writer, &mut batch, (&key, &parts));
+                    added.map_err(|e| self.corruption(format!("{e}: series record {key:02x?}")))?;
+                }
             }
             writer.finish(&mut batch);
             let bytes = batch.size_in_bytes() as u64;
@@ -218,4 +268,16 @@ impl RocksEngine {
         }
         Ok(())
     }
+}
+
+/// True if a record has other columns than the `usual` ones.
+fn is_unusual(usual: &mut Option<ColumnNames>, (key, parts): (&[u8], &Parts)) -> Result<bool, Malformed> {
+    let Some(usual) = usual else { return Ok(false) };
+    let family = RecordKey::parse(key)?.family;
+    for part in parts.iter() {
+        if !usual.missing(family, part)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

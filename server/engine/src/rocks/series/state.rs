@@ -63,17 +63,15 @@ impl SeriesState {
     /// The caller holds the snapshot guard and `editing`, unless the engine is opening.
     pub(in crate::rocks) fn set_rows(&self, rows: &RowRange) {
         self.rows.store(Arc::new(Bounds {
-            rows: rows.clone(),
             lower: key::row_prefix(&rows.start),
             upper: rows.end.as_deref().map(key::row_prefix),
         }));
     }
 }
 
-/// A range of rows, and of their keys.
+/// The keys of a range of rows.
 #[derive(Default)]
 pub(super) struct Bounds {
-    pub(super) rows: RowRange,
     pub(super) lower: Vec<u8>,
     pub(super) upper: Option<Vec<u8>>,
 }

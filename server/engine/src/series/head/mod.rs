@@ -18,7 +18,7 @@ pub(crate) use cursor::HeadCursor;
 
 use super::journal::{Write, for_each_write};
 use super::limits::HEAD_RECORD_BYTES_TARGET;
-use super::point::{Points, RawPoint};
+use super::parts::Parts;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::{Mutex, RwLock};
 use std::hash::BuildHasher;
@@ -37,8 +37,8 @@ const CHUNK_POINTS: usize = 16;
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// A write searches this many of its row's newest records, and otherwise starts another. Readers unite them.
 const SEARCHED_RECORDS_MAX: usize = 16;
-/// About this many chunks show where the timestamps of a head lie.
-const SAMPLED_CHUNKS: usize = 1_024;
+/// About this many records show the usual timestamps and columns of a head.
+const SAMPLED_RECORDS: usize = 512;
 /// Rows sorted per acquisition of the lock that the writer needs: a few milliseconds of work.
 const SORTED_ROWS_PER_LOCK: usize = 8 << 10;
 
@@ -146,22 +146,17 @@ impl MemoryHead {
         self.is_oversized.load(Ordering::Relaxed)
     }
 
-    /// The timestamps of some raw points, which are spread like those of all.
-    pub(crate) fn sample_timestamps(&self) -> Vec<i64> {
+    /// Calls `each` with the family and the parts of some records, which are like all.
+    pub(crate) fn for_each_sample(&self, mut each: impl FnMut(FamilyId, &Parts)) {
         let content = self.content.read();
-        let mut sample = Vec::new();
-        // An odd step does not keep meeting the same chunk of each row.
-        for chunk in content
-            .chunks
-            .iter()
-            .step_by((content.chunks.len() / SAMPLED_CHUNKS) | 1)
-        {
-            if let Ok(points) = Points::parse(content.part(chunk, chunk.points.into())) {
-                let step = points.len().div_ceil(CHUNK_POINTS);
-                sample.extend(points.iter().step_by(step).map(RawPoint::timestamp));
-            }
+        let (mut stack, mut parts) = (Vec::new(), Parts::default());
+        // An odd step does not keep meeting the same family of each row.
+        let step = (content.records.len() / SAMPLED_RECORDS) | 1;
+        for (at, record) in (0..).zip(&content.records).step_by(step) {
+            parts.clear();
+            content.for_each_part(at, u32::MAX, &mut stack, &mut |part| parts.push(part));
+            each(record.family, &parts);
         }
-        sample
     }
 
     /// All rows in key order. `None` if `may_wait` is false and more than a moment's work is needed.

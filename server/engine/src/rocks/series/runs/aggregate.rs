@@ -51,14 +51,9 @@ impl<'a> RunCursor<'a> {
         (plan, rows, window): (&Plan, &RowRange, TimeWindow),
         out: &mut Aggregates,
     ) -> Result<Vec<(RowRange, TimestampRange)>, EngineError> {
-        let own = self.engine.series.rows.load_full();
-        let rows = rows.intersect(&own.rows);
-        if rows.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut run_plan = RunPlan::new(self, (window, out.spec()), (&rows, &own.rows))?;
+        let mut run_plan = RunPlan::new(self, (window, out.spec()), rows)?;
         let records = (&mut source.cells.0, &*source.ranges);
-        run_plan.walk_exceptions(records, (&rows, window.family), source.should_continue)?;
+        run_plan.walk_exceptions(records, (rows, window.family), source.should_continue)?;
         let mut heads = std::mem::take(&mut source.row_families.heads);
         let mut pass = Pass {
             engine: self.engine,
@@ -71,7 +66,7 @@ impl<'a> RunCursor<'a> {
             out,
             blocks: BlockAggregator::default(),
         };
-        let added = pass.add_head(&mut heads, &mut run_plan, &rows);
+        let added = pass.add_head(&mut heads, &mut run_plan, rows);
         pass.row_families.heads = heads;
         added?;
         for period in &run_plan.periods {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! key   := kind u8 | family be32 | start of the time block (8) | (0x00 | end row) or 0x01 for no end
-//! kind 0   the run: state u8 | room varint | first row
+//! kind 0   the run: state u8 | room varint | start row slice | first held row slice | last held row
 //! kind 1   its coarse summary      see `series::run_summary`
 //! kind 2   its fine summary
 //! kind 3   its gaps                see `series::gaps`
@@ -40,7 +40,7 @@ use crate::series::record_key::{
 use crate::series::run_summary::{self, Level};
 use bytes::Bytes;
 use rocksdb::MergeOperands;
-use tidemark_base::codec::{Malformed, Reader, put_varint};
+use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{FamilyId, RowRange, TimestampRange};
 
 const KIND_RUN: u8 = 0;
@@ -65,6 +65,8 @@ struct Run {
     family: FamilyId,
     start: i64,
     rows: RowRange,
+    /// The first and the last row in its summary. The tablet's own range may begin and end inside `rows`.
+    held: [Bytes; 2],
     state: State,
     /// How many more points a summary takes. It is rebuilt once it has doubled, which also divides the run.
     room: u64,
@@ -90,6 +92,11 @@ impl Run {
         key
     }
 
+    /// True if its summary has no other rows than these.
+    fn is_within(&self, rows: &RowRange) -> bool {
+        self.held.iter().all(|row| rows.contains(row))
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![match self.state {
             State::Pending => 0,
@@ -97,7 +104,9 @@ impl Run {
             State::Summarized(level) => 1 + level as u8,
         }];
         put_varint(&mut out, self.room);
-        out.extend_from_slice(&self.rows.start);
+        put_slice(&mut out, &self.rows.start);
+        put_slice(&mut out, &self.held[0]);
+        out.extend_from_slice(&self.held[1]);
         out
     }
 
@@ -117,11 +126,13 @@ impl Run {
             _ => return Err(Malformed("unknown state of a run")),
         };
         let room = r.varint()?;
-        let first = Bytes::copy_from_slice(&value[r.position()..]);
+        let first = Bytes::copy_from_slice(r.slice(value.len(), "row key too long")?);
+        let held = [r.slice(value.len(), "row key too long")?, &value[r.position()..]];
         Ok(Run {
             family,
             start,
             rows: RowRange { start: first, end },
+            held: held.map(Bytes::copy_from_slice),
             state,
             room,
         })

@@ -59,11 +59,10 @@ pub(super) struct RunPlan {
 }
 
 impl RunPlan {
-    /// `own` are the rows of the tablet, and include `rows`.
     pub(super) fn new(
         runs: &mut RunCursor<'_>,
         (window, spec): (TimeWindow, &AggregateSpec),
-        (rows, own): (&RowRange, &RowRange),
+        rows: &RowRange,
     ) -> Result<RunPlan, EngineError> {
         let mut plan = RunPlan { periods: Vec::new() };
         let mut unplanned = Some(window.timestamps.from);
@@ -75,7 +74,7 @@ impl RunPlan {
                     let block = block_times(run.start, window.length);
                     let times = block.intersect(window.timestamps);
                     let level = level_for(spec, times, (block, window.length));
-                    let parts = parts_of_block(runs, (run, level), (rows, own))?;
+                    let parts = parts_of_block(runs, (run, level), rows)?;
                     Period { times, parts }
                 }
                 later => {
@@ -190,7 +189,7 @@ impl RunPlan {
 fn parts_of_block(
     runs: &mut RunCursor<'_>,
     (first, level): (Run, Option<Level>),
-    (rows, own): (&RowRange, &RowRange),
+    rows: &RowRange,
 ) -> Result<Vec<Part>, EngineError> {
     let Some(level) = level else {
         let (rows, method) = (rows.clone(), Method::Walk);
@@ -203,7 +202,7 @@ fn parts_of_block(
         let has_level = matches!(run.state, State::Summarized(finest) if level <= finest);
         parts.push(Part {
             rows: run.rows.intersect(rows),
-            method: if has_level && rows.includes(&run.rows.intersect(own)) {
+            method: if has_level && run.is_within(rows) {
                 Method::Summary(run, level)
             } else {
                 Method::Walk

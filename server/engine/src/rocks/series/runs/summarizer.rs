@@ -58,6 +58,8 @@ struct Step<'a> {
     rows: usize,
     bytes: usize,
     points: u64,
+    /// The first and the last row.
+    held: [Vec<u8>; 2],
     /// Of the first row.
     columns: usize,
     blocks: BlockAggregator,
@@ -75,7 +77,9 @@ impl Step<'_> {
     fn add(&mut self, row: &[u8], parts: &Parts, run: &Run, block_micros: i64) {
         if self.rows == 0 {
             self.columns = parts.iter().map(columns_bound).max().unwrap_or(0);
+            row.clone_into(&mut self.held[0]);
         }
+        row.clone_into(&mut self.held[1]);
         self.rows += 1;
         self.bytes += parts.bytes();
         let points: u64 = parts.iter().map(|part| count_points(part).unwrap_or(0)).sum();
@@ -212,6 +216,7 @@ impl RocksEngine {
                 rows: 0,
                 bytes: 0,
                 points: 0,
+                held: Default::default(),
                 columns: 0,
                 blocks: BlockAggregator::default(),
                 timestamps: Default::default(),
@@ -263,6 +268,7 @@ impl RocksEngine {
             run.state = State::Summarized(level);
         }
         run.room = step.points;
+        run.held = step.held.map(Bytes::from);
         if run.state != State::Plain && is_small(step.gaps.bytes()) {
             batch.put_cf(self.runs_cf(), run.key(KIND_GAPS), step.gaps.bytes());
         }

@@ -192,6 +192,21 @@ impl World {
         }
     }
 
+    /// INV-109: the latest values of single rows, which skip slices, are those of a scan.
+    fn check_latest(&self) {
+        let cells = |mut spec: ReadSpec| {
+            spec.filter.latest = Some(1);
+            let mut cursor = self.engine().read(&spec, END).unwrap();
+            let mut cells = Vec::new();
+            while cursor.advance().unwrap() {
+                cells.push(format!("{:?}", cursor.cell()));
+            }
+            cells
+        };
+        let by_row = Vec::from_iter((0..=ROWS).flat_map(|row| cells(ReadSpec::row(&[row]))));
+        assert_eq!(by_row, cells(ReadSpec::default()));
+    }
+
     fn check(&self, read: &ReadSpec, spec: &AggregateSpec) {
         let new = || Aggregates::new(spec.clone(), &self.schema, Window::default());
         let (mut found, mut expected) = (new(), new());
@@ -328,6 +343,7 @@ proptest! {
             world.apply(step);
             world.check(&ReadSpec::default(), &AggregateSpec::default());
             world.check(read, spec);
+            world.check_latest();
         }
     }
 }

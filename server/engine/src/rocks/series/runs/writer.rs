@@ -88,6 +88,7 @@ impl<'a> RunWriter<'a> {
                 family,
                 start,
                 rows: RowRange::all(),
+                held: Default::default(),
                 state: State::Pending,
                 room: 0,
             }),
@@ -158,6 +159,12 @@ impl<'a> RunWriter<'a> {
         let (summary, gaps) = &mut **touched.added.get_or_insert_with(new);
         let times = TimestampRange { from: *from, to: *to };
         gaps.fill(&self.row, times, block_times(place.start, length));
+        let [first, last] = &mut touched.run.held;
+        if self.row[..] < first[..] {
+            *first = self.row.clone().into();
+        } else if self.row[..] > last[..] {
+            *last = self.row.clone().into();
+        }
         touched.run.room = room;
         touched.is_changed = true;
         // The read that takes the blocks instead reports what is wrong.
@@ -231,13 +238,12 @@ impl RocksEngine {
         kept: &RowRange,
         batch: &mut rocksdb::WriteBatch,
     ) -> Result<(), EngineError> {
-        let before = self.series.rows.load_full();
         self.change_runs(batch, |run| {
             if !run.rows.overlaps(kept) {
                 return Some(State::Plain);
             }
-            let is_cut = !kept.includes(&run.rows.intersect(&before.rows));
-            (is_cut && run.state != State::Plain).then_some(State::Pending)
+            let is_summarized = matches!(run.state, State::Summarized(_));
+            (is_summarized && !run.is_within(kept)).then_some(State::Pending)
         })
     }
 
