@@ -73,7 +73,7 @@ fn put_minute(engine: &RocksEngine, devices: i64, minute: i64) {
     let timely = (0..devices)
         .filter(|device| !is_late(*device, minute))
         .map(|device| (device, minute));
-    let late = (0..devices).filter(|device| minute >= 70 && is_late(*device, minute - 70));
+    let late = (0..devices).filter(|device| minute >= 130 && is_late(*device, minute - 70));
     let points = timely
         .chain(late.map(|device| (device, minute - 70)))
         .chain([(devices, minute + 30)]);
@@ -116,16 +116,31 @@ fn block_bytes(engine: &RocksEngine) -> u64 {
 fn an_hourly_mean_of_a_fleet_reads_a_fiftieth_of_its_blocks_while_late_points_wait() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
-    for minute in 0..200 {
+    for minute in 60..260 {
         put_minute(&engine, 600, minute);
         engine.seal_head(Duration::ZERO).unwrap();
     }
+    // A raised TTL writes such a tombstone. It hides nothing, but the hour before the first is in the same partition.
+    let mut batch = engine.write_batch();
+    batch.put_tombstone(TombstoneRef {
+        row: b"",
+        scope: Scope::RowRange {
+            end: None,
+            family: None,
+        },
+        timestamps: TimestampRange {
+            from: i64::MIN,
+            to: -HOUR,
+        },
+        commit_ts: commit_ts(999),
+    });
+    batch.commit().unwrap();
     engine.flush().unwrap();
     drop(engine);
     let engine = open(dir.path());
     let sealed = TimestampRange {
-        from: 0,
-        to: 3 * HOUR - 1,
+        from: i64::MIN,
+        to: 4 * HOUR - 1,
     };
     let (samples, bytes) = with_bytes_read(|| count(&engine, sealed, false));
     assert_eq!(samples, count(&engine, sealed, true));

@@ -122,6 +122,10 @@ impl Pass<'_, '_> {
                 take_record(heads, &mut key, None)?;
                 continue;
             };
+            if matches!(part.method, Method::DeletedHead) {
+                part.method = Method::Walk;
+                continue;
+            }
             take_record(heads, &mut key, Some(&mut parts))?;
             if let Method::Summary(run, _) = &part.method
                 && self.compare(&mut late, (run, &row), (&key[..length], &mut parts))? == Change::Overwrites
@@ -163,7 +167,7 @@ impl Pass<'_, '_> {
         self.check_cancelled()?;
         let engine = self.engine;
         let (run, level) = match &part.method {
-            Method::Head | Method::Walk => return Ok(()),
+            Method::Head | Method::DeletedHead | Method::Walk => return Ok(()),
             Method::Blocks(run) => return self.add_blocks(run, times),
             Method::Summary(run, level) => (run, level),
         };

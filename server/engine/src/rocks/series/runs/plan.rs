@@ -23,6 +23,8 @@ use tidemark_base::{FamilyId, RowRange, TimestampRange};
 pub(super) enum Method {
     /// There are no sealed blocks.
     Head,
+    /// The same, but a tombstone applies. It becomes a walk if the head has a record there.
+    DeletedHead,
     Summary(Run, Level),
     /// The sealed blocks, although nothing is deleted.
     Blocks(Run),
@@ -102,15 +104,18 @@ impl RunPlan {
         self.periods.partition_point(|period| period.times.to < timestamp)
     }
 
-    /// Walks the parts that overlap these rows and times.
-    fn walk(&mut self, rows: &RowRange, times: TimestampRange) {
+    /// Walks the parts that overlap the rows and times of a tombstone or a cell record.
+    fn walk(&mut self, rows: &RowRange, times: TimestampRange, is_tombstone: bool) {
         let first = self.period_from(times.from);
         let periods = self.periods[first..].iter_mut();
         for period in periods.take_while(|period| period.times.from <= times.to) {
             let first = period.part_of(&rows.start);
             let parts = period.parts[first..].iter_mut();
             for part in parts.take_while(|part| rows.end.as_ref().is_none_or(|end| part.rows.start < *end)) {
-                part.method = Method::Walk;
+                part.method = match part.method {
+                    Method::Head | Method::DeletedHead if is_tombstone => Method::DeletedHead,
+                    _ => Method::Walk,
+                };
             }
         }
     }
@@ -124,7 +129,7 @@ impl RunPlan {
     ) -> Result<(), EngineError> {
         for tombstone in &ranges.tombstones {
             if tombstone.family.is_none_or(|only| only == family) {
-                self.walk(&tombstone.rows, tombstone.timestamps);
+                self.walk(&tombstone.rows, tombstone.timestamps, true);
             }
         }
         if self.periods.iter().all(Period::is_walked) {
@@ -143,11 +148,11 @@ impl RunPlan {
             let found = family_of(row_family);
             // Row tombstones have the family 0.
             if found == family || found == FamilyId(0) {
-                let times = match key::parse_tail(&key[row.len()..]).map_err(malformed)?.kind {
-                    EntryKind::Tombstone { timestamps, .. } => timestamps,
-                    EntryKind::Cell { timestamp, .. } => TimestampRange::one(timestamp),
+                let (times, is_tombstone) = match key::parse_tail(&key[row.len()..]).map_err(malformed)?.kind {
+                    EntryKind::Tombstone { timestamps, .. } => (timestamps, true),
+                    EntryKind::Cell { timestamp, .. } => (TimestampRange::one(timestamp), false),
                 };
-                self.walk(&RowRange::row(&key::unescaped(row)), times);
+                self.walk(&RowRange::row(&key::unescaped(row)), times, is_tombstone);
                 cells.next();
                 continue;
             }
