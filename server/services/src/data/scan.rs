@@ -7,8 +7,9 @@
 //! keepalive:  a segment that produces nothing for 500 ms sends an empty message with the last resume token
 //! ```
 //! Each tablet is read from its own snapshot. The stream ends early if the client disconnects, if the client does not
-//! read for a minute, or on the first error. The error is always delivered as the last message, however late the client
-//! reads it, and the client can resume with the last token (ADR 27).
+//! read for a minute (or for a second, while other scans of series wait), or on the first error. The error is always
+//! delivered as the last message, however late the client reads it, and the client can resume with the last token
+//! (ADR 27).
 
 use crate::context::{ServiceContext, has_split};
 use crate::data::history::prepare_read;
@@ -20,6 +21,7 @@ use crate::data::scan_sink::{ClientSink, MESSAGES_BUFFERED, Message, relay};
 use crate::rpc::admission::Permit;
 use crate::rpc::call::{Call, DATA_TIMEOUT, spawn_stream};
 use crate::rpc::damage::await_successor;
+use crate::rpc::decoding::needs_slot;
 use crate::rpc::errors::{Failure, from_status};
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use std::collections::BTreeSet;
@@ -245,6 +247,7 @@ impl Scan {
     ) -> Result<()> {
         let (decoding, principal) = (&self.query.context.admission.decoding, &self.query.call.principal);
         let slot = decoding.scan(&self.query.table.schema, principal).await?;
+        out.is_decoding = needs_slot(&self.query.table.schema);
         let (sender, receiver) = blocking_channel(2);
         let row_continues = read.spec.resume_after.is_some();
         let names = FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.query.table.schema));

@@ -30,6 +30,8 @@ pub(super) struct ClientSink {
     pub(super) token: Bytes,
     /// The last message ended inside a row.
     pub(super) row_continues: bool,
+    /// The scan holds one of the few slots for reading series, which an unread stream must not keep from others.
+    pub(super) is_decoding: bool,
     admission: Arc<Admission>,
     principal: Bytes,
     slot: Option<Permit>,
@@ -46,6 +48,7 @@ impl ClientSink {
             client,
             token,
             row_continues: false,
+            is_decoding: false,
             admission,
             principal,
             slot: None,
@@ -55,6 +58,7 @@ impl ClientSink {
     /// Call it when a tablet has been read.
     pub(super) fn release_slot(&mut self) {
         self.slot = None;
+        self.is_decoding = false;
     }
 
     pub(super) async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
@@ -72,10 +76,11 @@ impl ClientSink {
         let room = self
             .client
             .reserve_many((bytes / MESSAGE_BYTES).clamp(1, MESSAGES_BUFFERED));
-        let room = tokio::time::timeout(STALL_TIMEOUT, room)
-            .await
-            .ok()
-            .and_then(|room| room.ok()?.next());
+        let room = tokio::select! {
+            biased;
+            room = tokio::time::timeout(STALL_TIMEOUT, room) => room.ok().and_then(|room| room.ok()?.next()),
+            () = self.admission.decoding.scan_slot_wanted(), if self.is_decoding => None,
+        };
         room.map(|room| room.send(Ok(message))).ok_or_else(|| {
             Error::unavailable(
                 Reason::ClientStalled,
@@ -114,6 +119,8 @@ pub(super) async fn relay(
 mod tests {
     use super::*;
     use crate::rpc::admission::tests::admission;
+    use tidemark_base::schema::Layout;
+    use tidemark_base::{FamilySettings, RegionId, TableSchema};
 
     #[tokio::test(start_paused = true)]
     async fn a_keepalive_preserves_the_scan_position() {
@@ -138,6 +145,33 @@ mod tests {
         }
         drop(reader);
         relaying.await.unwrap().unwrap();
+    }
+
+    /// INV-131.
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_scan_of_series_ends_when_another_waits_for_its_slot() {
+        let (admission, (out, _unread)) = (Arc::new(admission(1, false)), mpsc::channel(1));
+        let mut schema = TableSchema::new(RegionId(1));
+        schema.families = vec![FamilySettings::new("m", 0)];
+        schema.families[0].layout = Layout::Series { block_micros: 1 };
+        let principal = Bytes::new();
+        let mut slots = Vec::new();
+        while let Ok(slot) = admission.decoding.scan(&schema, &principal).await {
+            slots.push(slot);
+        }
+        let mut sink = ClientSink::new(out, Bytes::new(), admission.clone(), principal.clone());
+        sink.is_decoding = true;
+        sink.send(v1::ScanResponse::default()).await.unwrap();
+        let unread = async {
+            let error = sink.send(v1::ScanResponse::default()).await.unwrap_err();
+            slots.pop();
+            error.reason()
+        };
+        let other = async {
+            tokio::time::sleep(STALL_TIMEOUT / 2).await;
+            admission.decoding.scan(&schema, &principal).await.is_ok()
+        };
+        assert_eq!(tokio::join!(unread, other), (Reason::ClientStalled, true));
     }
 
     /// INV-66.

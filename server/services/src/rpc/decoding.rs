@@ -4,7 +4,7 @@
 //! latest   2/8   point reads of the latest values, so that they wait for nothing else
 //! short    1/8   other point reads, and each tablet's part of an aggregate, count, digest or Flight page, at first
 //! long     2/8   those of them that have run for SHORT_TIME
-//! scans    3/8   scans, which keep their buffers while they wait for the client
+//! scans    3/8   scans, which keep their buffers while they wait for the client, unless others wait too
 //! ```
 //!
 //! The cost of a read is not known beforehand, so each starts as a short one. If no long slot is free, it continues
@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How long a scan waits. Its client resumes it after `BUSY`, and hears nothing while it waits.
 const SCAN_WAIT: Duration = Duration::from_secs(2);
+/// How long a scan may keep a slot that another one wants while its client reads nothing. Less than [`SCAN_WAIT`].
+const SCAN_STALL: Duration = Duration::from_secs(1);
 
 /// The slots of one node.
 pub(crate) struct Decoding {
@@ -96,19 +98,25 @@ impl Decoding {
                 }
                 return reading.await;
             }
-            () = self.short_slot_wanted() => drop(reading),
+            () = wanted_after(&self.short, SHORT_TIME) => drop(reading),
         }
         start(Slot::of(promotion.await?)).await
     }
 
-    async fn short_slot_wanted(&self) {
-        tokio::time::sleep(SHORT_TIME).await;
-        loop {
-            // Sleeps first, so that a read for which a long slot is free takes that.
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if self.short.has_waiters() {
-                return;
-            }
+    /// Returns when a scan that now begins to wait for its client should give up its slot.
+    pub(crate) async fn scan_slot_wanted(&self) {
+        wanted_after(&self.scans, SCAN_STALL).await;
+    }
+}
+
+/// Returns once a read waits for one of the slots, but not before `grace` has passed.
+async fn wanted_after(slots: &Slots, grace: Duration) {
+    tokio::time::sleep(grace).await;
+    loop {
+        // Sleeps first, so that a short read for which a long slot is free takes that.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if slots.has_waiters() {
+            return;
         }
     }
 }
