@@ -33,6 +33,8 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "reads fixed-size numbers with checked lengths",
     ),
     ("TimeSpans::decode", "reads fixed-size numbers with checked lengths"),
+    ("Run::decode", "has its own property test with arbitrary bytes"),
+    ("Gaps::decode", "has its own property test with arbitrary bytes"),
     ("row::unpack", "wraps `cells::for_each_cell`, which is registered"),
     ("Target::unpack", "wraps `row::unpack`"),
     (

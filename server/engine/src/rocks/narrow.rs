@@ -4,8 +4,8 @@
 //! files of the parent    [a..f] [g..k] [l..r] [s..z]
 //! narrowed to [a, n)     [a..f] [g..k] [l..r]          s..z is unlinked; a range deletion hides n..r until compaction
 //! ```
-//! Nothing is rewritten, so both children keep sharing the file that straddles their boundary. They also share the heads
-//! in memory, whose cursors hide the other rows.
+//! Nothing is rewritten, so both children keep sharing the file that straddles their boundary. They also share the
+//! heads in memory, whose cursors hide the other rows.
 
 use super::batch::range_keys;
 use super::db::{ROWS_KEY, RocksEngine};

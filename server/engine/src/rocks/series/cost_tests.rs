@@ -67,7 +67,8 @@ fn put(engine: &RocksEngine, points: impl Iterator<Item = (i64, i64)>, commit: u
     batch.commit().unwrap();
 }
 
-/// One minute of a fleet. One reading in a hundred arrives 70 minutes late, and one device's clock is half an hour fast.
+/// One minute of a fleet. One reading in a hundred arrives 70 minutes late, and one device's clock is half an hour
+/// fast.
 fn put_minute(engine: &RocksEngine, devices: i64, minute: i64) {
     let is_late = |device: i64, minute: i64| noise(device, minute).is_multiple_of(100);
     let timely = (0..devices)

@@ -3,9 +3,9 @@
 //! ```text
 //! slice number := cycle (40 bits) | index in the cycle (24 bits)
 //! ```
-//! A slice records the timestamps and the columns that it may hold, in the same write as its records (INV-109). A read of
-//! other times skips it, and so does a read of latest values if the head in memory has newer ones of all its columns.
-//! A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
+//! A slice records the timestamps and the columns that it may hold, in the same write as its records (INV-109). A read
+//! of other times skips it, and so does a read of latest values if the head in memory has newer ones of all its
+//! columns. A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
 
 use super::head::{Head, first_key, take_record};
 use super::state::Journaled;

@@ -348,6 +348,16 @@ proptest! {
     }
 }
 
+proptest! {
+    #[test]
+    fn arbitrary_bytes_of_a_run_never_panic(
+        key in prop::collection::vec(0..3u8, 1..20),
+        value in prop::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..12),
+    ) {
+        let _ = super::Run::decode(&key, &value);
+    }
+}
+
 #[test]
 fn an_overwritten_maximum_leaves_the_summary() {
     let mut world = World::new();
