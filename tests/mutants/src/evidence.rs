@@ -664,11 +664,10 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
         ],
         Mutant::JournalNotReplayed => vec![rules(ENGINE, JOURNAL, &["cells after a flush of RocksDB's own"])],
         Mutant::PartitionRecordKept => vec![rules(ENGINE, RECORD, &["a changed partition was passed over"])],
-        Mutant::StaleSummaryKept => vec![rules(
-            ENGINE,
-            "rocks::series::runs::tests::an_overwritten_maximum_leaves_the_summary",
-            &["a wrong aggregate"],
-        )],
+        Mutant::StaleSummaryKept => {
+            let test = "rocks::series::runs::tests::an_overwritten_maximum_leaves_the_summary";
+            return vec![rules(ENGINE, test, &["a wrong aggregate"])];
+        }
         Mutant::PartitionDroppedEarly => vec![rules(
             ENGINE,
             "rocks::series::expiry::tests::a_partition_is_dropped_as_files_when_its_last_cell_has_expired_for_every_clock",

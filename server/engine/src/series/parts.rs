@@ -73,8 +73,11 @@ pub(super) fn newest_points<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Result
     Ok(newest)
 }
 
-/// The timestamp and the sorted qualifiers of the [`newest_points`], if there are any.
-pub(crate) fn newest_columns(parts: &Parts) -> Result<Option<(i64, Vec<Vec<u8>>)>, Malformed> {
+/// Sorted names of columns.
+type Qualifiers = Vec<Vec<u8>>;
+
+/// The timestamp and the qualifiers of the [`newest_points`], if there are any.
+pub(crate) fn newest_columns(parts: &Parts) -> Result<Option<(i64, Qualifiers)>, Malformed> {
     let points = newest_points(parts.iter())?;
     let columns = points.iter().flat_map(|point| point.columns());
     let mut names = (columns.map(|column| Ok(column?.0.to_vec()))).collect::<Result<Vec<_>, Malformed>>()?;
