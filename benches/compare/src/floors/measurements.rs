@@ -176,7 +176,7 @@ impl Run<'_> {
         let written = cluster.bench(&format!("{ingest} --points {}", self.scaled(100)))?;
         let calls = written.number("ops")?;
         let name = "Raft entries, against the calls of mutate_rows to 256 tablets";
-        Ok(vec![Row::new(name, entries()? - before, calls, required(260.0, 256.0))])
+        Ok(vec![Row::new(name, entries()? - before, calls, required(200.0, 66.0))])
     }
 
     /// The cost of GC and expiry is spread over many threads, so it is measured against a cluster that has neither. The
@@ -226,7 +226,7 @@ impl Run<'_> {
             name,
             blocks,
             f64::from(HISTORY_READS),
-            required(6.0, 3.0),
+            required(4.6, 3.0),
         )])
     }
 

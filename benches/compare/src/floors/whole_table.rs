@@ -57,7 +57,7 @@ impl Run<'_> {
                     ingest,
                     required(0.1, 0.03),
                 ),
-                Row::new(written, restore.written, stored, required(2.5, 1.1)),
+                Row::new(written, restore.written, stored, required(1.4, 1.1)),
             ])
         })?;
         Ok(rows)
@@ -88,7 +88,7 @@ impl Run<'_> {
             Row::new(name, blocks, full, required(most, 0.1))
         };
         Ok(vec![
-            row("a second verify", verify, 1.1),
+            row("a second verify", verify, 0.6),
             row("a resync of equal regions", resync, 0.6),
         ])
     }
