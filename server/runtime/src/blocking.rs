@@ -26,6 +26,11 @@ fn is_single_thread() -> bool {
 
 /// Runs `work` on the blocking pool. The handle yields its result, or an error if it panicked.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    // Tokio's tasks are then compiled once for each type of result, not for each caller.
+    spawn_boxed(Box::new(work))
+}
+
+fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     if is_single_thread() {
         tokio::spawn(async move { work() })
     } else {
