@@ -12,7 +12,7 @@ pub(crate) fn engine(descriptor: &TabletDescriptor, error: EngineError) -> Error
 }
 
 /// Converts an engine error, for callers that use [`crate::Tablet::engine`] directly.
-pub fn engine_error(error: EngineError) -> Error {
+pub(crate) fn engine_error(error: EngineError) -> Error {
     match error {
         EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
         EngineError::Pattern(text) => Error::invalid(Reason::FilterInvalid, text).action(

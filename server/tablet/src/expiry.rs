@@ -11,6 +11,7 @@
 use crate::apply::log_clock::log_micros;
 use crate::shared::durable_apply_state;
 use crate::tablet::Tablet;
+use futures::future::BoxFuture;
 use std::sync::atomic::Ordering;
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::TimeKind;
@@ -41,27 +42,29 @@ impl Tablet {
     }
 
     /// Drops the partitions that have expired by the log time of the last flush. Call this about once a second.
-    pub async fn drop_expired(&self) {
-        let Ok(engine) = self.engine() else { return };
-        let now_micros = self.expiry_micros();
-        if engine.next_expiry_micros().is_some_and(|due| due > now_micros) || self.is_retired() {
-            return;
-        }
-        let drop_expired = move || {
-            let now_micros = now_micros.min(durable_micros(&*engine));
-            if engine.next_expiry_micros().is_none_or(|due| due <= now_micros) {
-                engine.drop_expired(now_micros)
-            } else {
-                Ok(0)
+    pub fn drop_expired(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Ok(engine) = self.engine() else { return };
+            let now_micros = self.expiry_micros();
+            if engine.next_expiry_micros().is_some_and(|due| due > now_micros) || self.is_retired() {
+                return;
             }
-        };
-        let descriptor = &self.shared().descriptor;
-        match tidemark_runtime::spawn_blocking(drop_expired).await {
-            Ok(Ok(0) | Err(EngineError::Cancelled)) => {}
-            Ok(Ok(families)) => tracing::debug!(tablet = %descriptor, families, "dropped expired partitions"),
-            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot drop expired data; will retry"),
-            Err(error) => tracing::error!(tablet = %descriptor, %error, "dropping expired data panicked"),
-        }
+            let drop_expired = move || {
+                let now_micros = now_micros.min(durable_micros(&*engine));
+                if engine.next_expiry_micros().is_none_or(|due| due <= now_micros) {
+                    engine.drop_expired(now_micros)
+                } else {
+                    Ok(0)
+                }
+            };
+            let descriptor = &self.shared().descriptor;
+            match tidemark_runtime::spawn_blocking(drop_expired).await {
+                Ok(Ok(0) | Err(EngineError::Cancelled)) => {}
+                Ok(Ok(families)) => tracing::debug!(tablet = %descriptor, families, "dropped expired partitions"),
+                Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot drop expired data; will retry"),
+                Err(error) => tracing::error!(tablet = %descriptor, %error, "dropping expired data panicked"),
+            }
+        })
     }
 
     /// This node's time, as far as it has been confirmed (INV-24).

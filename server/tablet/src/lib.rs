@@ -93,7 +93,6 @@ pub use command::operation::record_backup::BackupRecord;
 pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
-pub use error::engine_error;
 pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
@@ -108,13 +107,13 @@ pub use scrub::FilesVerified;
 pub use settings::TabletSettings;
 #[cfg(any(test, feature = "testing"))]
 pub use storage::factory::MemoryFactory;
-pub use storage::factory::{EngineFactory, Note, RocksFactory};
+pub use storage::factory::{EngineFactory, Note, ReplicaFiles, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::SyncStatus;
 pub use tablet::backup::{BackupMark, BackupPage, BackupPageRequest, BackupPosition};
 pub use tablet::{
-    CheckAndMutate, LatePage, MutateIfUnchanged, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, UndoPage,
-    UndoRequest, WriteOptions, WriteOutcome,
+    CheckAndMutate, Cursor, LatePage, MutateIfUnchanged, ReadModifyWrite, SalvagePage, Store, Tablet, TabletOptions,
+    UndoPage, UndoRequest, WriteOptions, WriteOutcome, check_pattern,
 };
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use peer::late_list::LateTotals;
@@ -122,9 +121,5 @@ pub use retirement::Split;
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::entry_batch::EntryBatch;
 pub use tidemark_engine::read::digest::cell_hashes;
-pub use tidemark_engine::read::pattern::Pattern;
-pub use tidemark_engine::{
-    Access, CancelCheck, CellCursor, Engine, EngineError, EntryPage, FeedRecord, Fingerprint, FingerprintCursor,
-    RangeDigest, Undone,
-};
+pub use tidemark_engine::{Access, CancelCheck, EntryPage, FeedRecord, Fingerprint, RangeDigest, Undone};
 pub use tidemark_records::CopyProgress;

@@ -6,6 +6,7 @@ use crate::command::operation::replay;
 use crate::propose::proposal::Proposal;
 use crate::shared::{TRIMMED_FEED_BYTES_MIN, durable_apply_state, is_large_backlog};
 use crate::tablet::Tablet;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, TabletId, limits};
@@ -35,16 +36,18 @@ impl Tablet {
 
     /// Runs one round of everything except the long tasks. Calls must not overlap. It waits for one round of
     /// proposals. Errors are logged here, and the next round retries.
-    pub async fn maintenance_tick(&self) {
-        self.flush_if_due();
-        self.shared().slices.expire(self.shared().clock.monotonic());
-        if self.has_large_backlog() {
-            *self.shared().backlog_end.lock() = Some(self.replication_state().last_commit_ts);
-        }
-        if let Ok(engine) = self.engine() {
-            engine.evict_row_cache();
-        }
-        tokio::join!(self.replay_quarantine(), self.prepare_expiry());
+    pub fn maintenance_tick(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.flush_if_due();
+            self.shared().slices.expire(self.shared().clock.monotonic());
+            if self.has_large_backlog() {
+                *self.shared().backlog_end.lock() = Some(self.replication_state().last_commit_ts);
+            }
+            if let Ok(engine) = self.engine() {
+                engine.evict_row_cache();
+            }
+            tokio::join!(self.replay_quarantine(), self.prepare_expiry());
+        })
     }
 
     fn flush_if_due(&self) {
@@ -91,96 +94,104 @@ impl Tablet {
 
     /// Encodes recent series writes into blocks once their time blocks are finished. Takes about a second for every ten
     /// million samples.
-    pub async fn seal_head_if_due(&self) {
-        let shared = self.shared();
-        let now = shared.clock.monotonic();
-        // The children of a split seal their own halves.
-        let is_due = |engine: &Arc<dyn Engine>| engine.needs_sealing(now) && !shared.is_retired();
-        let Some(engine) = shared.engine().ok().filter(is_due) else {
-            return;
-        };
-        let descriptor = &shared.descriptor;
-        match tidemark_runtime::spawn_blocking(move || engine.seal_head(now)).await {
-            Ok(Ok(true)) => shared.counters.head_seals.inc(),
-            Ok(Ok(false) | Err(EngineError::Cancelled)) => {}
-            Ok(Err(_)) if shared.engine().is_err() => {}
-            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot seal series blocks; will retry"),
-            Err(error) => tracing::error!(tablet = %descriptor, %error, "sealing series blocks panicked"),
-        }
+    pub fn seal_head_if_due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let shared = self.shared();
+            let now = shared.clock.monotonic();
+            // The children of a split seal their own halves.
+            let is_due = |engine: &Arc<dyn Engine>| engine.needs_sealing(now) && !shared.is_retired();
+            let Some(engine) = shared.engine().ok().filter(is_due) else {
+                return;
+            };
+            let descriptor = &shared.descriptor;
+            match tidemark_runtime::spawn_blocking(move || engine.seal_head(now)).await {
+                Ok(Ok(true)) => shared.counters.head_seals.inc(),
+                Ok(Ok(false) | Err(EngineError::Cancelled)) => {}
+                Ok(Err(_)) if shared.engine().is_err() => {}
+                Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot seal series blocks; will retry"),
+                Err(error) => tracing::error!(tablet = %descriptor, %error, "sealing series blocks panicked"),
+            }
+        })
     }
 
     /// Merges the small files that a restore or a copy leaves. Takes about as long as writing them did.
-    pub async fn merge_small_files(&self) {
-        let shared = self.shared();
-        // Rewriting a retired tablet would only stop it from sharing files with its children.
-        let Some(engine) = shared.engine().ok().filter(|_| !shared.is_retired()) else {
-            return;
-        };
-        let descriptor = &shared.descriptor;
-        match tidemark_runtime::spawn_blocking(move || engine.merge_small_files()).await {
-            Ok(Ok(0) | Err(EngineError::Cancelled)) => {}
-            Ok(Ok(files)) => tracing::debug!(tablet = %descriptor, files, "merged small files"),
-            Ok(Err(_)) if shared.engine().is_err() => {}
-            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot merge small files; will retry"),
-            Err(error) => tracing::error!(tablet = %descriptor, %error, "merging small files panicked"),
-        }
+    pub fn merge_small_files(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let shared = self.shared();
+            // Rewriting a retired tablet would only stop it from sharing files with its children.
+            let Some(engine) = shared.engine().ok().filter(|_| !shared.is_retired()) else {
+                return;
+            };
+            let descriptor = &shared.descriptor;
+            match tidemark_runtime::spawn_blocking(move || engine.merge_small_files()).await {
+                Ok(Ok(0) | Err(EngineError::Cancelled)) => {}
+                Ok(Ok(files)) => tracing::debug!(tablet = %descriptor, files, "merged small files"),
+                Ok(Err(_)) if shared.engine().is_err() => {}
+                Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot merge small files; will retry"),
+                Err(error) => tracing::error!(tablet = %descriptor, %error, "merging small files panicked"),
+            }
+        })
     }
 
     /// Returns the disk space of trimmed feed records, if there are many (INV-54). Nothing else would: an idle tablet
     /// neither flushes nor compacts.
-    pub async fn compact_feed_if_due(&self) {
-        let shared = self.shared().clone();
-        let (now, Ok(engine)) = (self.monotonic_micros(), shared.engine()) else {
-            return;
-        };
-        let since = now.saturating_sub(shared.feed_compacted_at_micros.load(Ordering::Relaxed));
-        if since < FEED_COMPACTION_GAP_MICROS || engine.feed_disk_bytes() < TRIMMED_FEED_BYTES_MIN {
-            return;
-        }
-        let group = self.group().clone();
-        let compact = move || -> Result<_, EngineError> {
-            let trimmed = engine.trimmed_feed_bytes();
-            if trimmed < TRIMMED_FEED_BYTES_MIN {
-                return Ok(());
+    pub fn compact_feed_if_due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let shared = self.shared().clone();
+            let (now, Ok(engine)) = (self.monotonic_micros(), shared.engine()) else {
+                return;
+            };
+            let since = now.saturating_sub(shared.feed_compacted_at_micros.load(Ordering::Relaxed));
+            if since < FEED_COMPACTION_GAP_MICROS || engine.feed_disk_bytes() < TRIMMED_FEED_BYTES_MIN {
+                return;
             }
-            shared.feed_compacted_at_micros.store(now, Ordering::Relaxed);
-            group.release_checkpoint();
-            engine.compact_feed()?;
-            shared.advance_log_clock(&*engine);
-            Ok(())
-        };
-        let descriptor = &self.shared().descriptor;
-        match tidemark_runtime::spawn_blocking(compact).await {
-            Ok(Ok(()) | Err(EngineError::Cancelled)) => {}
-            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot compact the feed; will retry"),
-            Err(error) => tracing::error!(tablet = %descriptor, %error, "compacting the feed panicked"),
-        }
+            let group = self.group().clone();
+            let compact = move || -> Result<_, EngineError> {
+                let trimmed = engine.trimmed_feed_bytes();
+                if trimmed < TRIMMED_FEED_BYTES_MIN {
+                    return Ok(());
+                }
+                shared.feed_compacted_at_micros.store(now, Ordering::Relaxed);
+                group.release_checkpoint();
+                engine.compact_feed()?;
+                shared.advance_log_clock(&*engine);
+                Ok(())
+            };
+            let descriptor = &self.shared().descriptor;
+            match tidemark_runtime::spawn_blocking(compact).await {
+                Ok(Ok(()) | Err(EngineError::Cancelled)) => {}
+                Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot compact the feed; will retry"),
+                Err(error) => tracing::error!(tablet = %descriptor, %error, "compacting the feed panicked"),
+            }
+        })
     }
 
     /// Collects garbage if the GC interval has elapsed. After large deletes that takes minutes to hours, so
     /// nothing urgent may wait for it.
-    pub async fn collect_garbage_if_due(&self) {
-        let shared = self.shared();
-        // Rewriting a retired tablet would only stop it from sharing files with its children.
-        if shared.schema().is_none() || shared.is_retired() {
-            return;
-        }
-        let interval = self.gc_interval_micros();
-        let since = self.since_gc_micros(interval);
-        let urgent = shared.range_tombstones() > limits::RANGE_TOMBSTONES_GC_THRESHOLD;
-        let is_released = self.take_released_backlog();
-        if is_released && let Ok(engine) = self.engine() {
-            engine.expect_garbage();
-        }
-        if !is_released && since < if urgent { interval / GC_SPEEDUP } else { interval } {
-            return;
-        }
-        shared.gc_at_micros.store(self.monotonic_micros(), Ordering::Relaxed);
-        // Expiry follows the log clock, so an idle tablet needs a closed timestamp to advance it.
-        self.advance_log_time().await;
-        if self.is_gc_due().await {
-            self.collect_garbage().await;
-        }
+    pub fn collect_garbage_if_due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let shared = self.shared();
+            // Rewriting a retired tablet would only stop it from sharing files with its children.
+            if shared.schema().is_none() || shared.is_retired() {
+                return;
+            }
+            let interval = self.gc_interval_micros();
+            let since = self.since_gc_micros(interval);
+            let urgent = shared.range_tombstones() > limits::RANGE_TOMBSTONES_GC_THRESHOLD;
+            let is_released = self.take_released_backlog();
+            if is_released && let Ok(engine) = self.engine() {
+                engine.expect_garbage();
+            }
+            if !is_released && since < if urgent { interval / GC_SPEEDUP } else { interval } {
+                return;
+            }
+            shared.gc_at_micros.store(self.monotonic_micros(), Ordering::Relaxed);
+            // Expiry follows the log clock, so an idle tablet needs a closed timestamp to advance it.
+            self.advance_log_time().await;
+            if self.is_gc_due().await {
+                self.collect_garbage().await;
+            }
+        })
     }
 
     /// On the leader, proposes an entry with the current time.

@@ -28,7 +28,7 @@ impl TabletRegistry {
         // `used` includes flushed memtables that a scan still reads, which no flush would free.
         let tablets = self.all();
         let relieve = move || {
-            let measure = |tablet: &Tablet| tablet.engine().map_or((0, 0), |engine| engine.memtable_bytes());
+            let measure = |tablet: &Tablet| tablet.store().map_or((0, 0), |store| store.memtable_bytes());
             let (active, unflushed): (Vec<u64>, Vec<u64>) = tablets.iter().map(measure).unzip();
             for at in largest_first(&active, active_max) {
                 tablets[at].request_flush();

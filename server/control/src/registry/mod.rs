@@ -22,7 +22,7 @@ use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{ConsensusError, Host};
 use tidemark_runtime::{ByteBudget, CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks, next_tick};
-use tidemark_tablet::{EngineFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
+use tidemark_tablet::{EngineFactory, ReplicaFiles, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tracing::{error, info, warn};
 
 /// Minimum time between two attempts to start or reopen a failed tablet.
@@ -82,7 +82,7 @@ impl TabletRegistry {
 
     /// Creates a registry with no tablets running.
     pub fn new(deps: TabletDeps, catalog: Catalog) -> Arc<TabletRegistry> {
-        let stored = deps.factory.stored();
+        let stored = ReplicaFiles(&*deps.factory).stored();
         let stored = stored.inspect_err(|error| warn!(%error, "cannot look for the files of removed tablets"));
         Arc::new(TabletRegistry {
             stored: Mutex::new(stored.unwrap_or_default()),

@@ -58,7 +58,7 @@ impl TabletRegistry {
     /// Returns true on success.
     async fn remove_files(&self, id: TabletId) -> bool {
         self.forget_damage(id);
-        let removed = self.with_factory(move |factory| factory.destroy(id)).await;
+        let removed = self.with_files(move |files| files.destroy(id)).await;
         match &removed {
             Ok(()) => drop(self.stored.lock().remove(&id)),
             Err(error) => warn!(tablet = %id, %error, "cannot remove the files of a replica; will retry"),

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{GroupId, TabletId};
 use tidemark_runtime::metrics::Counter;
-use tidemark_tablet::{EngineError, EngineFactory, Note, Tablet};
+use tidemark_tablet::{Note, ReplicaFiles, Tablet};
 use tracing::{info, warn};
 
 const DISCARD_FAILED: &str = "the damaged replica cannot be discarded";
@@ -41,8 +41,8 @@ impl Damage {
         let tablets: BTreeSet<TabletId> = groups.map(|group| TabletId(group.0)).collect();
         let mut marks = Marks::default();
         for id in &tablets {
-            let read = deps.factory.read_note(*id, Note::Damage);
-            if let Some(note) = read.unwrap_or_else(|error| Some(error.to_string())) {
+            let read = ReplicaFiles(&*deps.factory).read_note(*id, Note::Damage);
+            if let Some(note) = read.unwrap_or_else(Some) {
                 warn!(tablet = %id, mark = note.trim_end(), "the replica was marked as damaged before the restart");
                 marks.load(*id, &note);
             }
@@ -125,8 +125,8 @@ impl TabletRegistry {
         for id in unsaved {
             let note = self.marks().note(id);
             let text = note.clone();
-            let write = move |factory: &dyn EngineFactory| factory.write_note(id, Note::Damage, text.as_deref());
-            match self.with_factory(write).await {
+            let write = move |files: ReplicaFiles<'_>| files.write_note(id, Note::Damage, text.as_deref());
+            match self.with_files(write).await {
                 Ok(()) => self.marks().saved(id, &note),
                 Err(error) => {
                     tracing::debug!(tablet = %id, %error, "cannot save the damage mark");
@@ -172,7 +172,7 @@ impl TabletRegistry {
         let reset = reset.map_err(|_| "the Raft log is waiting for its disk".to_owned())?;
         reset.map_err(|error| error.to_string())?;
         let _saving = self.damage.saving.lock().await;
-        self.with_factory(move |factory| factory.set_aside(id)).await?;
+        self.with_files(move |files| files.set_aside(id)).await?;
         self.marks().retain(|other| *other != id);
         Ok(())
     }
@@ -189,8 +189,8 @@ impl TabletRegistry {
             return;
         }
         self.damage.replaced.lock().retain(|id| done.binary_search(id).is_err());
-        let delete = move |factory: &dyn EngineFactory| done.iter().try_for_each(|id| factory.delete_set_aside(*id));
-        if let Err(error) = self.with_factory(delete).await {
+        let delete = move |files: ReplicaFiles<'_>| done.iter().try_for_each(|id| files.delete_set_aside(*id));
+        if let Err(error) = self.with_files(delete).await {
             info!(%error, "cannot delete the files of a reseeded replica until the next restart");
         }
     }
@@ -202,12 +202,12 @@ impl TabletRegistry {
     }
 
     /// Calls the engine factory on a blocking thread.
-    pub(crate) async fn with_factory<T: Send + 'static>(
+    pub(crate) async fn with_files<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&dyn EngineFactory) -> Result<T, EngineError> + Send + 'static,
+        call: impl FnOnce(ReplicaFiles<'_>) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let factory = self.deps.factory.clone();
-        let called = tidemark_runtime::spawn_blocking(move || call(&*factory).map_err(|e| e.to_string())).await;
+        let called = tidemark_runtime::spawn_blocking(move || call(ReplicaFiles(&*factory))).await;
         called.unwrap_or_else(|error| Err(error.to_string()))
     }
 }

@@ -8,7 +8,7 @@ use super::{ScrubCall, Scrubber};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason, TabletId};
-use tidemark_tablet::{EngineFactory, Note};
+use tidemark_tablet::{Note, ReplicaFiles};
 use tracing::{debug, info};
 
 /// The longest time between two looks for due replicas.
@@ -129,8 +129,8 @@ impl Scrubber {
 
     /// The saved progress. A replica without any, or with a date too far ahead, is rescheduled.
     async fn load(&self, id: TabletId) -> Progress {
-        let read = move |factory: &dyn EngineFactory| factory.read_note(id, Note::Scrub);
-        let note = self.tablets.with_factory(read).await.ok().flatten();
+        let read = move |files: ReplicaFiles<'_>| files.read_note(id, Note::Scrub);
+        let note = self.tablets.with_files(read).await.ok().flatten();
         let (now_ms, interval_ms) = (self.clock.now_ms(), self.interval_ms());
         let saved = note.as_deref().and_then(Progress::from_note);
         if let Some(saved) = saved.filter(|saved| saved.due_ms.saturating_sub(now_ms) <= interval_ms) {
@@ -143,8 +143,8 @@ impl Scrubber {
 
     async fn save(&self, id: TabletId, progress: &Progress) {
         let note = progress.to_note();
-        let write = move |factory: &dyn EngineFactory| factory.write_note(id, Note::Scrub, Some(&note));
-        if let Err(error) = self.tablets.with_factory(write).await {
+        let write = move |files: ReplicaFiles<'_>| files.write_note(id, Note::Scrub, Some(&note));
+        if let Err(error) = self.tablets.with_files(write).await {
             debug!(tablet = %id, %error, "cannot save the progress of the scrub");
         }
     }

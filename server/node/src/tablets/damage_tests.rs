@@ -227,7 +227,7 @@ impl Region {
 }
 
 fn read_error(replica: &Tablet) -> Reason {
-    let read = replica.read_cells(&ReadSpec::default(), false, &|| true, |_, _| true);
+    let read = replica.read_cells(&ReadSpec::default(), false, &|| true, &mut |_, _| true);
     read.unwrap_err().reason()
 }
 

@@ -264,7 +264,7 @@ pub(crate) async fn serve_filter(tablet: &Tablet, request: TabletCopyRequest) ->
 
 /// Serves [`TabletCall::Import`]. Client writes come first: they share the tablet's log and memtable with imports.
 pub(crate) async fn serve_import(tablet: &Tablet, request: TabletCopyRequest) -> Result<()> {
-    if tablet.engine().is_ok_and(|engine| engine.is_write_stalled()) {
+    if tablet.store().is_ok_and(|store| store.is_write_stalled()) {
         return Err(busy("a tablet is waiting for compactions"));
     }
     let (origin, started_micros) = (origin_of(&request), tablet.now_micros());

@@ -55,8 +55,8 @@ pub enum FeedRead {
 /// no earlier record was meant for this peer.
 pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize) -> Result<FeedRead, String> {
     let mut feed = tablet
-        .engine()
-        .and_then(|engine| engine.feed(from_seq, bytes_max))
+        .store()
+        .and_then(|store| store.feed(from_seq, bytes_max))
         .map_err(|error| error.to_string())?;
     let Some(first) = feed.first() else {
         return Ok(FeedRead::Empty);
@@ -140,8 +140,8 @@ pub struct Peeked {
 /// Scans a bounded part of the feed from `from_seq` for the first record that carries rows.
 pub fn peek(tablet: &Tablet, from_seq: u64) -> Result<Peeked, String> {
     let feed = tablet
-        .engine()
-        .and_then(|engine| engine.feed(from_seq, PEEK_BYTES))
+        .store()
+        .and_then(|store| store.feed(from_seq, PEEK_BYTES))
         .map_err(|error| error.to_string())?;
     let mut to_seq = from_seq.saturating_sub(1);
     for record in feed {

@@ -12,8 +12,7 @@ use tidemark_base::{CellRef, CommitTs, Error, Hlc, ReadSpec, Reason, RegionId, R
 use tidemark_proto::replication::task::Step;
 use tidemark_proto::replication::{Cell, Cut, Piece, Pinned, Position, Repair, Rows, Scan, Scanned, Task, Waiting};
 use tidemark_tablet::{
-    Access, CancelCheck, Engine, EngineError, EntryBatch, FingerprintCursor, ReplicationState, StreamState, Tablet,
-    cell_hashes, engine_error, spawn_scan,
+    Access, CancelCheck, EntryBatch, ReplicationState, Store, StreamState, Tablet, cell_hashes, spawn_scan,
 };
 
 /// The pauses of one call that waits for the cut. The coordinator calls again.
@@ -129,7 +128,7 @@ fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
     state.greatest_epoch <= cut.epoch && state.purge_horizon < read_ts(cut) && state.hlc_max.ms() < expiry_ms(cut)
 }
 
-type Reduce = fn(&mut Reading<'_>) -> std::result::Result<(), EngineError>;
+type Reduce = fn(&mut Reading<'_>) -> Result<()>;
 
 /// Reads as of the cut. INV-52: the result counts only if the rows were complete before the read and intact after it.
 async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Scan, reduce: Reduce) -> Result<Scanned> {
@@ -140,11 +139,11 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
     }
     let (replica, scan, cut) = (tablet.clone(), scan.clone(), task.cut);
     let scanned = spawn_scan((), move |should_continue| {
-        let engine = replica.engine().map_err(engine_error)?;
+        let store = replica.store()?;
         let started = replica.now_micros();
         let now_micros = i64::try_from(expiry_ms(cut) * 1_000).unwrap_or(i64::MAX);
         let mut reading = Reading {
-            engine: &*engine,
+            store: &store,
             schema: &schema,
             spec: &spec,
             moment: (read_ts(cut), now_micros),
@@ -156,10 +155,10 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
         };
         match reduce(&mut reading) {
             Ok(()) => {}
-            Err(EngineError::Inconsistent(text)) => {
-                reading.out.unreadable = Some(format!("{}: {text}", replica.descriptor()));
+            Err(error) if error.reason() == Reason::DataCorrupt => {
+                reading.out.unreadable = Some(format!("{}: {}", replica.descriptor(), error.message()));
             }
-            Err(error) => return Err(engine_error(error)),
+            Err(error) => return Err(error),
         }
         Ok(reading.out)
     });
@@ -209,7 +208,7 @@ fn read_spec(tablet: &RowRange, rows: &[Rows], scan: &Scan) -> Result<ReadSpec> 
 
 /// A scan in progress. After an error, `out` has what was read before it.
 struct Reading<'a> {
-    engine: &'a dyn Engine,
+    store: &'a Store,
     schema: &'a Arc<TableSchema>,
     spec: &'a ReadSpec,
     /// The cut, and the time at which TTLs are evaluated.
@@ -222,7 +221,7 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    fn digest_rows(&mut self) -> std::result::Result<(), EngineError> {
+    fn digest_rows(&mut self) -> Result<()> {
         let mut after = self.spec.resume_after.clone().map(|(row, cell)| ResumeToken {
             request: 0,
             rows: 1,
@@ -230,12 +229,14 @@ impl Reading<'_> {
             inside: (cell.family != ROW_END).then_some(cell),
         });
         while !self.out.is_last && (self.out.pieces.len() as u64) < PIECES {
-            let (source, rows) = ((self.engine, self.schema.clone()), (&self.spec.ranges[0], after));
-            let cursor = FingerprintCursor::open(source, rows, self.moment, self.should_continue)?;
-            let piece = cursor
-                .map(|cursor| cursor.read(PIECE_BYTES_MAX))
-                .transpose()?
-                .unwrap_or_default();
+            let rows = (&self.spec.ranges[0], after);
+            let piece = self.store.fingerprint(
+                self.schema.clone(),
+                rows,
+                self.moment,
+                PIECE_BYTES_MAX,
+                self.should_continue,
+            )?;
             after = piece.next;
             let last = after.clone().map(|ResumeToken { row, inside, .. }| Position {
                 row,
@@ -256,14 +257,14 @@ impl Reading<'_> {
         Ok(())
     }
 
-    fn digest(&mut self) -> std::result::Result<(), EngineError> {
+    fn digest(&mut self) -> Result<()> {
         if self.scan.bytes > SCANNED_BYTES_MAX {
             return self.digest_rows();
         }
         let (bytes_max, (cut, now_micros)) = (self.scan.bytes.max(1), self.moment);
         let mut cursor = self
-            .engine
-            .read_with(self.spec, now_micros, Access::AsOf(cut, self.should_continue))?;
+            .store
+            .read(self.spec, now_micros, Access::AsOf(cut, self.should_continue))?;
         // Reused for every cell, because the last cell of the rows is known only after the cursor has left it.
         let (mut row, mut qualifier) = (Vec::new(), Vec::new());
         loop {
@@ -296,11 +297,11 @@ impl Reading<'_> {
         }
     }
 
-    fn list(&mut self) -> std::result::Result<(), EngineError> {
+    fn list(&mut self) -> Result<()> {
         let (cut, now_micros) = self.moment;
         let mut cursor = self
-            .engine
-            .read_with(self.spec, now_micros, Access::AsOf(cut, self.should_continue))?;
+            .store
+            .read(self.spec, now_micros, Access::AsOf(cut, self.should_continue))?;
         let (mut bytes, bytes_max) = (0, self.scan.bytes.clamp(1, LIST_BYTES_MAX));
         while bytes < bytes_max && cursor.advance()? {
             let cell = cursor.cell();

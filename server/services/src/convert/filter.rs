@@ -12,7 +12,7 @@ use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::value::Number;
 use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
-use tidemark_tablet::{Pattern, engine_error};
+use tidemark_tablet::check_pattern;
 
 /// Like [`filter`], for a read, which may be forwarded to many tablets at once.
 pub fn read_filter(wire: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
@@ -189,7 +189,7 @@ fn regex(what: &str, source: &str) -> Result<String> {
         source.len(),
         limits::REGEX_BYTES_MAX,
     )?;
-    Pattern::new(source).map_err(|error| engine_error(error).object(format!("{what} filter")))?;
+    check_pattern(source).map_err(|error| error.object(format!("{what} filter")))?;
     Ok(source.to_owned())
 }
 

@@ -324,7 +324,7 @@ impl LocalRead {
     /// Serves the whole read from the row cache. Returns `None` on a miss or if the result is too large.
     fn try_row_cache(&self) -> Option<PartResult> {
         let mut builder = self.builder();
-        let complete = self.replica.read_cached(&self.spec, |cell, _| {
+        let complete = self.replica.read_cached(&self.spec, &mut |cell, _| {
             builder.push(cell, &self.names);
             builder.bytes_len() <= self.bytes_max
         });
@@ -359,7 +359,7 @@ impl LocalRead {
         let mut builder = self.builder();
         let end = self
             .replica
-            .read_cells(&self.spec, in_memory, should_continue, |cell, visited| {
+            .read_cells(&self.spec, in_memory, should_continue, &mut |cell, visited| {
                 builder.push(cell, &self.names);
                 builder.bytes_len() <= self.bytes_max && visited <= visited_max
             })?;

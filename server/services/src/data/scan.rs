@@ -311,19 +311,16 @@ struct Reader {
 
 impl Reader {
     fn run(mut self, out: &BlockingSender<v1::ScanResponse>) -> Result<()> {
-        let engine = self.tablet.engine().map_err(tidemark_tablet::engine_error)?;
-        let error = tidemark_tablet::engine_error;
+        let store = self.tablet.store()?;
         let yielder = tidemark_runtime::Yielder::for_scan();
         let keep_reading = || {
             yielder.yield_if_due();
             !out.is_closed()
         };
-        let mut cursor = engine
-            .read_with(&self.spec, self.tablet.now_micros(), Access::Cancellable(&keep_reading))
-            .map_err(error)?;
+        let mut cursor = store.read(&self.spec, self.tablet.now_micros(), Access::Cancellable(&keep_reading))?;
         self.tablet.check_history(self.spec.filter.as_of)?;
         let mut now = self.clock.monotonic();
-        while cursor.advance().map_err(error)? {
+        while cursor.advance()? {
             // The engine calls `keep_reading` only between runs, which can be thousands of cells.
             yielder.yield_if_due();
             // Only the start of a row can close a message by age, and reading the clock costs as much as a cell.

@@ -1,7 +1,6 @@
 //! Feed records that pass their checksum and do not decode. If only the leader's copy is bad, shipping it as
 //! unreadable would lose rows that the followers still have (INV-60).
 
-use crate::error::engine_error;
 use crate::read::spawn_scan;
 use crate::tablet::Tablet;
 use tidemark_base::Result;
@@ -43,8 +42,8 @@ impl Tablet {
 
     /// The hash of feed record `seq`; `None` if this replica does not have it.
     pub async fn feed_record_hash(&self, seq: u64) -> Result<Option<u128>> {
-        let engine = self.engine().map_err(engine_error)?;
-        let records = spawn_scan((), move |_| engine.feed(seq, 1).map_err(engine_error)).await?;
+        let store = self.store()?;
+        let records = spawn_scan((), move |_| store.feed(seq, 1)).await?;
         let record = records.first().filter(|record| record.seq == seq);
         Ok(record.map(|record| xxh3_128(&record.bytes)))
     }

@@ -4,6 +4,7 @@ use crate::error::engine_error;
 use crate::read::spawn_scan;
 use crate::tablet::Tablet;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tidemark_base::Result;
 use tidemark_engine::{CancelCheck, Engine, EngineError, Verified};
 use tidemark_records::{self as records, FileCursor};
@@ -20,11 +21,13 @@ pub struct FilesVerified {
 impl Tablet {
     /// Verifies whole files from `cursor` on, until they exceed `bytes_max`. Fails with `REPLICA_DAMAGED` at a damaged
     /// one. An empty or damaged cursor starts a pass.
-    pub async fn verify_files(&self, cursor: &[u8], bytes_max: u64) -> Result<FilesVerified> {
+    pub fn verify_files(&self, cursor: &[u8], bytes_max: u64) -> BoxFuture<'_, Result<FilesVerified>> {
         let cursor: FileCursor = records::decode(cursor).unwrap_or_default();
-        let engine = self.engine().map_err(engine_error)?;
-        let step = move |should_continue: CancelCheck<'_>| verify(&*engine, cursor, bytes_max, should_continue);
-        spawn_scan((), move |should_continue| step(should_continue).map_err(engine_error)).await
+        Box::pin(async move {
+            let engine = self.engine().map_err(engine_error)?;
+            let step = move |should_continue: CancelCheck<'_>| verify(&*engine, cursor, bytes_max, should_continue);
+            spawn_scan((), move |should_continue| step(should_continue).map_err(engine_error)).await
+        })
     }
 
     /// The first physical corruption that this replica has met since the last call, wherever it met it.

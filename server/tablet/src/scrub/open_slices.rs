@@ -1,6 +1,7 @@
 //! The cursors that apply has opened for comparisons, until the leader asks for their digests.
 
 use crate::command::operation::compare::Compare;
+use crate::error::engine_error;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -8,8 +9,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tidemark_base::{CommitTs, RowRange, TableSchema};
-use tidemark_engine::{Engine, EngineError, Fingerprint, FingerprintCursor};
+use tidemark_base::{CommitTs, Result, RowRange, TableSchema};
+use tidemark_engine::{Engine, Fingerprint, FingerprintCursor};
 
 /// Open cursors per replica. A periodic and a requested scrub may run at the same time.
 const SLICES_MAX: usize = 4;
@@ -19,7 +20,7 @@ const SLICE_LIFETIME: Duration = Duration::from_secs(20);
 
 /// A future only because it must own both the engine and a cursor that borrows it. Its first poll opens the cursor,
 /// and its second one blocks until it has the digest.
-pub(super) type Suspended = BoxFuture<'static, Result<Fingerprint, EngineError>>;
+pub(super) type Suspended = BoxFuture<'static, Result<Fingerprint>>;
 
 /// The cursors that apply has opened: the log index, the monotonic time and the digest.
 #[derive(Default)]
@@ -45,8 +46,8 @@ impl Slices {
             let cursor =
                 schema.map(|schema| FingerprintCursor::open((&*engine, schema), rows, moment, &should_continue));
             suspend_once().await;
-            match cursor.transpose()?.flatten() {
-                Some(cursor) => cursor.read(command.bytes_max),
+            match cursor.transpose().map_err(engine_error)?.flatten() {
+                Some(cursor) => cursor.read(command.bytes_max).map_err(engine_error),
                 None => Ok(Fingerprint::default()),
             }
         });

@@ -10,7 +10,7 @@
 
 use crate::command::operation::compare::{self, Compare};
 use crate::command::response;
-use crate::error::{self, engine_error};
+use crate::error;
 use crate::propose::proposal::Proposal;
 use crate::tablet::Tablet;
 use futures::FutureExt;
@@ -40,7 +40,7 @@ impl Tablet {
             return Ok(None);
         };
         match tidemark_runtime::spawn_blocking(move || digesting.now_or_never()).await {
-            Ok(digest) => digest.transpose().map_err(engine_error),
+            Ok(digest) => digest.transpose(),
             Err(panic) if panic.is_panic() => Err(Error::internal(format!("a digest panicked: {panic}"))),
             Err(_) => Err(error::stopped("the node is stopping")),
         }

@@ -150,12 +150,7 @@ impl Tablet {
             };
             request.previous = record.map(|record| BackupMark { record, now_micros });
         }
-        let read = move |should_continue: CancelCheck<'_>| {
-            let read =
-                |engine: Arc<dyn Engine>| read_page(&*engine, (schema, tablet.now_micros()), &request, should_continue);
-            let page = tablet.engine().and_then(read);
-            page.map_err(|e| error::engine(tablet.descriptor(), e))
-        };
+        let read = move |should_continue: CancelCheck<'_>| tablet.read_page(schema, &request, should_continue);
         let mut page = spawn_scan(guard, read).await?;
         self.check_history(as_of)?;
         let state = self.replication_state();
@@ -216,6 +211,18 @@ impl Tablet {
         let encode = Box::new(move |commit_ts| load::encode(&Load { commit_ts, cells }));
         let proposed = self.propose_and_wait(bytes, |responder| Proposal::Timed(foreign, encode, responder));
         proposed.await.map(|_| count)
+    }
+
+    fn read_page(
+        &self,
+        schema: Arc<TableSchema>,
+        request: &BackupPageRequest,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<BackupPage> {
+        let read = |engine: Arc<dyn Engine>| read_page(&*engine, (schema, self.now_micros()), request, should_continue);
+        self.engine()
+            .and_then(read)
+            .map_err(|e| error::engine(self.descriptor(), e))
     }
 
     fn has_record(&self, record: BackupRecord) -> bool {

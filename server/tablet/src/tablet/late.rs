@@ -6,6 +6,7 @@ use crate::peer::late::{ENTRY_BATCH_BYTES, measure};
 use crate::propose::proposal::Proposal;
 use crate::state_keys::PREFIX_LATE;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;
 use tidemark_base::read::QualifierFilter;
@@ -27,29 +28,31 @@ pub struct LatePage {
 
 impl Tablet {
     /// Reads a few thousand late writes, starting at `from` (empty at the start).
-    pub async fn late_writes(&self, from: Bytes) -> Result<LatePage> {
-        self.read_index().await?;
-        let now_micros = self.now_micros();
-        let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
-            let corrupt = |error: Malformed| EngineError::Inconsistent(format!("list of late writes: {}", error.0));
-            let (mut entry_batches, mut entries, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, Some(from));
-            while let Some(from) = next.take_if(|_| bytes < ENTRY_BATCH_BYTES) {
-                if let Some((key, value)) = engine.state_scan(PREFIX_LATE, &from, 1)?.pop() {
-                    let entry_batch = EntryBatch::decode(value).map_err(corrupt)?;
-                    bytes += measure(&entry_batch).map_err(corrupt)?.1;
-                    entries.extend(entry_batch.entries().map_err(corrupt)?);
-                    entry_batches.push(entry_batch);
-                    next = Some([&key[..], &[0]].concat().into());
+    pub fn late_writes(&self, from: Bytes) -> BoxFuture<'_, Result<LatePage>> {
+        Box::pin(async move {
+            self.read_index().await?;
+            let now_micros = self.now_micros();
+            let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
+                let corrupt = |error: Malformed| EngineError::Inconsistent(format!("list of late writes: {}", error.0));
+                let (mut entry_batches, mut entries, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, Some(from));
+                while let Some(from) = next.take_if(|_| bytes < ENTRY_BATCH_BYTES) {
+                    if let Some((key, value)) = engine.state_scan(PREFIX_LATE, &from, 1)?.pop() {
+                        let entry_batch = EntryBatch::decode(value).map_err(corrupt)?;
+                        bytes += measure(&entry_batch).map_err(corrupt)?.1;
+                        entries.extend(entry_batch.entries().map_err(corrupt)?);
+                        entry_batches.push(entry_batch);
+                        next = Some([&key[..], &[0]].concat().into());
+                    }
                 }
-            }
-            let visible = visible(&entries, engine, now_micros, should_continue)?;
-            Ok(LatePage {
-                entry_batches,
-                visible,
-                next,
-            })
-        };
-        self.with_engine(read).await
+                let visible = visible(&entries, engine, now_micros, should_continue)?;
+                Ok(LatePage {
+                    entry_batches,
+                    visible,
+                    next,
+                })
+            };
+            self.with_engine(read).await
+        })
     }
 
     /// Deletes the list. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected` mutations, with the

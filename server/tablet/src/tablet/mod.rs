@@ -3,6 +3,9 @@
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
 //! `replication.rs`, `catch_up.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs`, `backup.rs`, `history.rs` and
 //! `undo.rs`.
+//!
+//! An `async` or generic function is compiled in the crate that calls it. So that an edit of the engine does not
+//! recompile the layers above, a method that uses the engine returns a boxed future or goes through [`Store`] (ADR 87).
 
 pub(crate) mod backup;
 mod catch_up;
@@ -13,11 +16,13 @@ mod reads;
 mod replication;
 mod rpo;
 mod split;
+mod store;
 mod sync;
 mod undo;
 mod writes;
 
 pub use late::LatePage;
+pub use store::{Cursor, Store, check_pattern};
 pub use sync::SalvagePage;
 pub use undo::{UndoPage, UndoRequest};
 pub use writes::{CheckAndMutate, MutateIfUnchanged, ReadModifyWrite, WriteOptions, WriteOutcome};
@@ -32,6 +37,7 @@ use crate::settings::TabletSettings;
 use crate::shared::Shared;
 use crate::storage::factory::EngineFactory;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -84,7 +90,6 @@ struct Inner {
     shutdown: CancellationToken,
 }
 
-/// Apart from [`Tablet::start`], because an `async fn` is compiled in its caller, which is less optimized (ADR 83).
 fn spawn_tasks(tasks: &Tasks, proposer: Proposer, shared: &Arc<Shared>, shutdown: &CancellationToken) {
     let tablet = shared.descriptor.tablet;
     tasks.spawn(format!("proposer {tablet}"), proposer.run());
@@ -97,7 +102,11 @@ fn spawn_tasks(tasks: &Tasks, proposer: Proposer, shared: &Arc<Shared>, shutdown
 impl Tablet {
     /// Opens the engine and starts the Raft replica and background tasks. For a new tablet, the caller must then
     /// initialise the Raft group ([`Tablet::group`]).
-    pub async fn start(options: TabletOptions) -> Result<Tablet> {
+    pub fn start(options: TabletOptions) -> BoxFuture<'static, Result<Tablet>> {
+        Box::pin(Tablet::open(options))
+    }
+
+    async fn open(options: TabletOptions) -> Result<Tablet> {
         let TabletOptions {
             descriptor,
             host,
@@ -180,12 +189,14 @@ impl Tablet {
     }
 
     /// Flushes a consistent snapshot of the applied state to disk, so that a restart replays only later entries.
-    pub async fn flush(&self) -> Result<()> {
-        let shared = self.inner.shared.clone();
-        match tidemark_runtime::spawn_blocking(move || shared.flush()).await {
-            Ok(flushed) => flushed.map_err(error::engine_error),
-            Err(error) => Err(Error::internal(format!("the flush task failed: {error}"))),
-        }
+    pub fn flush(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let shared = self.inner.shared.clone();
+            match tidemark_runtime::spawn_blocking(move || shared.flush()).await {
+                Ok(flushed) => flushed.map_err(error::engine_error),
+                Err(error) => Err(Error::internal(format!("the flush task failed: {error}"))),
+            }
+        })
     }
 
     /// Requests a background flush, unless one is running.
@@ -236,8 +247,7 @@ impl Tablet {
             .map(drop)
     }
 
-    /// The current engine. Fails once the tablet has stopped. Run scans on a blocking thread. If a snapshot replaces
-    /// the engine, the returned one stays readable.
+    /// The current engine, for this crate and for tests. The layers above use [`Tablet::store`].
     pub fn engine(&self) -> std::result::Result<Arc<dyn Engine>, EngineError> {
         self.inner.shared.engine()
     }

@@ -5,9 +5,9 @@ use crate::error;
 use crate::read::{self, ReadEnd, Reader};
 use crate::shared::Shared;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
+use tidemark_base::{CommitTs, Error, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
 use tidemark_engine::row_cache::is_cacheable_read;
-use tidemark_engine::{Access, CancelCheck, EngineError, RangeDigest};
+use tidemark_engine::{Access, CancelCheck, CellVisitor, EngineError, RangeDigest};
 
 impl Tablet {
     /// Performs a Raft read index. Reads that start after it returns are linearizable.
@@ -27,7 +27,7 @@ impl Tablet {
         spec: &ReadSpec,
         in_memory: bool,
         should_continue: CancelCheck<'_>,
-        mut each: impl FnMut(&CellRef<'_>, u64) -> bool,
+        each: CellVisitor<'_>,
     ) -> Result<ReadEnd> {
         let engine = self.engine().map_err(error::engine_error)?;
         let reader = Reader {
@@ -36,9 +36,9 @@ impl Tablet {
             in_memory,
         };
         let end = if is_cacheable_read(spec) {
-            reader.read_latest(spec, should_continue, &mut each)
+            reader.read_latest(spec, should_continue, each)
         } else {
-            reader.read_all(spec, should_continue, &mut each)
+            reader.read_all(spec, should_continue, each)
         };
         self.check_history(spec.filter.as_of)?;
         match end {
@@ -49,7 +49,7 @@ impl Tablet {
 
     /// Like [`Tablet::read_cells`], but only from the row cache. Returns false if the cache could not serve the whole
     /// read; the cells delivered until then are correct but incomplete.
-    pub fn read_cached(&self, spec: &ReadSpec, mut each: impl FnMut(&CellRef<'_>, u64) -> bool) -> bool {
+    pub fn read_cached(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> bool {
         if !is_cacheable_read(spec) {
             return false;
         }
@@ -59,7 +59,7 @@ impl Tablet {
             now_micros: self.now_micros(),
             in_memory: true,
         };
-        reader.read_cached(spec, &mut each)
+        reader.read_cached(spec, each)
     }
 
     /// The time at which reads evaluate expiry, in microseconds.
@@ -78,14 +78,10 @@ impl Tablet {
         if range.is_empty() {
             return Ok(RangeDigest::default());
         }
-        let digest = read::spawn_scan(guard, move |should_continue| {
-            check_none_expired(&shared, &range, now_micros, should_continue)?;
-            let digest = shared.engine().and_then(|engine| {
-                engine.digest(&range, TimestampRange::ALL, CommitTs::MAX, now_micros, should_continue)
-            });
-            digest.map_err(|e| error::engine(&shared.descriptor, e))
-        });
-        digest.await
+        read::spawn_scan(guard, move |should_continue| {
+            digest(&shared, &range, now_micros, should_continue)
+        })
+        .await
     }
 
     /// Like [`Tablet::aggregate`], on the calling thread. Returns `None` unless the data is small and in memory.
@@ -98,11 +94,12 @@ impl Tablet {
         if !self.clip(spec) {
             return Ok(Some(out));
         }
-        let engine = self.engine();
-        match engine.and_then(|engine| engine.aggregate_in_memory(spec, now_micros, &mut out)) {
-            Ok(()) => Ok(Some(out)),
-            Err(EngineError::NotInMemory(_)) => Ok(None),
-            Err(error) => Err(error::engine(self.descriptor(), error)),
+        match self
+            .store()
+            .and_then(|store| store.aggregate_in_memory(spec, now_micros, &mut out))
+        {
+            Ok(is_done) => Ok(is_done.then_some(out)),
+            Err(error) => Err(error.object(self.descriptor().to_string())),
         }
     }
 
@@ -118,15 +115,17 @@ impl Tablet {
         if !self.clip(&mut spec) {
             return Ok(out);
         }
-        let shared = self.inner.shared.clone();
+        let tablet = self.clone();
         let as_of = spec.filter.as_of;
         let scan = read::spawn_scan(guard, move |should_continue| {
-            let done = shared
-                .engine()
-                .and_then(|engine| engine.aggregate(&spec, now_micros, &mut out, should_continue));
-            done.map(|()| out).map_err(|e| error::engine(&shared.descriptor, e))
+            tablet
+                .store()?
+                .aggregate(&spec, now_micros, &mut out, should_continue)?;
+            Ok(out)
         });
-        let out = scan.await?;
+        let out = scan
+            .await
+            .map_err(|error| error.object(self.descriptor().to_string()))?;
         self.check_history(as_of).map(|()| out)
     }
 
@@ -137,6 +136,14 @@ impl Tablet {
         spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
         !spec.ranges.is_empty() && spec.filter.timestamps.from <= spec.filter.timestamps.to
     }
+}
+
+fn digest(shared: &Shared, rows: &RowRange, now_micros: i64, should_continue: CancelCheck<'_>) -> Result<RangeDigest> {
+    check_none_expired(shared, rows, now_micros, should_continue)?;
+    let digest = shared
+        .engine()
+        .and_then(|engine| engine.digest(rows, TimestampRange::ALL, CommitTs::MAX, now_micros, should_continue));
+    digest.map_err(|e| error::engine(&shared.descriptor, e))
 }
 
 /// INV-105: fails if a read as of `then_micros` would return a cell that has expired.

@@ -12,6 +12,7 @@ use crate::peer::quarantine::{self, Discarded, QuarantinePage};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
 use crate::propose::proposal::{Foreign, Proposal};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -124,22 +125,24 @@ impl Tablet {
     }
 
     /// Bytes of feed that this replica keeps for `peer` over `link`; 0 if it has not applied that link.
-    pub async fn backlog_bytes(&self, peer: RegionId, link: u64) -> u64 {
-        let state = self.replication_state();
-        if self.schema().is_none_or(|schema| schema.link(peer) != Some(link)) {
-            return 0;
-        }
-        let from_seq = state.acked.get(&peer).map_or(0, |acked| acked + 1);
-        let from_seq = from_seq.max(state.feed_start.get(&peer).copied().unwrap_or(0));
-        if from_seq > state.feed_last_seq {
-            return 0;
-        }
-        if from_seq <= state.feed_first_seq {
-            return state.feed_bytes;
-        }
-        let Ok(engine) = self.engine() else { return 0 };
-        let measuring = tidemark_runtime::spawn_blocking(move || engine.feed_bytes_from(from_seq));
-        measuring.await.unwrap_or(0)
+    pub fn backlog_bytes(&self, peer: RegionId, link: u64) -> BoxFuture<'_, u64> {
+        Box::pin(async move {
+            let state = self.replication_state();
+            if self.schema().is_none_or(|schema| schema.link(peer) != Some(link)) {
+                return 0;
+            }
+            let from_seq = state.acked.get(&peer).map_or(0, |acked| acked + 1);
+            let from_seq = from_seq.max(state.feed_start.get(&peer).copied().unwrap_or(0));
+            if from_seq > state.feed_last_seq {
+                return 0;
+            }
+            if from_seq <= state.feed_first_seq {
+                return state.feed_bytes;
+            }
+            let Ok(engine) = self.engine() else { return 0 };
+            let measuring = tidemark_runtime::spawn_blocking(move || engine.feed_bytes_from(from_seq));
+            measuring.await.unwrap_or(0)
+        })
     }
 
     /// On the leader: the last record of the feed, if it has every write that was begun before this call. `None` while
@@ -176,16 +179,18 @@ impl Tablet {
 
     /// Lists up to `limit` quarantine entries, from one peer or all, ordered by stream and sequence number. Returns
     /// fewer if they are large. Works on any replica; a follower may be slightly behind.
-    pub async fn quarantine(&self, region: Option<RegionId>, limit: usize) -> Result<QuarantinePage> {
-        let shared = self.inner.shared.clone();
-        let page = move || {
-            let page = shared
-                .engine()
-                .and_then(|engine| quarantine::page(&*engine, region, limit));
-            page.map_err(|e| error::engine(&shared.descriptor, e))
-        };
-        let page = tidemark_runtime::spawn_blocking(page).await;
-        page.map_err(|e| Error::internal(format!("listing the quarantine panicked: {e}")))?
+    pub fn quarantine(&self, region: Option<RegionId>, limit: usize) -> BoxFuture<'_, Result<QuarantinePage>> {
+        Box::pin(async move {
+            let shared = self.inner.shared.clone();
+            let page = move || {
+                let page = shared
+                    .engine()
+                    .and_then(|engine| quarantine::page(&*engine, region, limit));
+                page.map_err(|e| error::engine(&shared.descriptor, e))
+            };
+            let page = tidemark_runtime::spawn_blocking(page).await;
+            page.map_err(|e| Error::internal(format!("listing the quarantine panicked: {e}")))?
+        })
     }
 
     /// Discards the given quarantine entries from `region`. Leader only. The rows are lost in this region,

@@ -8,6 +8,7 @@ use crate::read::spawn_scan;
 use crate::retirement::{Retirement, Split};
 use crate::state_keys::KEY_RETIREMENT;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tidemark_base::{Reason, Result, RowRange, TabletId};
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::mutant;
@@ -54,31 +55,35 @@ impl Tablet {
 
     /// Creates the engine of a child of this retired tablet, atomically and without copying data. The child must have
     /// no engine yet. [`Tablet::start`] makes it the child.
-    pub async fn clone_child(&self, child: TabletId) -> Result<()> {
-        let shared = self.shared().clone();
-        spawn_scan((), move |_| {
-            let clone = || {
-                if shared.engine()?.durable_state(KEY_RETIREMENT).is_none() {
-                    shared.flush()?;
-                }
-                match shared.engine()?.durable_state(KEY_RETIREMENT) {
-                    Some(_) => shared.factory.clone_engine(shared.descriptor.tablet, child),
-                    None => Err(EngineError::Invalid("the tablet is not retired".to_owned())),
-                }
-            };
-            clone().map_err(|e| error::engine(&shared.descriptor, e))
+    pub fn clone_child(&self, child: TabletId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let shared = self.shared().clone();
+            spawn_scan((), move |_| {
+                let clone = || {
+                    if shared.engine()?.durable_state(KEY_RETIREMENT).is_none() {
+                        shared.flush()?;
+                    }
+                    match shared.engine()?.durable_state(KEY_RETIREMENT) {
+                        Some(_) => shared.factory.clone_engine(shared.descriptor.tablet, child),
+                        None => Err(EngineError::Invalid("the tablet is not retired".to_owned())),
+                    }
+                };
+                clone().map_err(|e| error::engine(&shared.descriptor, e))
+            })
+            .await
         })
-        .await
     }
 
     /// A row that divides the tablet into parts of similar size, if its rows take at least `bytes_min` on disk.
-    pub async fn split_key(&self, bytes_min: u64) -> Result<Option<Bytes>> {
-        let shared = self.shared().clone();
-        spawn_scan((), move |_| {
-            let found = shared.engine().and_then(|engine| split_key(&*engine, bytes_min));
-            found.map_err(|e| error::engine(&shared.descriptor, e))
+    pub fn split_key(&self, bytes_min: u64) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        Box::pin(async move {
+            let shared = self.shared().clone();
+            spawn_scan((), move |_| {
+                let found = shared.engine().and_then(|engine| split_key(&*engine, bytes_min));
+                found.map_err(|e| error::engine(&shared.descriptor, e))
+            })
+            .await
         })
-        .await
     }
 
     /// Returns the row keys that were sampled since the last call, and samples one in `every` rows from now on; none if

@@ -14,6 +14,7 @@ use crate::state_keys::PREFIX_SALVAGE;
 use crate::sync::filter::{CopyFilter, CopyOrigin};
 use crate::sync::judge::Judge;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, Hlc, RegionId, Result, TimestampRange};
@@ -63,79 +64,83 @@ impl Tablet {
 
     /// Reads about `bytes_target` of the entries from before the freeze that pass `filter`, from `cursor` on (empty
     /// at the start).
-    pub async fn read_entries(
+    pub fn read_entries(
         &self,
         round: u64,
         filter: Arc<CopyFilter>,
         cursor: Bytes,
         bytes_target: usize,
-    ) -> Result<EntryPage> {
-        let status = self.shared().sync().0.in_round(round)?.clone();
-        self.shared().check_settled(CommitTs::MIN)?;
-        let rows = self.descriptor().range.clone();
-        let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
-            // A scan would only return what the peer has copied here meanwhile.
-            if !status.had_rows || mutant!(BootstrapSkipped) {
-                let limits: Vec<RowEntry> = engine.limits().into_iter().map(RowEntry::Limit).collect();
-                return Ok(EntryPage {
-                    entry_batch: EntryBatch::from_entries(&limits),
-                    next: None,
-                    fraction: 1.0,
-                });
-            }
-            let spec = EntrySpec {
-                rows,
-                times: TimestampRange::ALL,
-                after_hlc: filter.after_hlc,
-                whole_row: &filter.whole_rows(engine.limits()),
-                through_hlc: status.frozen_hlc,
-                bytes_target,
-                bytes_max: bytes_target + WHOLE_ROW_BYTES,
+    ) -> BoxFuture<'_, Result<EntryPage>> {
+        Box::pin(async move {
+            let status = self.shared().sync().0.in_round(round)?.clone();
+            self.shared().check_settled(CommitTs::MIN)?;
+            let rows = self.descriptor().range.clone();
+            let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
+                // A scan would only return what the peer has copied here meanwhile.
+                if !status.had_rows || mutant!(BootstrapSkipped) {
+                    let limits: Vec<RowEntry> = engine.limits().into_iter().map(RowEntry::Limit).collect();
+                    return Ok(EntryPage {
+                        entry_batch: EntryBatch::from_entries(&limits),
+                        next: None,
+                        fraction: 1.0,
+                    });
+                }
+                let spec = EntrySpec {
+                    rows,
+                    times: TimestampRange::ALL,
+                    after_hlc: filter.after_hlc,
+                    whole_row: &filter.whole_rows(engine.limits()),
+                    through_hlc: status.frozen_hlc,
+                    bytes_target,
+                    bytes_max: bytes_target + WHOLE_ROW_BYTES,
+                };
+                engine.read_entries(&spec, &cursor, should_continue)
             };
-            engine.read_entries(&spec, &cursor, should_continue)
-        };
-        let page = self.with_engine(read).await?;
-        // Garbage collection resumes when the round ends.
-        self.shared().sync().0.in_round(round)?;
-        Ok(page)
+            let page = self.with_engine(read).await?;
+            // Garbage collection resumes when the round ends.
+            self.shared().sync().0.in_round(round)?;
+            Ok(page)
+        })
     }
 
     /// Commits this tablet's part of a validated entry batch. Cells that a purged delete covers stay deleted (INV-51).
-    pub async fn import(&self, origin: CopyOrigin, entry_batch: EntryBatch) -> Result<()> {
-        let round = origin.round;
-        let (sync, purged) = self.shared().sync();
-        sync.in_round(round)?;
-        self.shared().check_settled(CommitTs::MIN)?;
-        let schema = self.schema().ok_or_else(error::schema_pending)?;
-        let entry_batch = entry_batch.clip(&self.descriptor().range);
-        if let Some(family) = entry_batch
-            .families()
-            .into_iter()
-            .find(|family| schema.is_unknown(*family))
-        {
-            return Err(error::sync_pending(format!(
-                "family {family} has not reached the tablet"
-            )));
-        }
-        // A lagging replica lacks cells, and would reject them.
-        self.read_index().await?;
-        let (judged, now_micros) = (entry_batch.clone(), self.now_micros());
-        let judge = move |engine: &dyn Engine, _: CancelCheck<'_>| {
-            let judge = Judge {
-                schema: &schema,
-                sync: &sync,
-                purged: &purged,
-                origin,
-                now_micros,
+    pub fn import(&self, origin: CopyOrigin, entry_batch: EntryBatch) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let round = origin.round;
+            let (sync, purged) = self.shared().sync();
+            sync.in_round(round)?;
+            self.shared().check_settled(CommitTs::MIN)?;
+            let schema = self.schema().ok_or_else(error::schema_pending)?;
+            let entry_batch = entry_batch.clip(&self.descriptor().range);
+            if let Some(family) = entry_batch
+                .families()
+                .into_iter()
+                .find(|family| schema.is_unknown(*family))
+            {
+                return Err(error::sync_pending(format!(
+                    "family {family} has not reached the tablet"
+                )));
+            }
+            // A lagging replica lacks cells, and would reject them.
+            self.read_index().await?;
+            let (judged, now_micros) = (entry_batch.clone(), self.now_micros());
+            let judge = move |engine: &dyn Engine, _: CancelCheck<'_>| {
+                let judge = Judge {
+                    schema: &schema,
+                    sync: &sync,
+                    purged: &purged,
+                    origin,
+                    now_micros,
+                };
+                judge.rejections(&judged, engine)
             };
-            judge.rejections(&judged, engine)
-        };
-        for rejection in self.with_engine(judge).await? {
-            self.propose_import(Source::Rejection { round }, rejection.tombstones, rejection.salvage)
-                .await?;
-        }
-        self.propose_import(Source::Copy { round }, entry_batch, EntryBatch::default())
-            .await
+            for rejection in self.with_engine(judge).await? {
+                self.propose_import(Source::Rejection { round }, rejection.tombstones, rejection.salvage)
+                    .await?;
+            }
+            self.propose_import(Source::Copy { round }, entry_batch, EntryBatch::default())
+                .await
+        })
     }
 
     /// Succeeds once every peer has the tombstones that imports have written here. The round must not end earlier,
@@ -169,27 +174,29 @@ impl Tablet {
     }
 
     /// Reads about 1 MiB of the salvage list, starting at `from` (empty at the start).
-    pub async fn salvage(&self, from: Bytes) -> Result<SalvagePage> {
-        self.read_index().await?;
-        let read = move |engine: &dyn Engine, _: CancelCheck<'_>| {
-            let (mut entry_batches, mut bytes, mut from) = (Vec::new(), 0, from);
-            while bytes < SALVAGE_PAGE_BYTES {
-                let Some((key, value)) = engine.state_scan(PREFIX_SALVAGE, &from, 1)?.pop() else {
-                    return Ok(SalvagePage {
-                        entry_batches,
-                        next: None,
-                    });
-                };
-                (bytes, from) = (bytes + value.len(), [&key[..], &[0]].concat().into());
-                let entry_batch = EntryBatch::decode(value);
-                entry_batches.push(
-                    entry_batch.map_err(|error| EngineError::Inconsistent(format!("salvage list: {}", error.0)))?,
-                );
-            }
-            let next = Some(from);
-            Ok(SalvagePage { entry_batches, next })
-        };
-        self.with_engine(read).await
+    pub fn salvage(&self, from: Bytes) -> BoxFuture<'_, Result<SalvagePage>> {
+        Box::pin(async move {
+            self.read_index().await?;
+            let read = move |engine: &dyn Engine, _: CancelCheck<'_>| {
+                let (mut entry_batches, mut bytes, mut from) = (Vec::new(), 0, from);
+                while bytes < SALVAGE_PAGE_BYTES {
+                    let Some((key, value)) = engine.state_scan(PREFIX_SALVAGE, &from, 1)?.pop() else {
+                        return Ok(SalvagePage {
+                            entry_batches,
+                            next: None,
+                        });
+                    };
+                    (bytes, from) = (bytes + value.len(), [&key[..], &[0]].concat().into());
+                    let entry_batch = EntryBatch::decode(value);
+                    entry_batches.push(
+                        entry_batch.map_err(|error| EngineError::Inconsistent(format!("salvage list: {}", error.0)))?,
+                    );
+                }
+                let next = Some(from);
+                Ok(SalvagePage { entry_batches, next })
+            };
+            self.with_engine(read).await
+        })
     }
 
     /// Deletes the salvage list. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected` cells, and with

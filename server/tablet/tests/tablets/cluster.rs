@@ -261,7 +261,7 @@ async fn a_lock_stays_exclusive_when_the_clock_steps_back() {
     cluster.clock.set_back(Duration::from_secs(2 * 86_400));
     leader.write(put("late", SERVER_TIMESTAMP, "v"), 0).await.unwrap();
     let mut timestamps = Vec::new();
-    let read = leader.read_cells(&ReadSpec::row(b"late"), false, &|| true, |cell, _| {
+    let read = leader.read_cells(&ReadSpec::row(b"late"), false, &|| true, &mut |cell, _| {
         timestamps.push(cell.timestamp);
         true
     });

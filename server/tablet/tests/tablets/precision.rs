@@ -10,7 +10,7 @@ use tidemark_tablet::{ReadModifyWrite, RmwChange, RmwRule, Tablet};
 /// The visible versions as `microseconds after NOW=value`, newest first.
 fn versions(tablet: &Tablet) -> Vec<String> {
     let mut found = Vec::new();
-    let read = tablet.read_cells(&ReadSpec::default(), false, &|| true, |cell, _| {
+    let read = tablet.read_cells(&ReadSpec::default(), false, &|| true, &mut |cell, _| {
         found.push(format!("{}={}", cell.timestamp - NOW, cell.value.escape_ascii()));
         true
     });

@@ -95,3 +95,39 @@ pub trait EngineFactory: Send + Sync + 'static {
     /// Compaction may purge only cells that had expired by then.
     fn advance_log_clock(&self, _tablet: TabletId, _micros: i64) {}
 }
+
+/// The calls of an [`EngineFactory`] that the layers above make. They only log its errors, so they get those as text
+/// and do not depend on the engine's types (ADR 87).
+pub struct ReplicaFiles<'a>(pub &'a dyn EngineFactory);
+
+impl ReplicaFiles<'_> {
+    /// See [`EngineFactory::stored`].
+    pub fn stored(&self) -> Result<BTreeSet<TabletId>, String> {
+        self.0.stored().map_err(|error| error.to_string())
+    }
+
+    /// See [`EngineFactory::destroy`].
+    pub fn destroy(&self, tablet: TabletId) -> Result<(), String> {
+        self.0.destroy(tablet).map_err(|error| error.to_string())
+    }
+
+    /// See [`EngineFactory::read_note`].
+    pub fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, String> {
+        self.0.read_note(tablet, note).map_err(|error| error.to_string())
+    }
+
+    /// See [`EngineFactory::write_note`].
+    pub fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), String> {
+        self.0.write_note(tablet, note, text).map_err(|error| error.to_string())
+    }
+
+    /// See [`EngineFactory::set_aside`].
+    pub fn set_aside(&self, tablet: TabletId) -> Result<(), String> {
+        self.0.set_aside(tablet).map_err(|error| error.to_string())
+    }
+
+    /// See [`EngineFactory::delete_set_aside`].
+    pub fn delete_set_aside(&self, tablet: TabletId) -> Result<(), String> {
+        self.0.delete_set_aside(tablet).map_err(|error| error.to_string())
+    }
+}
