@@ -233,7 +233,14 @@ fn log_records() {
     record::put_reset(&mut reset, group, Some(&AT));
     let floor = Some(AT);
     record::put_state(&mut reset, group, &record::StateRecord { floor, ..state });
+    let mut compressed = Vec::new();
+    record::put_entry(&mut compressed, group, &AT, 1, &b"command".repeat(400), false);
     corpus::holds(&[
+        example(
+            "raft-log",
+            "compressed-body",
+            &compressed[record::RECORD_HEADER_BYTES..],
+        ),
         example("raft-log", "records-of-a-reset", &reset),
         example("raft-log", "segment-head", record::encode_segment_header(0x0102)),
         example("raft-log", "frame", frame),

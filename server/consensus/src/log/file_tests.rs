@@ -82,6 +82,12 @@ fn a_write_torn_anywhere_is_truncated() {
     }
 }
 
+/// A command that compression halves.
+fn noise(bytes: u32) -> Payload {
+    let twice = |n: u32| crc32c::crc32c(&(n / 128 * 64 + n % 64).to_le_bytes()).to_le_bytes();
+    Payload::Command((0..bytes / 4).flat_map(twice).collect())
+}
+
 #[test]
 fn an_unwritten_sector_is_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
@@ -89,7 +95,7 @@ fn an_unwritten_sector_is_a_torn_write() {
     append(&*log, G, entries(1, 0..3));
     let big = Entry {
         position: at(1, 3),
-        payload: Payload::Command(Bytes::from(vec![7; 5000])),
+        payload: noise(10_000),
     };
     append(&*log, G, vec![big]);
     drop(log);
@@ -577,14 +583,15 @@ impl LogFile for UnreadableFile {
 /// read-ahead window takes a second read.
 #[test]
 fn a_failed_read_truncates_nothing() {
-    for (read, bytes) in [(0, 4_000), (1, 2 << 20)] {
+    for (read, count) in [(0, 2), (1, 1_000)] {
         let dir = tempfile::tempdir().unwrap();
         let log = open(dir.path()).unwrap();
-        let zeros = Entry {
-            position: at(1, 0),
-            payload: Payload::Command(Bytes::from(vec![0; bytes])),
+        // Too short to be compressed, so the file has sectors that look unwritten.
+        let zeros = |index| Entry {
+            position: at(1, index),
+            payload: Payload::Command(Bytes::from(vec![0; 2_040])),
         };
-        append(&*log, G, vec![zeros]);
+        append(&*log, G, (0..count).map(zeros).collect());
         log.close();
         drop(log);
         let segment = segments(dir.path()).remove(0);
@@ -595,6 +602,6 @@ fn a_failed_read_truncates_nothing() {
         };
         assert!(matches!(FileLog::open(dir.path(), options), Err(LogError::Io(_))));
         assert!(fs::read(&segment).unwrap() == whole, "read {read}");
-        assert_eq!(open(dir.path()).unwrap().state(G).last, Some(at(1, 0)));
+        assert_eq!(open(dir.path()).unwrap().state(G).last, Some(at(1, count - 1)));
     }
 }

@@ -17,6 +17,8 @@
 //!   9 reset     present u8 | [floor position]                   leaves only the vote, uncommitted, and this floor
 //! ```
 //!
+//! If 0x80 is added to the payload kind, the payload is its length as u32 and then one LZ4 block (ADR 88).
+//!
 //! A frame is one group commit: one write and one sync. The next frame is written only after that sync, and `sequence`
 //! numbers the frames across all segments without gaps. So an invalid frame that is followed by a valid one is corrupt,
 //! not torn (see `recovery`).
@@ -56,6 +58,13 @@ const DESTROYED: u8 = 6;
 const COMMITTED: u8 = 7;
 const STATE: u8 = 8;
 const RESET: u8 = 9;
+
+/// Added to the kind of a compressed payload.
+const COMPRESSED: u8 = 0x80;
+/// A smaller payload takes one page of the disk either way.
+const COMPRESSED_BYTES_MIN: usize = 2 << 10;
+/// LZ4 shrinks nothing by more than this factor.
+const COMPRESSION_RATIO_MAX: usize = 255;
 
 /// The content of a group's state record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -175,10 +184,36 @@ pub(crate) fn put_entry(
     let start = out.len();
     record(out, if moved { MOVED } else { ENTRY }, group, |out| {
         codec::put_position(out, position);
-        out.push(payload_kind);
-        out.extend_from_slice(payload);
+        put_payload(out, payload_kind, payload);
     });
     (out.len() - start) as u32
+}
+
+fn put_payload(out: &mut Vec<u8>, kind: u8, payload: &[u8]) {
+    if payload.len() >= COMPRESSED_BYTES_MIN {
+        let compressed = lz4_flex::block::compress_prepend_size(payload);
+        if compressed.len() < payload.len() {
+            out.push(kind | COMPRESSED);
+            out.extend_from_slice(&compressed);
+            return;
+        }
+    }
+    out.push(kind);
+    out.extend_from_slice(payload);
+}
+
+fn decode_payload(kind: u8, stored: Bytes) -> Result<Payload, Malformed> {
+    if kind & COMPRESSED == 0 {
+        return codec::payload_from(kind, stored);
+    }
+    let length = Reader::new(&stored).u32()? as usize;
+    let block = &stored[size_of::<u32>()..];
+    // A false length must not cause a large allocation.
+    let mut payload = vec![0; length.min(block.len().saturating_mul(COMPRESSION_RATIO_MAX))];
+    match lz4_flex::block::decompress_into(block, &mut payload) {
+        Ok(written) if written == length => codec::payload_from(kind & !COMPRESSED, payload.into()),
+        _ => Err(Malformed("compressed payload")),
+    }
 }
 
 pub(crate) fn put_vote(out: &mut Vec<u8>, group: GroupId, vote: &Vote) {
@@ -258,7 +293,7 @@ pub(crate) fn decode_body(body: Bytes) -> Result<Record, Malformed> {
         ENTRY | MOVED => {
             let position = codec::read_position(&mut reader)?;
             let code = reader.u8()?;
-            let payload: Payload = codec::payload_from(code, body.slice(reader.position()..))?;
+            let payload = decode_payload(code, body.slice(reader.position()..))?;
             return Ok(Record::Entry {
                 group,
                 entry: Entry { position, payload },
@@ -408,12 +443,35 @@ mod tests {
         assert_eq!(records, expected);
     }
 
+    #[test]
+    fn readings_are_compressed_and_a_false_length_is_rejected() {
+        let reading = |n: u32| (f64::from(2_000 + n * 7_919 % 1_000) / 100.0).to_be_bytes();
+        let readings = Bytes::from_iter((0..2_000).flat_map(reading));
+        for command in [readings, Bytes::from(vec![0; 1 << 20])] {
+            let mut out = Vec::new();
+            put_entry(&mut out, GroupId(5), &AT, 1, &command, false);
+            assert!(out.len() < command.len() * 2 / 3, "{} bytes", out.len());
+            let Ok(Record::Entry { entry, .. }) = decode(&mut Bytes::from(out.clone())) else {
+                panic!("the entry does not decode");
+            };
+            let length = command.len() as u32;
+            assert!(entry.payload == Payload::Command(command));
+            let body = &mut out[RECORD_HEADER_BYTES..];
+            assert_eq!((body[33], u32_at(body, 34)), (0x81, length));
+            for wrong in [0, length - 1, length + 1, u32::MAX] {
+                body[34..38].copy_from_slice(&wrong.to_le_bytes());
+                assert!(decode_body(Bytes::copy_from_slice(body)).is_err(), "{wrong}");
+            }
+        }
+    }
+
     proptest! {
         #[test]
         fn decoders_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_frame_header(&bytes);
             let mut rest = Bytes::from(bytes.clone());
             let _ = decode(&mut rest);
+            let _ = decode_payload(COMPRESSED | 1, bytes.clone().into());
             // Also fuzz the body, bypassing the checksum.
             let _ = decode_body(bytes.into());
         }
