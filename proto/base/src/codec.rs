@@ -151,6 +151,22 @@ pub fn same_name(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
+/// Orders byte strings like `cmp`, without calling `memcmp` for short ones. That matters most for an empty one, such as
+/// an open bound: with AVX-512, `memcmp` makes a masked load from its dangling address, which is very slow.
+#[inline]
+pub fn compare_names(a: &[u8], b: &[u8]) -> std::cmp::Ordering {
+    let common = a.len().min(b.len());
+    let ends = |bytes: &[u8]| {
+        let (first, last) = (bytes.first_chunk()?, bytes[..common].last_chunk()?);
+        Some((u64::from_be_bytes(*first), u64::from_be_bytes(*last)))
+    };
+    match common {
+        0..=7 => a.iter().cmp(b),
+        8..=16 => ends(a).cmp(&ends(b)).then(a.len().cmp(&b.len())),
+        _ => a.cmp(b),
+    }
+}
+
 /// Appends a LEB128 integer.
 #[inline]
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -192,6 +208,15 @@ mod tests {
                 a[at.index(before.len())] ^= 1;
                 prop_assert!(!same_name(&a, &before));
             }
+        }
+
+        #[test]
+        fn names_are_in_the_order_of_their_bytes(
+            prefix in proptest::collection::vec(any::<u8>(), 0..18),
+            rests in proptest::array::uniform2(proptest::collection::vec(prop_oneof![Just(0), Just(255u8)], 0..10)),
+        ) {
+            let [a, b] = rests.map(|rest| [&prefix[..], &rest].concat());
+            prop_assert_eq!(compare_names(&a, &b), a.cmp(&b));
         }
 
         #[test]

@@ -1,6 +1,7 @@
 //! Row ranges and timestamp ranges.
 
 use crate::Reason;
+use crate::codec::compare_names;
 use crate::error::{Error, Result};
 use bytes::Bytes;
 
@@ -65,7 +66,7 @@ impl RowRange {
 
     /// True if `row` lies in the range.
     pub fn contains(&self, row: &[u8]) -> bool {
-        row >= &self.start[..] && self.end.as_ref().is_none_or(|end| row < &end[..])
+        compare_names(row, &self.start).is_ge() && self.end.as_ref().is_none_or(|end| compare_names(row, end).is_lt())
     }
 
     /// True if no row can lie in the range.

@@ -10,6 +10,7 @@ use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tidemark_base::codec::compare_names;
 use tidemark_base::{FamilyId, RowRange};
 use tidemark_proto::v1;
 
@@ -85,7 +86,9 @@ impl RoutingView {
 
     /// The index of the tablet that contains the row, or `None` if the view has a gap there.
     pub(crate) fn tablet_of(&self, row: &[u8]) -> Option<usize> {
-        let after = self.tablets.partition_point(|t| t.range.start[..] <= *row);
+        let after = self
+            .tablets
+            .partition_point(|t| compare_names(&t.range.start, row).is_le());
         let at = after.checked_sub(1)?;
         self.tablets[at].range.contains(row).then_some(at)
     }

@@ -71,9 +71,12 @@ impl Buckets {
         Ok(Buckets { interval, zone })
     }
 
-    /// True if [`Buckets::containing`] is plain integer arithmetic.
-    pub(super) fn is_uniform(&self) -> bool {
-        matches!(self.interval, Interval::Micros(_)) && self.zone.is_none()
+    /// The length of all buckets, if they are equally long.
+    pub(super) fn uniform_micros(&self) -> Option<i64> {
+        match self.interval {
+            Interval::Micros(length) if self.zone.is_none() => Some(length),
+            _ => None,
+        }
     }
 
     /// The bucket that contains `timestamp`.

@@ -9,7 +9,7 @@ use super::number::{Decoding, NumberForm};
 use super::stats::{Stats, Summary};
 use super::table::{ColumnId, GroupTable};
 use super::{Accumulator, Values};
-use crate::codec::same_name;
+use crate::codec::{compare_names, same_name};
 use crate::column_types::{ColumnType, ColumnTypes};
 use crate::ids::FamilyId;
 use crate::limits;
@@ -69,6 +69,13 @@ impl GroupKey {
         (&self.row, self.bucket, &self.family, &self.qualifier)
     }
 
+    fn follows(&self, (row, bucket, family, qualifier): Position<'_>) -> bool {
+        let order = compare_names(&self.row, row).then(self.bucket.cmp(&bucket));
+        order
+            .then_with(|| (&*self.family, &*self.qualifier).cmp(&(family, qualifier)))
+            .is_gt()
+    }
+
     /// An upper bound on the size of this group, in memory and on the wire.
     #[inline]
     pub fn group_bytes(&self, stats: &Stats) -> usize {
@@ -96,7 +103,7 @@ impl Default for Window {
 
 impl Window {
     fn contains(&self, key: Position<'_>) -> bool {
-        self.start.position() <= key && self.end.as_ref().is_none_or(|end| key < end.position())
+        !self.start.follows(key) && self.end.as_ref().is_none_or(|end| end.follows(key))
     }
 }
 
@@ -340,8 +347,13 @@ impl Aggregates {
         let Some(buckets) = &self.spec.buckets else {
             return TimestampRange::ALL;
         };
-        if buckets.is_uniform() {
-            return buckets.containing(timestamp);
+        if let Some(length) = buckets.uniform_micros() {
+            // It is usually the next one, which needs no division.
+            let last = self.open.bucket.to;
+            return match last.checked_add(length) {
+                Some(to) if last < timestamp && timestamp <= to => TimestampRange { from: last + 1, to },
+                _ => buckets.containing(timestamp),
+            };
         }
         match self.cached_buckets.range(..=timestamp).next_back() {
             Some((&from, &to)) if timestamp <= to => TimestampRange { from, to },
@@ -358,7 +370,9 @@ impl Aggregates {
 
     fn enter_column(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) {
         let open = &mut self.open;
-        row.clone_into(&mut open.row);
+        if self.spec.by_row {
+            row.clone_into(&mut open.row);
+        }
         qualifier.clone_into(&mut open.qualifier);
         (open.family, open.column, open.slot) = (Some(family), None, Slot::Unknown);
         (open.decoding, open.column_type) = (Decoding::Skip, ColumnType::default());
@@ -401,19 +415,25 @@ impl Aggregates {
     }
 }
 
+/// How many of the sorted timestamps are at most `last`. A binary search is slow for the few that a short bucket has.
+fn count_through(timestamps: &[i64], last: i64) -> usize {
+    let near = timestamps.iter().take(8).position(|timestamp| *timestamp > last);
+    near.unwrap_or_else(|| timestamps.partition_point(|timestamp| *timestamp <= last))
+}
+
 impl Accumulator for Aggregates {
     fn needs(&self, row: &[u8]) -> Option<TimestampRange> {
         let row = if self.spec.by_row { row } else { &[] };
         let Window { start, end } = &self.window;
-        if end.as_ref().is_some_and(|end| end.row[..] < *row) {
+        if end.as_ref().is_some_and(|end| compare_names(&end.row, row).is_lt()) {
             return None;
         }
         let mut needed = TimestampRange::ALL;
         if let Some(buckets) = &self.spec.buckets {
-            if start.row == row {
+            if same_name(&start.row, row) {
                 needed.from = start.bucket;
             }
-            if let Some(end) = end.as_ref().filter(|end| end.row == row) {
+            if let Some(end) = end.as_ref().filter(|end| same_name(&end.row, row)) {
                 // An end without a family lies before its bucket.
                 let last = end.bucket.saturating_sub(end.family.is_empty().into());
                 needed.to = buckets.containing(last).to;
@@ -460,7 +480,7 @@ impl Accumulator for Aggregates {
         while let Some(&first) = timestamps.get(to) {
             self.enter_bucket(first);
             let (from, last) = (to, self.open.bucket.to);
-            to += 1 + timestamps[from + 1..].partition_point(|timestamp| *timestamp <= last);
+            to += 1 + count_through(&timestamps[from + 1..], last);
             let Some(slot) = self.slot() else { continue };
             let (stats, run) = (self.table.stats(slot), &timestamps[from..to]);
             match values {

@@ -222,6 +222,16 @@ impl Stats {
             }
             return;
         }
+        // Of many rows, nearly all change only the count and the sum.
+        if self.encloses((min, max), timestamps) {
+            self.count += floats.len() as u64;
+            self.sum
+                .get_or_insert_default()
+                .floats
+                .get_or_insert_default()
+                .merge(sum);
+            return;
+        }
         let end = |at: usize| (timestamps[at], Number::Float(floats[at]));
         self.add_summary(&Summary {
             count: floats.len() as u64,
@@ -231,6 +241,18 @@ impl Stats {
             first: end(0),
             last: end(floats.len() - 1),
         });
+    }
+
+    /// True if floats with these extremes and sorted timestamps change neither an extreme nor an end.
+    #[inline]
+    fn encloses(&self, (least, greatest): (f64, f64), timestamps: &[i64]) -> bool {
+        matches!(self.min, Some(Number::Float(min)) if min <= least)
+            && matches!(self.max, Some(Number::Float(max)) if greatest <= max)
+            && self.first.as_ref().is_some_and(|first| first.timestamp < timestamps[0])
+            && self
+                .last
+                .as_ref()
+                .is_some_and(|last| timestamps[timestamps.len() - 1] < last.timestamp)
     }
 
     /// Adds at least one integer. The timestamps strictly increase.

@@ -2,6 +2,7 @@
 
 use super::groups::{GROUP_BYTES, GroupKey};
 use super::stats::Stats;
+use crate::codec::same_name;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::sync::Arc;
@@ -15,6 +16,10 @@ pub(super) struct Interner {
 
 impl Interner {
     pub(super) fn intern(&mut self, name: &[u8]) -> u32 {
+        // The columns of a row come together, and all rows are the empty one unless they are told apart.
+        if self.names.last().is_some_and(|last| same_name(last, name)) {
+            return self.names.len() as u32 - 1;
+        }
         if let Some(number) = self.numbers.get(name) {
             return *number;
         }
