@@ -6,6 +6,7 @@ use crate::read::values::Values;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tidemark_base::codec::compare_names;
 use tidemark_base::range::prefix_end;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
 use tidemark_base::{FamilyId, FamilySettings, Hlc, TableSchema, TimestampRange};
@@ -173,7 +174,7 @@ impl Qualifiers {
 }
 
 fn check_list<'a>(sorted: &'a [Bytes], qualifier: &[u8]) -> Column<'a> {
-    match sorted.binary_search_by(|q| q[..].cmp(qualifier)) {
+    match sorted.binary_search_by(|q| compare_names(q, qualifier)) {
         Ok(_) => Column::Selected,
         Err(at) => sorted.get(at).map_or(Column::Done, |next| Column::SkipTo(next)),
     }

@@ -8,7 +8,7 @@
 
 use super::point::RawPoint;
 use std::ops::Range;
-use tidemark_base::codec::Malformed;
+use tidemark_base::codec::{Malformed, compare_names, same_name};
 
 /// Points that differ only in their timestamps and values.
 pub(super) struct RegularPoints<'p, 'a> {
@@ -30,8 +30,8 @@ impl<'p, 'a> RegularPoints<'p, 'a> {
         for column in first.columns() {
             columns.push(column?);
         }
-        columns.sort_unstable_by_key(|(qualifier, _)| *qualifier);
-        let distinct = !columns.is_empty() && columns.is_sorted_by(|a, b| a.0 != b.0);
+        columns.sort_unstable_by(|a, b| compare_names(a.0, b.0));
+        let distinct = !columns.is_empty() && columns.is_sorted_by(|a, b| !same_name(a.0, b.0));
         Ok(distinct.then_some(RegularPoints { points, columns }))
     }
 

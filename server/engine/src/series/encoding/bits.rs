@@ -49,12 +49,14 @@ pub(crate) fn window(bytes: &[u8], bit: usize) -> u64 {
     word >> (bit & 7)
 }
 
-#[cold]
+/// The fewer than eight bytes from `at` on. A short column has nothing else.
+#[inline]
 fn tail(bytes: &[u8], at: usize) -> u64 {
-    let mut word = [0; 8];
     let rest = bytes.get(at..).unwrap_or_default();
-    word[..rest.len()].copy_from_slice(rest);
-    u64::from_le_bytes(word)
+    match bytes.last_chunk() {
+        Some(last) => u64::from_le_bytes(*last).unbounded_shr(64 - 8 * rest.len() as u32),
+        None => rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
+    }
 }
 
 /// A mask of the lower `bits` bits.

@@ -28,6 +28,9 @@ const ROUND: f64 = 6_755_399_441_055_744.0;
 const MANTISSA_MAX: f64 = (1u64 << 51) as f64;
 /// Values sampled to choose the number of digits.
 const SAMPLE: usize = 32;
+/// The first values, which propose the digits of exact decimals, and the most digits that they can propose.
+const PROPOSING_VALUES: usize = 4;
+const PROPOSED_DIGITS_MAX: usize = 4;
 /// The approximate cost of an exception beyond its mantissa, in bits.
 const EXCEPTION_BITS: u32 = 72;
 /// The largest distance in ULPs between a value and its decimal.
@@ -139,6 +142,51 @@ fn digits(words: &[u64], order: ByteOrder) -> Option<u8> {
         }
     }
     best.map(|(_, digits)| digits)
+}
+
+/// Appends big-endian decimals if they are as most sensors send them: all exact with the digits of the first few.
+/// That takes one pass instead of a search. Otherwise it appends nothing and returns false.
+pub(super) fn encode_exact_decimals(out: &mut Vec<u8>, words: &[u64], mantissas: &mut Vec<i64>) -> bool {
+    let first = &words[..words.len().min(PROPOSING_VALUES)];
+    // Integers look like these, on which arithmetic is very slow.
+    if words.iter().any(|word| f64::from_bits(*word).is_subnormal()) {
+        return false;
+    }
+    let mut digits = 0;
+    loop {
+        match first
+            .iter()
+            .filter(|word| !exact_mantissa(**word, POWERS[digits]).1)
+            .count()
+        {
+            0 => break,
+            // A single value with more digits may be cheaper as an exception.
+            2.. if digits < PROPOSED_DIGITS_MAX => digits += 1,
+            _ => return false,
+        }
+    }
+    let mut are_exact = true;
+    mantissas.clear();
+    mantissas.extend(words.iter().map(|word| {
+        let (mantissa, is_exact) = exact_mantissa(*word, POWERS[digits]);
+        are_exact &= is_exact;
+        mantissa
+    }));
+    if are_exact {
+        out.extend([digits as u8, 0, 0]);
+        ints::encode(out, mantissas);
+    }
+    are_exact
+}
+
+/// The mantissa of a float, and whether that decodes to the same bits. It has no branch, so that loops vectorize.
+#[inline]
+fn exact_mantissa(bits: u64, power: f64) -> (i64, bool) {
+    // The last bit of this sum has the value 1, so its bits exceed those of `ROUND` by the mantissa.
+    let shifted = f64::from_bits(bits) * power + ROUND;
+    let rounded = shifted - ROUND;
+    let is_exact = (rounded.abs() < MANTISSA_MAX) & ((rounded / power).to_bits() == bits);
+    (shifted.to_bits().wrapping_sub(ROUND.to_bits()) as i64, is_exact)
 }
 
 /// Appends the values as decimals. Appends nothing and returns false if they are unsuitable.
@@ -359,6 +407,22 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn exact_decimals_round_trip_and_other_floats_are_left_to_the_search(
+            hundredths in proptest::collection::vec(prop_oneof![-9_999..9_999i64, -(1i64 << 48)..1 << 48], 0..70),
+            odd in prop::sample::select(&[-0.0, f64::NAN, f64::INFINITY, 0.1 + 0.2, 1e300, -4e15, 5e-324][..]),
+        ) {
+            let floats = [1, -3].iter().chain(&hundredths).map(|n| *n as f64 / 100.0);
+            let mut words = Vec::from_iter(floats.map(f64::to_bits));
+            let (mut out, mut numbers, mut back) = (Vec::new(), Vec::new(), Vec::new());
+            prop_assert!(encode_exact_decimals(&mut out, &words, &mut numbers));
+            let mut r = Reader::new(&out);
+            decode_decimals(&mut r, words.len(), &mut numbers, &mut back, f64::to_bits, |word| word).unwrap();
+            prop_assert!(back == words && r.is_empty());
+            words.push(odd.to_bits());
+            prop_assert!(!encode_exact_decimals(&mut out, &words, &mut numbers));
+        }
+
         #[test]
         fn any_words(words in proptest::collection::vec(any::<u64>(), 1..200), big in any::<bool>()) {
             let order = if big { ByteOrder::Big } else { ByteOrder::Little };

@@ -209,8 +209,17 @@ impl Sample {
 
     /// The average bits per distance from `center`, approximating a Rice code.
     fn cost(&self, center: i64) -> f32 {
-        let terms = self.terms[..self.len].iter();
-        let bits: u32 = terms.map(|term| log2(zigzag(term.wrapping_sub(center)))).sum();
+        let distances = self.terms[..self.len]
+            .iter()
+            .map(|term| zigzag(term.wrapping_sub(center)));
+        // Only signed integers convert in one instruction, and only those of 32 bits several at a time.
+        let bits: u32 = if distances.clone().fold(0, |all, distance| all | distance) <= i32::MAX as u64 {
+            distances.map(|distance| log2(distance as i32 as f32)).sum()
+        } else {
+            distances
+                .map(|distance| log2(distance.min(i64::MAX as u64) as i64 as f32))
+                .sum()
+        };
         bits as f32 / (self.len.max(1) << LOG2_SHIFT) as f32
     }
 
@@ -225,9 +234,8 @@ impl Sample {
 const LOG2_SHIFT: u32 = 8;
 
 /// Approximates log2(x + 1) in units of 1/256, linearly between powers of two, from a float's exponent and mantissa.
-fn log2(x: u64) -> u32 {
-    // Signed integers convert in one instruction.
-    let float = x.min(i64::MAX as u64) as i64 as f32 + 1.0;
+fn log2(x: f32) -> u32 {
+    let float = x + 1.0;
     (float.to_bits() - 1f32.to_bits()) >> (23 - LOG2_SHIFT)
 }
 
@@ -434,9 +442,11 @@ fn restore(kind: u8, first: i64, p: i64, out: &mut [i64]) {
 
 fn decode_chunk(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), Malformed> {
     let form = r.u8()?;
+    let mut ahead = *r;
+    let bytes = ahead.take(ahead.remaining())?;
     if form < RICE {
         let width = u32::from(form);
-        let bytes = r.take((n * width as usize).div_ceil(8))?;
+        r.take((n * width as usize).div_ceil(8))?;
         match width {
             0 => out.extend(std::iter::repeat_n(0, n)),
             1..=56 => out.extend((0..n).map(|i| unzigzag(window(bytes, i * width as usize) & mask(width)))),
@@ -448,8 +458,6 @@ fn decode_chunk(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), 
     if k > RICE_BITS_MAX {
         return Err(Malformed("unknown chunk form"));
     }
-    let mut ahead = *r;
-    let bytes = ahead.take(ahead.remaining())?;
     let (low, mut at) = (mask(k), 0usize);
     // One load serves several codes, which keeps it out of the chain of dependent instructions.
     let (mut word, mut loaded) = (0u64, 0);

@@ -154,6 +154,10 @@ fn left_aligned(bytes: &[u8]) -> u64 {
 }
 
 fn offer_eight_byte(best: &mut Best<'_>, words: &[u64], numbers: &mut Vec<i64>) {
+    best.offer(Decimals(Big), |out| fixed::encode_exact_decimals(out, words, numbers));
+    if best.is_good(words.len()) {
+        return;
+    }
     let plausibility = [Big, Little].map(|order| (order, fixed::plausibility(words, order)));
     for (order, plausibility) in &plausibility {
         if plausibility.float >= PLAUSIBILITY_MIN {

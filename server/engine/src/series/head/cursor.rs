@@ -5,6 +5,7 @@ use crate::api::error::EngineError;
 use crate::series::record_key::{RECORD_TAIL_BYTES, record_tail};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tidemark_base::codec::compare_names;
 
 /// A cursor over the records between two keys.
 pub(crate) struct HeadCursor {
@@ -59,7 +60,10 @@ impl LoadedRow {
 
     /// The position of the first row that can have a record at or after `target`.
     fn locate(&self, content: &Content, order: &[u32], target: &[u8]) -> usize {
-        let precedes = |row: &u32| content.key(*row) < target && !target.starts_with(content.key(*row));
+        let precedes = |row: &u32| {
+            let key = content.key(*row);
+            compare_names(key, &target[..key.len().min(target.len())]).is_lt()
+        };
         let is_first = |at: &usize| {
             at.checked_sub(1)
                 .is_none_or(|before| order.get(before).is_some_and(precedes))
@@ -111,10 +115,8 @@ impl HeadCursor {
     /// Moves to the first record at or after `target`.
     pub(crate) fn seek(&mut self, target: &[u8]) -> Result<(), EngineError> {
         self.find_order()?;
-        let (target, order) = (
-            target.max(&self.lower),
-            self.order.as_deref().map_or(&[][..], Vec::as_slice),
-        );
+        let target = std::cmp::max_by(target, &self.lower, |a, b| compare_names(a, b));
+        let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
         let content = self.head.content.read();
         let found = (self.row.locate(&content, order, target)..order.len()).find_map(|position| {
             self.row.load(&content, order, position, self.commits);
@@ -148,7 +150,7 @@ impl HeadCursor {
         self.at = found.filter(|at| {
             row.key.truncate(row.len);
             row.key.extend_from_slice(&row.records[*at].0);
-            row.key >= self.lower && self.upper.as_ref().is_none_or(|upper| row.key < *upper)
+            compare_names(&row.key, &self.lower).is_ge() && self.upper.as_ref().is_none_or(|upper| row.key < *upper)
         });
     }
 
