@@ -11,6 +11,7 @@
 //!              connect failure         -> no effect: evict that node from the leader cache, try the next candidate
 //!              connection lost         -> try the next candidate if idempotent or with an ID; else unknown outcome
 //!              no response, new leader -> the same, without waiting for the keepalive to close the connection
+//!              no response to pings    -> the same for a read, even if no other node leads
 //!              REPLICA_DAMAGED         -> no effect: wait for the leader transfer and start over (`damage`)
 //!              TABLET_SPLIT            -> no effect: once the view has the children, the caller reroutes
 //!              any other error         -> return it; unknown outcome if an earlier attempt may have been applied
@@ -19,6 +20,7 @@
 
 mod hop;
 mod replica_choice;
+mod waiting;
 
 pub use hop::{Hop, forwarded_request};
 pub use replica_choice::ReplicaChoice;
@@ -27,9 +29,9 @@ use crate::context::{ServiceContext, TableView, has_split};
 use crate::data::partition::no_tablet;
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::Call;
-use crate::rpc::channel::{CONNECT_TIMEOUT, data_client};
+use crate::rpc::channel::data_client;
 use crate::rpc::damage;
-use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status, name_node};
+use crate::rpc::errors::{Failure, LeaderHint, name_node};
 use hop::{Candidates, intact_replica};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
@@ -39,6 +41,7 @@ use tidemark_proto::v1::{Redirect, data_client::DataClient};
 use tidemark_tablet::Tablet;
 use tonic::Status;
 use tonic::transport::Channel;
+use waiting::{DEPOSED_LEADER_GRACE, await_response, unless_disk_hangs};
 
 /// Retry delay while no leader is known. An election takes well under a second.
 const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
@@ -50,11 +53,6 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 const SEARCH_MAX: Duration = Duration::from_millis(1_500);
 /// How long a request that a retired tablet has rejected waits for the catalog to publish the children.
 const SPLIT_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long a deposed leader is given to respond to the request or to a ping.
-const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(250);
-
-/// How often a slow local request checks whether the disk hangs.
-const HANG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether a request can safely be retried on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -264,9 +262,7 @@ async fn search(
         };
         if (is_late() || attempts.searched >= SEARCH_MAX) && !is_gone() {
             let damaged = damage::all_damaged(context, record);
-            return Err(damaged
-                .unwrap_or_else(|| search_failed(tablet.id, policy.replicas, last))
-                .into());
+            return Err(damaged.unwrap_or_else(|| search_failed(tablet.id, policy, last)).into());
         }
         let started_at = context.clock.monotonic();
         pause_until_next_view(context, view.revision).await;
@@ -392,6 +388,14 @@ async fn round(
             ErrorKind::UnknownOutcome if policy.idempotency != Idempotency::None => {
                 attempts.uncertain |= policy.idempotency == Idempotency::RequestId;
                 candidates.prefer = leader_of(context, tablet.id);
+                if policy.idempotency == Idempotency::ReadOnly {
+                    // Not the whole attempt, which may have been reading for most of its time.
+                    attempts.searched += context
+                        .clock
+                        .monotonic()
+                        .saturating_sub(started_at)
+                        .min(DEPOSED_LEADER_GRACE);
+                }
             }
             // The deadline was based on this node's time, so the client should retry with the leader's.
             ErrorKind::Busy if failure.error.reason() == Reason::WriteExpired => {
@@ -406,96 +410,6 @@ async fn round(
         last = Some(name_node(failure.error, target.node));
     }
     Ok(Round::NoLeader(last))
-}
-
-/// Awaits the local replica, but stops once this node's disk hangs and the replica does not lead. The thread that
-/// waits for the disk may never return.
-async fn unless_disk_hangs<T>(
-    context: &ServiceContext,
-    replica: &Tablet,
-    idempotency: Idempotency,
-    work: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    let own = context.identity.node;
-    let hangs = || {
-        context
-            .region
-            .get()
-            .pong(own)
-            .is_some_and(|pong| !pong.health.disk_error.is_empty())
-    };
-    let replaced = async {
-        loop {
-            tokio::time::sleep(HANG_POLL_INTERVAL).await;
-            if hangs() && !leads(context, replica) {
-                break;
-            }
-        }
-    };
-    let tablet = replica.descriptor().tablet;
-    tokio::select! {
-        biased;
-        served = work => served,
-        () = replaced => Err(match idempotency {
-            Idempotency::ReadOnly => not_leader(context, tablet),
-            Idempotency::RequestId | Idempotency::None => {
-                let message = format!("the disk of {own} hangs, and it no longer leads {tablet}");
-                Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message).object(tablet.to_string())
-            }
-        }),
-    }
-}
-
-/// Awaits another node's response, but stops early if that node is unresponsive and has been replaced as leader. The
-/// keepalive would take seconds to close the connection.
-async fn await_response<T>(
-    context: &ServiceContext,
-    tablet: TabletId,
-    node: NodeId,
-    idempotency: Idempotency,
-    rpc: impl Future<Output = std::result::Result<T, Status>>,
-) -> std::result::Result<T, Failure> {
-    tokio::select! {
-        biased;
-        response = rpc => response.map_err(|status| match idempotency {
-            Idempotency::ReadOnly => from_status(&status),
-            Idempotency::RequestId | Idempotency::None => from_write_status(&status),
-        }),
-        () = leader_replaced(context, tablet, node, idempotency) => {
-            // The node may have applied the request before it became unresponsive.
-            let message = format!("{node} did not respond, and another node now leads {tablet}");
-            Err(Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message)
-                .object(tablet.to_string())
-                .into())
-        }
-    }
-}
-
-/// Resolves once the leadership has moved to a node other than `node` and waiting for `node` is no longer useful.
-async fn leader_replaced(context: &ServiceContext, tablet: TabletId, node: NodeId, idempotency: Idempotency) {
-    let sent_at = context.clock.monotonic();
-    let before = leader_of(context, tablet);
-    loop {
-        tokio::time::sleep(ROUND_PAUSE).await;
-        let now = leader_of(context, tablet);
-        if now.is_none() || now == before || now == Some(node) {
-            continue;
-        }
-        if idempotency != Idempotency::ReadOnly {
-            // A live node that has lost the leadership rejects a write immediately. Also wait out the connect timeout:
-            // a connect failure proves that the write was not applied, which is more useful than an unknown outcome.
-            let waited = context.clock.monotonic().saturating_sub(sent_at);
-            return tokio::time::sleep(CONNECT_TIMEOUT.saturating_sub(waited) + DEPOSED_LEADER_GRACE).await;
-        }
-        // A read may run for long and stays valid on the node where it started, so keep waiting if that node is alive.
-        // The ping is boxed to keep the future of every forwarded request small.
-        let ping = Box::pin(context.nodes.ping(node));
-        if !matches!(tokio::time::timeout(DEPOSED_LEADER_GRACE, ping).await, Ok(Ok(_))) {
-            return;
-        }
-        // The node is alive. Every waiting read pings it, so do not ping on every poll.
-        tokio::time::sleep(DEPOSED_LEADER_GRACE).await;
-    }
 }
 
 /// True if the local replica considers itself the leader.
@@ -522,11 +436,12 @@ fn with_hint(context: &ServiceContext, tablet: &TabletRecord, error: Error) -> F
     Failure { error, hint: known }
 }
 
-/// The error after an unsuccessful leader search: the last error if its outcome is unknown, else `NO_LEADER`.
-fn search_failed(tablet: TabletId, replicas: ReplicaChoice, last: Option<Error>) -> Error {
+/// The error after an unsuccessful leader search: the last error if a write's outcome is unknown, else `NO_LEADER`.
+fn search_failed(tablet: TabletId, policy: Forwarding, last: Option<Error>) -> Error {
+    let is_write = policy.idempotency != Idempotency::ReadOnly;
     match last {
-        Some(error) if error.kind() == ErrorKind::UnknownOutcome => error,
-        other if replicas == ReplicaChoice::Any => {
+        Some(error) if is_write && error.kind() == ErrorKind::UnknownOutcome => error,
+        other if policy.replicas == ReplicaChoice::Any => {
             let cause = other.as_ref().map_or("no known replica", Error::message);
             let message = format!("no reachable replica of {tablet} has its data: {cause}");
             Error::unavailable(Reason::NoQuorum, message, NO_LEADER_RETRY)

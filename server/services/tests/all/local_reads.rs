@@ -80,10 +80,14 @@ async fn a_follower_serves_bounded_reads_until_it_has_been_alone_for_the_bound()
     let messages = drain(follower.data().scan(all).await.unwrap().into_inner()).await;
     assert_eq!(format_cells(&rows_of(messages.unwrap())), ["a=1"]);
 
+    let mut frozen = Vec::new();
     for node in world.nodes.iter().filter(|node| node.id != follower.id) {
-        node.kill().await;
+        frozen.push(node.freeze().await);
     }
     tokio::time::sleep(READ_STALENESS_MAX).await;
+    let error = from_status(&follower.data().read(get.clone()).await.unwrap_err()).error;
+    assert_eq!(error.reason(), Reason::NoLeader, "{error}");
+    drop(frozen);
     let error = from_status(&follower.data().read(get).await.unwrap_err()).error;
     assert_eq!(error.reason(), Reason::NoLeader, "{error}");
 }
