@@ -85,6 +85,7 @@ impl Layers {
             clock_verdict: shared.clock_verdict.clone(),
             tasks: shared.tasks.clone(),
             settings: shared.layer_settings.tablet.clone(),
+            decoding_memory: ByteBudget::new(settings.memory.background_decoding as usize),
             evaluation_memory: ByteBudget::new(settings.memory.apply as usize),
             metrics: shared.metrics.clone(),
         };

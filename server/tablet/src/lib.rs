@@ -102,7 +102,7 @@ pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-pub use read::{ReadEnd, spawn_latest_read, spawn_scan};
+pub use read::{READ_BYTES_MAX, ReadEnd, decodes_blocks, spawn_latest_read, spawn_scan};
 pub use scrub::FilesVerified;
 pub use settings::TabletSettings;
 #[cfg(any(test, feature = "testing"))]

@@ -2,10 +2,21 @@
 //! thread.
 
 use std::sync::Arc;
-use tidemark_base::{CellRef, Error, ReadSpec};
+use tidemark_base::{CellRef, Error, ReadSpec, TableSchema};
 use tidemark_engine::row_cache::{read_latest, read_latest_cached};
 use tidemark_engine::{Access, CancelCheck, CellVisitor, Engine, EngineError};
 use tidemark_runtime::Yielder;
+
+/// The encoded and decoded series data that one read of the engine holds at most (INV-126).
+pub const READ_BYTES_MAX: usize = 16 << 20;
+
+/// True if reads of this table may decode blocks, and must therefore reserve [`READ_BYTES_MAX`] (INV-131).
+pub fn decodes_blocks(schema: &TableSchema) -> bool {
+    schema
+        .families
+        .iter()
+        .any(|family| family.layout.block_micros().is_some())
+}
 
 /// How a read ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

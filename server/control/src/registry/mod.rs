@@ -53,6 +53,8 @@ pub struct TabletDeps {
     pub settings: TabletSettings,
     /// The memory for evaluating conditional writes.
     pub evaluation_memory: ByteBudget,
+    /// The node's memory for the series that backups, restores, copies, comparisons and undos decode.
+    pub decoding_memory: ByteBudget,
     /// The node's metrics registry.
     pub metrics: Metrics,
 }
@@ -264,6 +266,7 @@ impl TabletRegistry {
             clock_verdict: self.deps.clock_verdict.clone(),
             tasks: self.deps.tasks.clone(),
             settings: self.deps.settings.clone(),
+            decoding_memory: self.deps.decoding_memory.clone(),
             evaluation_memory: self.deps.evaluation_memory.clone(),
             initial_schema: view.schema(record.table),
             metrics: self.deps.metrics.clone(),

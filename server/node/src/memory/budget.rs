@@ -48,6 +48,8 @@ pub struct MemoryBudget {
     pub tombstones: u64,
     /// The blocks of series that reads hold. Each read counts with the most that it can take, which few reach.
     pub decoding: u64,
+    /// The same for backups, restores, copies, comparisons and undos, so that no client's read waits for those.
+    pub background_decoding: u64,
     /// The number of concurrent scans. One whose client does not read can hold 16 MiB.
     pub scans: usize,
     /// The number of concurrent point reads. Each may be copying a value of 8 MiB.
@@ -94,6 +96,7 @@ impl MemoryBudget {
             groups: total / 8,
             tombstones: total / 2,
             decoding: total / 2,
+            background_decoding: total / 8,
             reads: (total / (32 * MIB)).clamp(8, 128) as usize,
             replicas: ((total - PROCESS_BYTES / 2) / (2 * MIB)) as usize,
             scans: raw.limits.scans.min((total / (16 * MIB)) as usize),

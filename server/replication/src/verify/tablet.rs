@@ -138,7 +138,7 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
         return Err(stale_cut(tablet, "the replica has not reached the cut"));
     }
     let (replica, scan, cut) = (tablet.clone(), scan.clone(), task.cut);
-    let scanned = spawn_scan((), move |should_continue| {
+    let scanned = spawn_scan(tablet.reserve_decoding().await, move |should_continue| {
         let store = replica.store()?;
         let started = replica.now_micros();
         let now_micros = i64::try_from(expiry_ms(cut) * 1_000).unwrap_or(i64::MAX);

@@ -16,7 +16,6 @@ use crate::data::history::prepare_read;
 use crate::data::partition::RowMap;
 use crate::rpc::admission::Permit;
 use crate::rpc::call::Call;
-use crate::rpc::decoding::needs_slot;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use bytes::Bytes;
@@ -29,7 +28,7 @@ use tidemark_base::{
     limits,
 };
 use tidemark_proto::v1;
-use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_latest_read, spawn_scan};
+use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, decodes_blocks, spawn_latest_read, spawn_scan};
 
 /// Number of tablets that one request reads concurrently.
 const TABLET_CONCURRENCY: usize = 16;
@@ -289,7 +288,7 @@ impl<'a> Part<'a> {
             return spawn_latest_read((permit, slot), move |should_continue| read.collect(should_continue)).await;
         }
         // Only a read that may restart has to keep its permit outside the thread.
-        if !needs_slot(schema) {
+        if !decodes_blocks(schema) {
             return spawn_scan(permit, move |should_continue| read.collect(should_continue)).await;
         }
         let (read, permit) = (Arc::new(read), Arc::new(permit));

@@ -21,7 +21,6 @@ use crate::data::scan_sink::{ClientSink, MESSAGES_BUFFERED, Message, relay};
 use crate::rpc::admission::Permit;
 use crate::rpc::call::{Call, DATA_TIMEOUT, spawn_stream};
 use crate::rpc::damage::await_successor;
-use crate::rpc::decoding::needs_slot;
 use crate::rpc::errors::{Failure, from_status};
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use std::collections::BTreeSet;
@@ -31,7 +30,7 @@ use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, TabletId
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::blocking::{BlockingSender, blocking_channel};
-use tidemark_tablet::{Access, Tablet};
+use tidemark_tablet::{Access, Tablet, decodes_blocks};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -247,7 +246,7 @@ impl Scan {
     ) -> Result<()> {
         let (decoding, principal) = (&self.query.context.admission.decoding, &self.query.call.principal);
         let slot = decoding.scan(&self.query.table.schema, principal).await?;
-        out.is_decoding = needs_slot(&self.query.table.schema);
+        out.is_decoding = decodes_blocks(&self.query.table.schema);
         let (sender, receiver) = blocking_channel(2);
         let row_continues = read.spec.resume_after.is_some();
         let names = FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.query.table.schema));

@@ -18,11 +18,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::schema::Layout;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableSchema};
+use tidemark_tablet::{READ_BYTES_MAX, decodes_blocks};
 
-/// The encoded and decoded series data that one read of the engine holds at most.
-const READ_BYTES_MAX: usize = 16 << 20;
 /// How long a read may keep a short slot that another one wants.
 const SHORT_TIME: Duration = Duration::from_millis(100);
 /// How often a read that has exceeded that time checks for such others.
@@ -127,16 +125,11 @@ impl Slot {
     }
 
     async fn take(slots: &Slots, schema: &TableSchema, principal: &Bytes, timeout: Duration) -> Result<Slot> {
-        if !needs_slot(schema) {
+        if !decodes_blocks(schema) {
             return Ok(Slot::default());
         }
         take(slots, principal, timeout).await.map(Slot::of)
     }
-}
-
-/// True if reads of this table may decode blocks.
-pub(crate) fn needs_slot(schema: &TableSchema) -> bool {
-    schema.families.iter().any(|family| family.layout != Layout::Cells)
 }
 
 async fn take(slots: &Slots, principal: &Bytes, timeout: Duration) -> Result<Permit> {

@@ -3,6 +3,7 @@
 use super::*;
 use futures::future::{join, join_all};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use tidemark_base::schema::Layout;
 use tidemark_base::{FamilySettings, RegionId};
 use tokio::time::{Instant, sleep};
 

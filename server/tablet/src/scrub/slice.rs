@@ -39,7 +39,12 @@ impl Tablet {
         let Some(digesting) = applied.await.ok().and_then(|_| self.shared().slices.take(index)) else {
             return Ok(None);
         };
-        match tidemark_runtime::spawn_blocking(move || digesting.now_or_never()).await {
+        let memory = self.reserve_decoding().await;
+        let digest = move || {
+            let _memory = memory;
+            digesting.now_or_never()
+        };
+        match tidemark_runtime::spawn_blocking(digest).await {
             Ok(digest) => digest.transpose(),
             Err(panic) if panic.is_panic() => Err(Error::internal(format!("a digest panicked: {panic}"))),
             Err(_) => Err(error::stopped("the node is stopping")),

@@ -151,7 +151,7 @@ impl Tablet {
             request.previous = record.map(|record| BackupMark { record, now_micros });
         }
         let read = move |should_continue: CancelCheck<'_>| tablet.read_page(schema, &request, should_continue);
-        let mut page = spawn_scan(guard, read).await?;
+        let mut page = spawn_scan((guard, self.reserve_decoding().await), read).await?;
         self.check_history(as_of)?;
         let state = self.replication_state();
         if cut.is_some_and(|cut| state.purge_horizon.hlc > cut.hlc) {
@@ -199,7 +199,7 @@ impl Tablet {
             let checked = EntryBatch::from_backup((&cells, &blocks), layer, &rows, &schema);
             checked.map_err(|e| Error::invalid(Reason::RequestInvalid, format!("cannot load the page: {}", e.0)))
         };
-        let (cells, count) = spawn_scan(guard, check).await?;
+        let (cells, count) = spawn_scan((guard, self.reserve_decoding().await), check).await?;
         if cells.is_empty() {
             return Ok(0);
         }

@@ -69,6 +69,8 @@ pub struct TabletOptions {
     pub settings: TabletSettings,
     /// The node's memory for evaluating conditional writes.
     pub evaluation_memory: ByteBudget,
+    /// The node's memory for the series that backups, restores, copies, comparisons and undos decode.
+    pub decoding_memory: ByteBudget,
     /// The schema that the leader proposes if the tablet has none yet.
     pub initial_schema: Option<Arc<TableSchema>>,
     /// The metrics registry.
@@ -87,6 +89,7 @@ struct Inner {
     group: Group,
     queue: mpsc::Sender<Request>,
     budget: ByteBudget,
+    decoding_memory: ByteBudget,
     shutdown: CancellationToken,
 }
 
@@ -116,6 +119,7 @@ impl Tablet {
             tasks,
             settings,
             evaluation_memory,
+            decoding_memory,
             initial_schema,
             metrics,
         } = options;
@@ -173,6 +177,7 @@ impl Tablet {
                 group,
                 queue,
                 budget,
+                decoding_memory,
                 shutdown,
             }),
         })

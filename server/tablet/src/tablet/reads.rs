@@ -8,6 +8,7 @@ use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{CommitTs, Error, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
 use tidemark_engine::row_cache::is_cacheable_read;
 use tidemark_engine::{Access, CancelCheck, CellVisitor, EngineError, RangeDigest};
+use tidemark_runtime::Permit;
 
 impl Tablet {
     /// Performs a Raft read index. Reads that start after it returns are linearizable.
@@ -60,6 +61,16 @@ impl Tablet {
             in_memory: true,
         };
         reader.read_cached(spec, each)
+    }
+
+    /// Waits for the memory of one bounded step of background work, if the table has series (INV-131). The thread that
+    /// decodes must hold the permit.
+    pub async fn reserve_decoding(&self) -> Option<Permit> {
+        if !read::decodes_blocks(&*self.schema()?) {
+            return None;
+        }
+        let memory = &self.inner.decoding_memory;
+        memory.acquire(read::READ_BYTES_MAX.min(memory.capacity())).await.ok()
     }
 
     /// The time at which reads evaluate expiry, in microseconds.

@@ -281,6 +281,6 @@ impl Tablet {
             let done = shared.engine().and_then(|engine| work(&*engine, should_continue));
             done.map_err(|e| error::engine(&shared.descriptor, e))
         };
-        spawn_scan((), run).await
+        spawn_scan(self.reserve_decoding().await, run).await
     }
 }

@@ -61,7 +61,9 @@ impl Tablet {
             self.validator(WriteKind::Plain, request.epoch)?;
         }
         let (tablet, first) = (self.clone(), request.clone());
-        let (page, batch) = spawn_scan(guard, move |should_continue| tablet.read_undo(&first, should_continue)).await?;
+        let memory = Arc::new(self.reserve_decoding().await);
+        let held = (guard, memory.clone());
+        let (page, batch) = spawn_scan(held, move |should_continue| tablet.read_undo(&first, should_continue)).await?;
         let Some(bytes) = batch.filter(|_| !request.dry_run).map(|batch| batch.bytes().len()) else {
             return Ok(page);
         };
@@ -73,6 +75,7 @@ impl Tablet {
         let (tablet, caller) = (self.clone(), Arc::new(()));
         let ((report, reported), awaited) = (oneshot::channel(), Arc::downgrade(&caller));
         let derive = Box::new(move || {
+            let _memory = memory;
             let (page, batch) = tablet.read_undo(&request, &|| awaited.strong_count() > 0)?;
             let _ = report.send(page);
             batch.map(|batch| normalize(&batch, tablet.now_micros())).transpose()

@@ -2,7 +2,9 @@
 
 use crate::support::*;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tidemark_base::cells::for_each_cell;
+use tidemark_base::schema::Layout;
 use tidemark_base::{BatchBuilder, Reason, RowRange, Scope, TimestampRange};
 use tidemark_tablet::{BackupMark, BackupPage, BackupPageRequest};
 
@@ -187,5 +189,24 @@ async fn a_leader_transfer_fails_a_page_instead_of_losing_its_mark() {
         let retried = cluster.leader().await.read_backup_page(page, ()).await;
         assert!(retried.unwrap().mark.is_some());
     }
+    cluster.stop().await;
+}
+
+/// INV-131
+#[tokio::test(start_paused = true)]
+async fn a_page_of_series_waits_for_memory_and_writes_do_not() {
+    let mut with_series = schema(1, EAST, &[]);
+    with_series.families[0].layout = Layout::Series {
+        block_micros: 3_600_000_000,
+    };
+    let mut cluster = Cluster::start_stable(1, with_series).await;
+    write_with_retry(&cluster, put("a", 1, "1")).await;
+    let tablet = cluster.leader().await;
+    let all = [tablet.reserve_decoding().await, tablet.reserve_decoding().await];
+    let mut page = std::pin::pin!(tablet.read_backup_page(request(""), ()));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut page).await.is_err());
+    write_with_retry(&cluster, put("b", 1, "2")).await;
+    drop(all);
+    assert_eq!(page.await.unwrap().visible_cells, 2);
     cluster.stop().await;
 }

@@ -162,6 +162,7 @@ async fn start(host: &Host, factory: Arc<dyn EngineFactory>, family: FamilySetti
     let mut schema = TableSchema::new(RegionId(1));
     schema.families.push(family);
     let tablet = Tablet::start(TabletOptions {
+        decoding_memory: tidemark_runtime::ByteBudget::new(32 << 20),
         evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
         descriptor: TabletDescriptor {
             tablet: TABLET,

@@ -772,6 +772,7 @@ async fn run_tablets(
                 range: record.range.clone(),
             };
             let tablet = Tablet::start(TabletOptions {
+                decoding_memory: tidemark_runtime::ByteBudget::new(32 << 20),
                 evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
                 descriptor,
                 host: host.clone(),

@@ -317,8 +317,8 @@ impl Node {
             .expect("the node registers in time");
     }
 
-    /// Kills this node and serves `other` at its address.
-    pub async fn replace_with(&self, other: &Node) {
+    /// Kills this node. Until the result is dropped, its address accepts connections and never responds.
+    pub async fn freeze(&self) -> std::net::TcpListener {
         self.kill().await;
         let mut bound = None;
         eventually("the address is free", || {
@@ -326,7 +326,12 @@ impl Node {
             bound.is_some()
         })
         .await;
-        let listener = bound.unwrap();
+        bound.unwrap()
+    }
+
+    /// Kills this node and serves `other` at its address.
+    pub async fn replace_with(&self, other: &Node) {
+        let listener = self.freeze().await;
         listener.set_nonblocking(true).unwrap();
         let listener = TcpListener::from_std(listener).unwrap();
         tokio::spawn(serve(
@@ -489,6 +494,7 @@ impl Tablets {
                     parent.clone_child(record.id).await.unwrap();
                 }
                 let tablet = Tablet::start(TabletOptions {
+                    decoding_memory: tidemark_runtime::ByteBudget::new(32 << 20),
                     evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
                     descriptor: TabletDescriptor {
                         tablet: record.id,

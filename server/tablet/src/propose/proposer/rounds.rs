@@ -9,6 +9,7 @@ use crate::conditional::{Allowance, Decision, READ_TIME_MAX, Round};
 use crate::error;
 use crate::propose::deadline::commit_ts_by;
 use crate::propose::proposal::{Proposal, QueuedConditional, Responder, reply};
+use crate::read::{READ_BYTES_MAX, decodes_blocks};
 use crate::shared::Shared;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -24,7 +25,7 @@ const ATTEMPTS_MAX: usize = 256;
 const ROUND_TIME: Duration = Duration::from_millis(50);
 /// The most that one step of a read counts towards [`READ_TIME_MAX`]. A longer one is the fault of the disk.
 const STEP_TIME_MAX: Duration = Duration::from_millis(200);
-/// The memory that each round reserves while it reads. It also bounds the node's threads for rounds.
+/// The least memory that a round reserves while it reads. It also bounds the node's threads for rounds.
 const ROUND_MEMORY_BYTES: usize = 2 << 20;
 /// New values exist as cells, as a row, in the command and in the response.
 const COPIES: usize = 4;
@@ -61,10 +62,17 @@ impl Proposer {
             }
         }
         let memory = self.evaluation_memory.clone();
+        let bytes = match self.shared.schema() {
+            // INV-131. A quarter leaves room for other tablets and for large results.
+            Some(schema) if decodes_blocks(&schema) => {
+                (memory.capacity() / 4).clamp(ROUND_MEMORY_BYTES, READ_BYTES_MAX)
+            }
+            _ => ROUND_MEMORY_BYTES,
+        };
         let reading = tokio::select! {
             biased;
             () = &mut deposed => return None,
-            permit = memory.acquire(ROUND_MEMORY_BYTES.min(memory.capacity())) => permit,
+            permit = memory.acquire(bytes.min(memory.capacity())) => permit,
         };
         self.propose_queued(term, |next| matches!(next, Proposal::Conditional(..)))
             .await;

@@ -147,6 +147,7 @@ impl Cluster {
 
     pub async fn start_tablet(&self, host: &Host, tablet: TabletId, range: RowRange) -> tidemark_base::Result<Tablet> {
         Tablet::start(TabletOptions {
+            decoding_memory: tidemark_runtime::ByteBudget::new(32 << 20),
             evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
             descriptor: TabletDescriptor {
                 tablet,
