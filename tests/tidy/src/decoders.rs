@@ -16,6 +16,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("store::checked", "called by the catalog's registered `store::load`"),
     ("snapshot::decode_begin", "called by the registered snapshot decoders"),
     ("snapshot::decode_chunk", "called by the registered snapshot decoders"),
+    ("record::decode_payload", "called by `decode_body`"),
     ("Manifest::decode", "has its own property test with arbitrary bytes"),
     ("mirror::parse", "has its own property test with damaged checkpoints"),
     ("Segment::parse", "called by `for_each_segment` in tests/decoders"),

@@ -3,6 +3,7 @@
 use super::attacker::field;
 use super::{MIB, ensure_served, start};
 use anyhow::{Context, Result, ensure};
+use rand::{RngCore, SeedableRng};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use std::time::Duration;
@@ -83,9 +84,12 @@ async fn writes_resume_after_a_lack_of_file_descriptors() {
                 },
             )
         };
+        // The log compresses its entries.
+        let mut noise = vec![0; MIB];
+        rand_chacha::ChaCha8Rng::seed_from_u64(1).fill_bytes(&mut noise);
         limit(Some(8))?;
         wait_for("a write to need a new log segment", TIMEOUT, || async {
-            let write = table.put("large", FAMILY, "q", Timestamp::now(), vec![7; MIB]);
+            let write = table.put("large", FAMILY, "q", Timestamp::now(), noise.clone());
             Ok(timeout(Duration::from_secs(3), write).await.err())
         })
         .await?;
