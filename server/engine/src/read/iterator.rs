@@ -8,6 +8,20 @@ use crate::read::selection::Selection;
 use crate::read::values::Comparison;
 use tidemark_base::{CommitTs, FamilyId};
 
+/// A tombstone that covers the current cell, and the older ones of its column down to the timestamp `from`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Covering {
+    pub(crate) from: i64,
+    pub(crate) commit_ts: CommitTs,
+}
+
+impl Covering {
+    /// The one that is likely to delete the most.
+    pub(crate) fn widest(tombstones: impl Iterator<Item = Covering>) -> Option<Covering> {
+        tombstones.min_by_key(|tombstone| (tombstone.from, std::cmp::Reverse(tombstone.commit_ts)))
+    }
+}
+
 /// Iterates over a snapshot of the row entries in key order.
 pub(crate) trait EntryIterator: Send {
     /// Allows the iterator to omit cells outside the selection, but no tombstones. Call this before the first seek.
@@ -51,6 +65,8 @@ pub(crate) trait EntryIterator: Send {
     }
     /// Skips the rest of the run's column, which may extend beyond the run.
     fn skip_column(&mut self) {}
+    /// Allows later moves to omit the cells of the current column that this tombstone deletes.
+    fn skip_deleted(&mut self, _tombstone: Covering) {}
     /// At the first entry of a row's family: an upper bound on the entries of any of its columns that the read needs.
     fn versions_max(&mut self) -> u64 {
         u64::MAX
@@ -180,6 +196,10 @@ impl<S: EntryIterator> EntryIterator for Cancellable<'_, S> {
         if let Some(iter) = self.unless_cancelled() {
             iter.skip_column();
         }
+    }
+
+    fn skip_deleted(&mut self, tombstone: Covering) {
+        self.iter.skip_deleted(tombstone);
     }
 
     fn versions_max(&mut self) -> u64 {

@@ -5,6 +5,7 @@
 //! lookup, which follows the last tombstone in key order, and serves all columns below its level.
 
 use crate::api::error::EngineError;
+use crate::read::iterator::Covering;
 use std::cell::OnceCell;
 use tidemark_base::{CommitTs, TimestampRange};
 use tidemark_runtime::{ByteBudget, Permit};
@@ -75,6 +76,22 @@ impl TombstoneSet {
         }
         let covering = self.tombstones.iter().filter(|(_, range)| range.contains(timestamp));
         covering.map(|(at, _)| *at).filter(|at| *at > commit_ts).min()
+    }
+
+    /// One of the tombstones that delete such a cell. Among many, it need not be the widest.
+    pub(crate) fn covering(&self, timestamp: i64, commit_ts: CommitTs) -> Option<Covering> {
+        let deleting = |&(at, range): &(CommitTs, TimestampRange)| {
+            (at > commit_ts && range.contains(timestamp)).then_some(Covering {
+                from: range.from,
+                commit_ts: at,
+            })
+        };
+        if self.tombstones.len() <= UNINDEXED_MAX {
+            return Covering::widest(self.tombstones.iter().filter_map(deleting));
+        }
+        let index = self.index.get_or_init(|| Index::new(&self.tombstones));
+        let latest = index.covering(timestamp).filter_map(<[u32]>::last);
+        Covering::widest(latest.filter_map(|at| deleting(&self.tombstones[*at as usize])))
     }
 }
 
@@ -170,7 +187,10 @@ mod tests {
             for timestamp in (-5..25).chain([i64::MIN, i64::MAX]) {
                 for cell in (0..32).map(at) {
                     let deleting = all.iter().filter(|(range, at)| range.contains(timestamp) && *at > cell);
+                    let each = Vec::from_iter(deleting.clone().map(|(range, at)| (range.from, *at)));
                     assert_eq!(set.first_after(timestamp, cell), deleting.map(|(_, at)| *at).min());
+                    let found = set.covering(timestamp, cell);
+                    assert!(found.map_or(each.is_empty(), |one| each.contains(&(one.from, one.commit_ts))));
                 }
             }
         }

@@ -5,6 +5,7 @@
 use crate::api::error::EngineError;
 use crate::key::Level;
 use crate::range_entry::RangeEntries;
+use crate::read::iterator::Covering;
 use crate::read::replay::{Limit, Outcome, Replay};
 use crate::read::tombstone_set::TombstoneSet;
 use crate::read::undo::Undone;
@@ -184,6 +185,14 @@ impl Visibility {
         self.sets()
             .filter_map(|set| set.first_after(timestamp, commit_ts))
             .min()
+    }
+
+    /// A tombstone that deletes this cell of the current column, if the pass need not see the cells that it deletes.
+    pub(crate) fn skippable(&self, timestamp: i64, commit_ts: CommitTs) -> Option<Covering> {
+        let tombstone = Covering::widest(self.sets().filter_map(|set| set.covering(timestamp, commit_ts)))?;
+        // An undo returns deleted cells. Under a limit, they may have evicted older cells before they were deleted.
+        let is_needed = self.undone.is_some() || (self.is_limited() && tombstone.from > i64::MIN);
+        (!is_needed).then_some(tombstone)
     }
 
     /// True if one of the deletes that are undone covers this cell of the current column.

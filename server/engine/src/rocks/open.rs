@@ -18,7 +18,7 @@ use tidemark_base::CommitTs;
 use tidemark_runtime::SharedClock;
 
 /// The version of the on-disk format.
-const FORMAT: u32 = 8;
+const FORMAT: u32 = 9;
 
 /// Without its `CURRENT` file, RocksDB would create an empty database and delete the SST files.
 fn check_current(dir: &Path) -> Result<(), EngineError> {

@@ -1,9 +1,12 @@
 //! [`ColumnList`]: the qualifiers of one row and family, each with the span of the time blocks that may hold it.
 
 use super::block::{self, BLOCK};
+use super::directory::ColumnBounds;
 use super::joined::for_each_value;
 use super::point::Points;
 use hashbrown::HashMap;
+use std::ops::Range;
+use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, same_name};
 
 /// A column, with bounds for the starts of its time blocks.
@@ -11,6 +14,10 @@ pub(super) struct ListedColumn {
     pub(super) qualifier: Vec<u8>,
     pub(super) oldest: i64,
     pub(super) newest: i64,
+    /// No sealed cell was committed later.
+    pub(super) sealed_commit_ts: CommitTs,
+    /// The starts of time blocks that a tombstone covers, and its commit timestamp.
+    pub(super) deleted: (Range<i64>, CommitTs),
 }
 
 /// Collects columns. Call [`ColumnList::finish`] before reading them.
@@ -32,7 +39,7 @@ impl ColumnList {
     }
 
     /// Notes that a column may have cells in the time blocks that start from `oldest` to `newest`.
-    pub(super) fn add(&mut self, qualifier: &[u8], oldest: i64, newest: i64) {
+    pub(super) fn add(&mut self, qualifier: &[u8], oldest: i64, newest: i64) -> &mut ListedColumn {
         let expected = if self.next < self.columns.len() { self.next } else { 0 };
         let found = match self.columns.get(expected) {
             Some(column) if same_name(&column.qualifier, qualifier) => Some(expected),
@@ -44,6 +51,8 @@ impl ColumnList {
                 qualifier: qualifier.to_vec(),
                 oldest,
                 newest,
+                sealed_commit_ts: CommitTs::MAX,
+                deleted: (0..0, CommitTs::MIN),
             });
             self.columns.len() - 1
         });
@@ -51,6 +60,12 @@ impl ColumnList {
         column.oldest = column.oldest.min(oldest);
         column.newest = column.newest.max(newest);
         self.next = at + 1;
+        column
+    }
+
+    /// Adds a column of the directory entry.
+    pub(super) fn add_sealed(&mut self, qualifier: &[u8], bounds: ColumnBounds) {
+        self.add(qualifier, i64::MIN, bounds.newest_start).sealed_commit_ts = bounds.greatest_commit_ts;
     }
 
     fn find(&mut self, qualifier: &[u8]) -> Option<usize> {
@@ -97,5 +112,9 @@ impl ColumnList {
 
     pub(super) fn get(&self) -> &[ListedColumn] {
         &self.columns
+    }
+
+    pub(super) fn set_deleted(&mut self, column: usize, starts: Range<i64>, commit_ts: CommitTs) {
+        self.columns[column].deleted = (starts, commit_ts);
     }
 }

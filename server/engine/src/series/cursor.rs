@@ -7,7 +7,7 @@
 use super::directory::DirectoryEntry;
 use crate::api::error::EngineError;
 use std::ops::RangeInclusive;
-use tidemark_base::Hlc;
+use tidemark_base::{CommitTs, Hlc};
 
 /// Selects parts by where they are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +48,11 @@ pub(crate) trait RowFamilyCursor: Send {
     fn unskipped_from(&mut self, _hlc: Hlc) -> Result<i64, EngineError> {
         Ok(i64::MIN)
     }
+    /// A bound for the start of the current row family's newest sealed block that starts by `last`, and may have a cell
+    /// that was committed at or after `commit_ts`. `None` if there is no such block.
+    fn sealed_since(&mut self, _commit_ts: CommitTs, last: i64) -> Result<Option<i64>, EngineError> {
+        Ok(Some(last))
+    }
     /// Builds an error for malformed data that names the underlying storage.
     fn corruption(&self, message: String) -> EngineError;
 }
@@ -81,6 +86,10 @@ impl<G: RowFamilyCursor> RowFamilyCursor for &mut G {
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<i64>, EngineError> {
         G::time_block(self, starts, tier, each)
+    }
+
+    fn sealed_since(&mut self, commit_ts: CommitTs, last: i64) -> Result<Option<i64>, EngineError> {
+        G::sealed_since(self, commit_ts, last)
     }
 
     fn corruption(&self, message: String) -> EngineError {

@@ -7,6 +7,7 @@
 //! count  := newest partition index, less that of the count, varint | points varint
 //! run    := first partition index, as a difference from the end of the previous run, varint | extra indexes varint
 //! column := qualifier slice | newest start of the entry, less that of the column, varint
+//!           | (0x00 if as in the previous column | 0x01 greatest commit timestamp)
 //! ```
 //! Entries merge by union. An entry may list data that has since been deleted, but never omits a stored block (INV-68).
 //! Readers therefore use it only to skip work. `0x00` stands for more columns than an entry lists.
@@ -16,14 +17,19 @@
 //!
 //! The late ranges say which partitions have received late parts of this row family, and when (INV-108). One device's
 //! backlog thus does not make an incremental backup read the other rows of those partitions.
+//!
+//! A column's greatest commit timestamp shows that a later tombstone deletes all of its sealed cells that it covers,
+//! so that a read need not load them (INV-75).
 
 use super::block::{for_each_segment, is_block};
+use super::encoding::values::DecodeScratch;
 use super::joined::for_each_value;
 use super::limits::QUALIFIER_BYTES_MAX;
 use super::point::Points;
+use super::segment::Segment;
 use std::ops::Range;
-use tidemark_base::Hlc;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
+use tidemark_base::{CommitTs, Hlc};
 
 /// The most columns that an entry lists: as many as one row mutation can write. Reads of a wider row family find its
 /// columns in the blocks.
@@ -39,6 +45,21 @@ struct Late {
     greatest_hlc: Hlc,
 }
 
+/// Upper bounds for the sealed cells of a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ColumnBounds {
+    /// The start of the newest block that may hold one.
+    pub(crate) newest_start: i64,
+    pub(crate) greatest_commit_ts: CommitTs,
+}
+
+impl ColumnBounds {
+    fn include(&mut self, other: ColumnBounds) {
+        self.newest_start = self.newest_start.max(other.newest_start);
+        self.greatest_commit_ts = self.greatest_commit_ts.max(other.greatest_commit_ts);
+    }
+}
+
 /// A decoded directory entry. Call [`DirectoryEntry::normalize`] between adding to it and reading it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DirectoryEntry {
@@ -50,8 +71,8 @@ pub(crate) struct DirectoryEntry {
     counts: Vec<(i64, u64)>,
     late: Vec<Late>,
     names: Vec<u8>,
-    /// A range of `names`, and the column's newest start.
-    columns: Vec<(Range<usize>, i64)>,
+    /// Each qualifier is a range of `names`.
+    columns: Vec<(Range<usize>, ColumnBounds)>,
     /// The index in `columns` that is tried first.
     next_column: usize,
     is_too_wide: bool,
@@ -84,11 +105,15 @@ impl DirectoryEntry {
         self.is_too_wide = false;
     }
 
-    /// The qualifiers in order, each with the start of the newest sealed block that may hold it. `None` if the row
-    /// family has too many columns.
-    pub(crate) fn columns(&self) -> Option<impl Iterator<Item = (&[u8], i64)>> {
+    /// The columns in order. `None` if the row family has too many.
+    pub(crate) fn columns(&self) -> Option<impl Iterator<Item = (&[u8], ColumnBounds)>> {
         let columns = self.columns.iter();
-        (!self.is_too_wide).then(|| columns.map(|(name, newest)| (&self.names[name.clone()], *newest)))
+        (!self.is_too_wide).then(|| columns.map(|(name, bounds)| (&self.names[name.clone()], *bounds)))
+    }
+
+    fn bounds_of(&self, qualifier: &[u8]) -> Option<ColumnBounds> {
+        let found = (self.columns).binary_search_by(|(name, _)| self.names[name.clone()].cmp(qualifier));
+        found.ok().map(|at| self.columns[at].1)
     }
 
     /// The start of the newest sealed block.
@@ -129,17 +154,32 @@ impl DirectoryEntry {
             if !is_block(value) {
                 let raw = Points::parse(value)?;
                 points += raw.len();
-                return (raw.columns()).try_for_each(|column| column.map(|(name, _)| self.add_column(name, start)));
+                let bounds = bounds_at(start, raw.iter().map(|raw| raw.point().commit_ts));
+                return (raw.columns()).try_for_each(|column| column.map(|(name, _)| self.add_column(name, bounds)));
             }
             for_each_segment(value, |segment| {
                 points += segment.points_len();
-                for column in segment.columns() {
-                    self.add_column(column.qualifier(), start);
-                }
-                Ok(())
+                self.add_segment(start, &segment)
             })
         })?;
         self.counts.push((index, points as u64));
+        Ok(())
+    }
+
+    fn add_segment(&mut self, start: i64, segment: &Segment<'_>) -> Result<(), Malformed> {
+        let (mut points, mut positions, mut scratch) = (Vec::new(), Vec::new(), DecodeScratch::default());
+        segment.points(&mut points, &mut scratch)?;
+        let of_all_points = bounds_at(start, points.iter().map(|point| point.commit_ts));
+        for column in segment.columns() {
+            // The other columns of a deleted one usually go on, and must not raise its commit timestamp.
+            let bounds = if column.is_full() {
+                of_all_points
+            } else {
+                column.positions(&mut positions, &mut scratch)?;
+                bounds_at(start, positions.iter().map(|at| points[*at as usize].commit_ts))
+            };
+            self.add_column(column.qualifier(), bounds);
+        }
         Ok(())
     }
 
@@ -151,19 +191,18 @@ impl DirectoryEntry {
         let Some(columns) = self.columns() else {
             return self.newest_start;
         };
-        let is_found = |name: &[u8]| {
-            (found.columns)
-                .binary_search_by(|(other, _)| found.names[other.clone()].cmp(name))
-                .is_ok()
-        };
-        columns
-            .filter(|(name, _)| !is_found(name))
-            .map(|(_, newest)| newest)
-            .max()
+        let missing = columns.filter(|(name, _)| found.bounds_of(name).is_none());
+        missing.map(|(_, bounds)| bounds.newest_start).max()
     }
 
-    /// Takes the columns of `found`. Returns false if they are the same.
-    pub(crate) fn replace_columns(&mut self, found: DirectoryEntry) -> bool {
+    /// Takes the columns of `found`, which has seen the newest block of each. Returns false if they are the same.
+    pub(crate) fn replace_columns(&mut self, mut found: DirectoryEntry) -> bool {
+        // An older block may have a later commit. If this entry was too wide, `found` has seen all blocks.
+        for (name, bounds) in &mut found.columns {
+            if let Some(listed) = self.bounds_of(&found.names[name.clone()]) {
+                bounds.greatest_commit_ts = listed.greatest_commit_ts;
+            }
+        }
         if self.columns().map(Vec::from_iter) == found.columns().map(Vec::from_iter) {
             return false;
         }
@@ -189,12 +228,12 @@ impl DirectoryEntry {
         (self.late.iter()).any(|late| late.greatest_hlc >= hlc && (late.first..=late.last).contains(&index))
     }
 
-    fn add_column(&mut self, qualifier: &[u8], start: i64) {
+    fn add_column(&mut self, qualifier: &[u8], bounds: ColumnBounds) {
         // The blocks of a row tend to repeat their columns.
-        if let Some((name, newest)) = self.columns.get_mut(self.next_column)
+        if let Some((name, known)) = self.columns.get_mut(self.next_column)
             && self.names[name.clone()] == *qualifier
         {
-            *newest = start.max(*newest);
+            known.include(bounds);
             self.next_column = (self.next_column + 1) % self.columns.len();
             return;
         }
@@ -204,7 +243,7 @@ impl DirectoryEntry {
         if !self.is_too_wide {
             let from = self.names.len();
             self.names.extend_from_slice(qualifier);
-            self.columns.push((from..self.names.len(), start));
+            self.columns.push((from..self.names.len(), bounds));
         }
     }
 
@@ -237,9 +276,18 @@ impl DirectoryEntry {
             });
         }
         self.is_too_wide |= r.u8()? == 0;
+        let mut greatest_commit_ts = CommitTs::MIN;
         while !r.is_empty() {
             let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
-            self.add_column(qualifier, newest.wrapping_sub(r.varint()? as i64));
+            let newest_start = newest.wrapping_sub(r.varint()? as i64);
+            if r.u8()? != 0 {
+                greatest_commit_ts = CommitTs::decode(&r.array()?);
+            }
+            let bounds = ColumnBounds {
+                newest_start,
+                greatest_commit_ts,
+            };
+            self.add_column(qualifier, bounds);
         }
         Ok(())
     }
@@ -287,9 +335,15 @@ impl DirectoryEntry {
     }
 
     fn normalize_columns(&mut self) {
-        let name = |column: &(Range<usize>, i64)| &self.names[column.0.clone()];
-        self.columns.sort_by(|a, b| name(a).cmp(name(b)).then(b.1.cmp(&a.1)));
-        self.columns.dedup_by(|next, kept| name(next) == name(kept));
+        let name = |column: &(Range<usize>, ColumnBounds)| &self.names[column.0.clone()];
+        self.columns.sort_by(|a, b| name(a).cmp(name(b)));
+        self.columns.dedup_by(|next, kept| {
+            let is_same = name(next) == name(kept);
+            if is_same {
+                kept.1.include(next.1);
+            }
+            is_same
+        });
         self.is_too_wide |= self.columns.len() > COLUMNS_MAX;
         if self.is_too_wide {
             self.columns.clear();
@@ -321,10 +375,24 @@ impl DirectoryEntry {
             out.extend_from_slice(&late.greatest_hlc.0.to_le_bytes());
         }
         out.push(u8::from(!self.is_too_wide));
-        for (qualifier, start) in self.columns().into_iter().flatten() {
+        let mut previous = CommitTs::MIN;
+        for (qualifier, bounds) in self.columns().into_iter().flatten() {
             put_slice(out, qualifier);
-            put_varint(out, newest.wrapping_sub(start) as u64);
+            put_varint(out, newest.wrapping_sub(bounds.newest_start) as u64);
+            out.push(u8::from(bounds.greatest_commit_ts != previous));
+            if bounds.greatest_commit_ts != previous {
+                out.extend_from_slice(&bounds.greatest_commit_ts.encode());
+            }
+            previous = bounds.greatest_commit_ts;
         }
+    }
+}
+
+/// The bounds of cells with these commit timestamps in the time block at `start`.
+fn bounds_at(start: i64, commits: impl Iterator<Item = CommitTs>) -> ColumnBounds {
+    ColumnBounds {
+        newest_start: start,
+        greatest_commit_ts: commits.max().unwrap_or(CommitTs::MIN),
     }
 }
 
@@ -344,10 +412,17 @@ pub(crate) fn merge_entries<'a>(entries: impl Iterator<Item = &'a [u8]>) -> Resu
 mod tests {
     use super::*;
     use crate::series::PointBuilder;
-    use tidemark_base::CommitTs;
+
+    /// Older time blocks are committed later.
+    fn commit_of(start: i64) -> CommitTs {
+        CommitTs {
+            hlc: Hlc(1_000 - start as u64),
+            ..CommitTs::MIN
+        }
+    }
 
     fn encoded(start: i64, qualifiers: impl IntoIterator<Item = String>) -> Vec<u8> {
-        let mut point = PointBuilder::new(start, CommitTs::MIN);
+        let mut point = PointBuilder::new(start, commit_of(start));
         qualifiers
             .into_iter()
             .for_each(|name| point.push(name.as_bytes(), b"v"));
@@ -366,7 +441,8 @@ mod tests {
 
     #[test]
     fn golden() {
-        let expected = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 0, 1, 0, 1, 1, b't', 0];
+        let before_commit = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 0, 1, 0, 1, 1, b't', 0, 1];
+        let expected = [&before_commit[..], &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 238, 0, 0]].concat();
         assert_eq!(encoded(250, ["t".to_owned()]), expected);
         for length in 0..17 {
             assert!(DirectoryEntry::new().add_encoded(&expected[..length]).is_err());
@@ -379,9 +455,19 @@ mod tests {
         let entry = union(&parts.map(|(start, name)| encoded(start, [name.to_owned()])));
         assert_eq!(entry.newest_start(), Some(750));
         let columns: Vec<_> = entry.columns().unwrap().collect();
-        assert_eq!(columns, [(&b"a"[..], 120), (b"b", 750)]);
+        let bounds = |newest, oldest| bounds_at(newest, [commit_of(oldest)].into_iter());
+        assert_eq!(columns, [(&b"a"[..], bounds(120, 110)), (b"b", bounds(750, 290))]);
         let found = [i64::MAX, 700, 699, 199, 99].map(|timestamp| entry.partition_at_or_before(timestamp));
         assert_eq!(found, [Some(700), Some(700), Some(200), Some(100), None]);
+    }
+
+    #[test]
+    fn pruning_keeps_the_commit_timestamp_of_a_block_that_it_has_not_seen() {
+        let [late, newest, gone] = [(110, "a"), (750, "a"), (120, "b")].map(|(at, name)| encoded(at, [name.into()]));
+        let mut entry = union(&[late, newest.clone(), gone]);
+        assert!(entry.replace_columns(union(&[newest])));
+        let kept = bounds_at(750, [commit_of(110)].into_iter());
+        assert_eq!(Vec::from_iter(entry.columns().unwrap()), [(&b"a"[..], kept)]);
     }
 
     #[test]

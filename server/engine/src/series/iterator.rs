@@ -14,7 +14,7 @@ use super::record_key::{FAMILY_BYTES, KIND_COLUMN, push_column, push_coordinate}
 use super::row_family::{BufferLimits, Failure, RowFamilyReader, TimeWindow};
 use crate::api::error::EngineError;
 use crate::key::{self, VALUE_LIVE};
-use crate::read::iterator::{EntryIterator, Placement};
+use crate::read::iterator::{Covering, EntryIterator, Placement};
 use crate::read::selection::{Rows, Selection};
 use crate::read::values::Comparison;
 use tidemark_base::CommitTs;
@@ -268,6 +268,12 @@ impl<G: RowFamilyCursor> EntryIterator for SeriesIterator<G> {
                 None => iter.move_to(at.column + 1, i64::MAX),
             },
         );
+    }
+
+    fn skip_deleted(&mut self, tombstone: Covering) {
+        if let Some(at) = self.at {
+            (self.row_family).skip_deleted(at.column, tombstone.from..at.start, tombstone.commit_ts);
+        }
     }
 
     fn versions_max(&mut self) -> u64 {

@@ -3,7 +3,7 @@
 use super::record_key::row_family_len;
 use crate::api::error::EngineError;
 use crate::key;
-use crate::read::iterator::{EntryIterator, Placement};
+use crate::read::iterator::{Covering, EntryIterator, Placement};
 use crate::read::selection::Selection;
 use crate::read::values::Comparison;
 use std::cmp::Ordering;
@@ -208,6 +208,12 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B>
             At::B => self.b.skip_column(),
         }
         self.select(true);
+    }
+
+    fn skip_deleted(&mut self, tombstone: Covering) {
+        if matches!(self.at, At::B | At::Both) {
+            self.b.skip_deleted(tombstone);
+        }
     }
 
     fn versions_max(&mut self) -> u64 {

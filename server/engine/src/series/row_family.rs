@@ -6,7 +6,7 @@
 //! ```
 //! A column is searched from the newest time block that may hold it, so the cost of its latest cell does not depend on
 //! the length of the history (INV-75). A read of latest cells first takes the newest raw point alone, which usually has
-//! them all.
+//! them all. The sealed blocks under a tombstone are passed over once the scanner has met it.
 //!
 //! Memory is bounded whatever the row holds (INV-126):
 //!
@@ -34,7 +34,7 @@ use crate::read::values::Comparison;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{FamilyId, FamilySettings, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, TimestampRange};
 
 /// The most decoded sets whose allocations the next row family reuses.
 const REUSED_SETS_MAX: usize = 16;
@@ -297,13 +297,15 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             return Ok(());
         };
         if let Some(columns) = directory.columns() {
-            columns.for_each(|(qualifier, newest)| self.columns.add(qualifier, i64::MIN, newest));
+            columns.for_each(|(qualifier, bounds)| self.columns.add_sealed(qualifier, bounds));
             return Ok(());
         }
         // The row family has too many columns for the directory. Unless the read names some, only the blocks can list
         // them.
         if let Some(named) = self.selection.as_ref().and_then(|s| s.qualifiers.named(self.family)) {
-            named.iter().for_each(|name| self.columns.add(name, i64::MIN, newest));
+            for name in named {
+                self.columns.add(name, i64::MIN, newest);
+            }
             return Ok(());
         }
         let mut through = Some(self.newest);
@@ -559,9 +561,10 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             self.open.reset(&self.sets[NEWEST_POINT], NEWEST_POINT, found);
             return Ok(self.newest_point);
         }
-        let ListedColumn { oldest, newest, .. } = self.columns()[column];
         let mut through = Some(through.min(self.newest));
-        while let Some(bound) = through.filter(|bound| newest.min(*bound) >= oldest) {
+        while let Some(bound) = through
+            && let Some(newest) = self.newest_needed(column, bound)?
+        {
             let Some(block) = self.find_piece(bound, newest)? else {
                 break;
             };
@@ -577,6 +580,33 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             through = start.checked_sub(1);
         }
         Ok(None)
+    }
+
+    /// A bound for the start of the next time block that [`Self::open`] must look into; `None` if there is none.
+    fn newest_needed(&mut self, column: usize, through: i64) -> Result<Option<i64>, Failure> {
+        let column = &self.columns.get()[column];
+        let mut newest = Some(column.newest.min(through));
+        let (deleted, deleted_at) = &column.deleted;
+        if let Some(last) = newest
+            && deleted.contains(&through)
+        {
+            // The tombstone spares what was committed later, in the head or sealed.
+            let in_head = self.head.get(self.head.partition_point(|head| head.start > last));
+            let sealed = if column.sealed_commit_ts < *deleted_at {
+                None
+            } else {
+                self.cursor.sealed_since(*deleted_at, last)?
+            };
+            let below = deleted.start.checked_sub(1);
+            newest = newest.min(below.max(sealed).max(in_head.map(|head| head.start)));
+        }
+        Ok(newest.filter(|newest| *newest >= column.oldest))
+    }
+
+    /// Lets [`Self::open`] pass over the cells of `column` that were committed before `commit_ts`, in the time blocks
+    /// with these starts.
+    pub(super) fn skip_deleted(&mut self, column: usize, starts: Range<i64>, commit_ts: CommitTs) {
+        self.columns.set_deleted(column, starts, commit_ts);
     }
 
     /// Passes over the time blocks before `start` in which no cell of `column` passes the comparison. Returns the bound

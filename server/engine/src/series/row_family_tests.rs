@@ -4,6 +4,7 @@ use super::*;
 use crate::api::CellCursor;
 use crate::range_entry::{RangeEntries, RangeTombstone};
 use crate::read::scanner::Scanner;
+use crate::read::undo::Undone;
 use crate::series::cursor::MapRowFamilies;
 use crate::series::directory::DirectoryEntry;
 use crate::series::iterator::SeriesIterator;
@@ -11,7 +12,7 @@ use crate::series::record_key::{push_record_key, time_block};
 use crate::series::{Merger, PointBuilder};
 use std::sync::Arc;
 use tidemark_base::read::{QualifierFilter, ReadSpec};
-use tidemark_base::{CommitTs, FamilySettings, RegionId, RowRange, TableSchema};
+use tidemark_base::{CommitTs, FamilySettings, Hlc, RegionId, RowRange, TableSchema, VersionLimit};
 
 const LENGTH: i64 = 10;
 
@@ -21,6 +22,7 @@ struct Store {
     row_families: MapRowFamilies,
     ranges: RangeEntries,
     ttl_micros: Option<i64>,
+    undone: Option<Undone>,
     loaded: Vec<i64>,
     calls: usize,
     failing_call: Option<usize>,
@@ -55,6 +57,27 @@ impl Store {
         store
     }
 
+    /// Like [`Store::with_history`], with a tombstone.
+    fn deleted_from(from: i64) -> Store {
+        let mut store = Store::with_history();
+        store.ranges.tombstones.insert(RangeTombstone {
+            rows: RowRange::all(),
+            family: None,
+            timestamps: TimestampRange { from, to: 2_000 },
+            commit_ts: CommitTs::MAX,
+        });
+        store
+    }
+
+    fn limit_versions(&mut self, versions: u32) {
+        self.ranges.insert_limit(VersionLimit {
+            rows: RowRange::all(),
+            family: family("m"),
+            max_versions: Some(versions),
+            commit_ts: CommitTs::MIN,
+        });
+    }
+
     /// Reads at time 1,000. Returns the cells as `qualifier@timestamp`.
     fn read(&mut self, spec: &ReadSpec) -> Result<String, EngineError> {
         let mut schema = TableSchema::new(RegionId(1));
@@ -67,9 +90,12 @@ impl Store {
         };
         self.loaded.clear();
         self.calls = 0;
-        let ranges = Arc::new(self.ranges.clone());
+        let (ranges, undone) = (Arc::new(self.ranges.clone()), self.undone);
         let iter = SeriesIterator::within(self, BufferLimits::DEFAULT, vec![window]);
         let mut scanner = Scanner::new(iter, spec, Some(&schema), ranges, 1_000)?;
+        if let Some(undone) = undone {
+            scanner = scanner.with_undone(undone);
+        }
         let mut cells = Vec::new();
         while scanner.advance()? {
             let cell = scanner.cell();
@@ -160,19 +186,38 @@ fn a_column_that_only_the_oldest_block_has_costs_one_more_block() {
 }
 
 #[test]
-fn a_read_walks_back_over_deleted_cells_as_far_as_the_ttl() {
-    let mut store = Store::with_history();
-    store.ranges.tombstones.insert(RangeTombstone {
-        rows: RowRange::all(),
-        family: None,
-        timestamps: TimestampRange { from: 965, to: 2_000 },
-        commit_ts: CommitTs::MAX,
-    });
+fn a_read_passes_over_deleted_blocks_as_far_as_the_ttl() {
+    let mut store = Store::deleted_from(965);
     assert_eq!(store.read(&latest()).unwrap(), "a@960 b@960");
-    assert_eq!(store.loaded, [990, 980, 970, 960]);
+    assert_eq!(store.loaded, [990, 960]);
     store.ttl_micros = Some(15);
     assert_eq!(store.read(&latest()).unwrap(), "");
-    assert_eq!(store.loaded, [990, 980]);
+    assert_eq!(store.loaded, [990]);
+}
+
+#[test]
+fn deleted_blocks_have_still_evicted_older_cells() {
+    let mut store = Store::deleted_from(965);
+    store.limit_versions(3);
+    assert_eq!(store.read(&latest()).unwrap(), "");
+}
+
+#[test]
+fn an_undo_sees_the_blocks_under_another_delete() {
+    let mut store = Store::deleted_from(i64::MIN);
+    store.limit_versions(3);
+    assert_eq!(store.read(&ReadSpec::default()).unwrap(), "");
+    assert_eq!(store.loaded, [990]);
+    store.undone = Some(Undone {
+        from: Hlc(1),
+        to: Hlc(2),
+    });
+    assert!(
+        store
+            .read(&ReadSpec::default())
+            .unwrap()
+            .starts_with("a@990 a@980 a@970 a@960")
+    );
 }
 
 #[test]

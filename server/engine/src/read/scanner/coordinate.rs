@@ -44,6 +44,12 @@ impl<S: EntryIterator> Scanner<S> {
         self.cell
             .coordinate
             .extend_from_slice(&key[..key.len() - COMMIT_TS_BYTES - key::DIGEST_BYTES]);
+        if self.cell.is_hidden
+            && self.iter.placement().series
+            && let Some(tombstone) = self.visibility.skippable(timestamp, commit_ts)
+        {
+            self.iter.skip_deleted(tombstone);
+        }
         self.consume_coordinate(timestamp, commit_ts)?;
         self.column.done = self.visibility.is_column_full();
         if !is_selected {
@@ -91,6 +97,11 @@ impl<S: EntryIterator> Scanner<S> {
             self.cell.is_hidden =
                 self.visibility.ignores(commit_ts) || self.visibility.deleted_at(timestamp, commit_ts).is_some();
             if self.cell.is_hidden && self.visibility.undone.is_none() {
+                if self.run.consumed == self.run.cells
+                    && let Some(tombstone) = self.visibility.skippable(timestamp, commit_ts)
+                {
+                    self.iter.skip_deleted(tombstone);
+                }
                 continue;
             }
             self.column.latest += 1;

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! partition record := greatest HLC u64 | the same without late parts u64 | start of the newest time block i64
-//!                     | a timestamp may repeat u8
+//!                     | a timestamp may repeat u8 | greatest epoch u32
 //! ```
 //! A record covers every block that was ever added to its partition (INV-108). A backup or a copy that needs only later
 //! cells does not read the partition, and neither does a search for overwritten cells if no timestamp repeats. If
-//! only late parts are newer, it reads the rows whose directory entries list them.
+//! only late parts are newer, it reads the rows whose directory entries list them. So does a read under a tombstone.
 
 use super::keys::Keys;
 use super::runs::RunWriter;
@@ -47,18 +47,25 @@ pub(super) struct PartitionRecord {
     pub(super) newest_start: i64,
     /// False if no row has two points with one timestamp.
     pub(super) may_repeat: bool,
+    pub(super) greatest_epoch: u32,
 }
 
 /// The records by family and start.
 pub(super) type PartitionRecords = BTreeMap<(FamilyId, i64), PartitionRecord>;
 
 impl PartitionRecord {
+    /// True if the row with this directory entry may have a commit at or after `hlc` in the partition at `start`.
+    pub(super) fn has_changed(&self, (entry, start): (&DirectoryEntry, i64), hlc: Hlc) -> bool {
+        self.timely_hlc >= hlc || (self.greatest_hlc >= hlc && entry.has_late(start, hlc))
+    }
+
     fn union(self, other: PartitionRecord) -> PartitionRecord {
         PartitionRecord {
             greatest_hlc: self.greatest_hlc.max(other.greatest_hlc),
             timely_hlc: self.timely_hlc.max(other.timely_hlc),
             newest_start: self.newest_start.max(other.newest_start),
             may_repeat: self.may_repeat || other.may_repeat,
+            greatest_epoch: self.greatest_epoch.max(other.greatest_epoch),
         }
     }
 
@@ -69,7 +76,8 @@ impl PartitionRecord {
             self.newest_start.cast_unsigned(),
         ]
         .map(u64::to_le_bytes);
-        [words.as_flattened(), &[u8::from(self.may_repeat)]].concat()
+        let epoch = self.greatest_epoch.to_le_bytes();
+        [words.as_flattened(), &[u8::from(self.may_repeat)], &epoch].concat()
     }
 
     fn decode(bytes: &[u8]) -> Result<PartitionRecord, Malformed> {
@@ -79,6 +87,7 @@ impl PartitionRecord {
             timely_hlc: Hlc(r.u64()?),
             newest_start: r.i64()?,
             may_repeat: r.u8()? != 0,
+            greatest_epoch: u32::from_le_bytes(r.array()?),
         })
     }
 }
@@ -177,6 +186,7 @@ impl<'a> BlockWriter<'a> {
             timely_hlc: if place.is_late { Hlc::MIN } else { summary.greatest_hlc },
             newest_start: place.start,
             may_repeat: place.may_be_shared || !summary.increases,
+            greatest_epoch: summary.greatest_commit_ts.epoch,
         };
         let record = self.records.entry((family_of(place.row_family), place.partition()));
         record

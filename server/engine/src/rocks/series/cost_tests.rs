@@ -15,7 +15,7 @@ use tidemark_base::value::ValueType;
 use tidemark_base::{
     CellRef, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
 };
-use tidemark_base::{Scope, TombstoneRef};
+use tidemark_base::{CommitTs, Scope, TombstoneRef};
 use tidemark_runtime::ManualClock;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -107,6 +107,16 @@ fn count(engine: &RocksEngine, timestamps: TimestampRange, by_row: bool) -> u64 
     let mut out = Aggregates::new(spec, &schema(), Window::default());
     engine.aggregate(&read, 0, &mut out, &|| true).unwrap();
     out.finish().groups.iter().map(|(_, stats)| stats.count).sum()
+}
+
+/// The minute of each column's latest value.
+fn latest_minutes(engine: &RocksEngine, row: &str) -> Vec<i64> {
+    let mut spec = ReadSpec::row(row.as_bytes());
+    spec.filter.latest = Some(1);
+    let mut cursor = engine.read(&spec, 0).unwrap();
+    Vec::from_iter(std::iter::from_fn(|| {
+        cursor.advance().unwrap().then(|| cursor.cell().timestamp / MINUTE)
+    }))
 }
 
 fn block_bytes(engine: &RocksEngine) -> u64 {
@@ -215,18 +225,75 @@ fn a_latest_value_opens_no_slice_that_newer_points_supersede() {
     engine.flush().unwrap();
     drop(engine);
     let engine = open(dir.path());
-    let latest_minutes = |row: &str| {
-        let mut spec = ReadSpec::row(row.as_bytes());
-        spec.filter.latest = Some(1);
-        let mut cursor = engine.read(&spec, 0).unwrap();
-        Vec::from_iter(std::iter::from_fn(|| {
-            cursor.advance().unwrap().then(|| cursor.cell().timestamp / MINUTE)
-        }))
-    };
+    let latest_minutes = |row: &str| latest_minutes(&engine, row);
     assert_eq!(latest_minutes("device-00001"), [39; 10]);
     assert_eq!(with_bytes_read(|| latest_minutes("device-00090")), (vec![39; 10], 0));
     assert_eq!(latest_minutes("device-00007"), [&[39; 10][..], &[0]].concat());
     assert_eq!(latest_minutes("device-00008"), [9; 10]);
+}
+
+/// INV-75.
+#[test]
+fn a_latest_value_does_not_read_the_history_under_a_tombstone() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let family = FamilyId::derive("m", 0);
+    let row = |device: usize| format!("device-{device:05}");
+    let month = |device: i64| (0..30 * 24 * 12).map(move |n| (device, n * 5 * MINUTE));
+    put(&engine, (0..7).flat_map(month), 1);
+    engine.seal_all().unwrap();
+    let delete = |device: usize, scope: Scope<'_>, from: i64, commit: u64| {
+        let mut batch = engine.write_batch();
+        batch.put_tombstone(TombstoneRef {
+            row: row(device).as_bytes(),
+            scope,
+            timestamps: TimestampRange { from, to: i64::MAX },
+            commit_ts: commit_ts(commit),
+        });
+        batch.commit().unwrap();
+    };
+    let put_later = |device: usize, minute: i64, commit_ts: CommitTs| {
+        let mut batch = engine.write_batch();
+        batch.put_cell(CellRef {
+            row: row(device).as_bytes(),
+            family,
+            qualifier: b"c0",
+            timestamp: minute * MINUTE,
+            commit_ts,
+            value: &[0; 8],
+        });
+        batch.commit().unwrap();
+    };
+    let qualifier = b"c3";
+    delete(0, Scope::Column { family, qualifier }, i64::MIN, 2);
+    delete(1, Scope::Row, HOUR, 2);
+    (2..7).for_each(|device| delete(device, Scope::Row, i64::MIN, 2));
+    // In the last block of the deleted column; far back; the same in a later epoch with an earlier clock; and deleted.
+    let next_epoch = CommitTs {
+        epoch: commit_ts(2).epoch + 1,
+        ..commit_ts(1)
+    };
+    put_later(0, 43_199, commit_ts(3));
+    put_later(3, 301, commit_ts(3));
+    put_later(4, 601, next_epoch);
+    put_later(5, 43_300, commit_ts(3));
+    delete(5, Scope::Row, 43_300 * MINUTE, 4);
+    engine.seal_all().unwrap();
+    put_later(6, 421, commit_ts(3));
+    engine.flush().unwrap();
+    drop(engine);
+    let others = [&[43_199][..], &[43_195; 8]].concat();
+    let expected = [others, vec![55; 10], vec![], vec![301], vec![601], vec![], vec![421]];
+    for (device, expected) in expected.into_iter().enumerate() {
+        let engine = open(dir.path());
+        let (minutes, bytes) = with_bytes_read(|| latest_minutes(&engine, &row(device)));
+        assert_eq!(minutes, expected, "device {device}");
+        assert!(
+            bytes * 10 < block_bytes(&engine),
+            "device {device}: {bytes} of {}",
+            block_bytes(&engine)
+        );
+    }
 }
 
 #[test]

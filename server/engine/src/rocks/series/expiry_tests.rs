@@ -215,6 +215,7 @@ fn a_swept_column_leaves_the_directory() {
     engine.collect_as_large(safe_point(3)).unwrap();
     let mut row_families = engine.row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::ALL);
     row_families.seek(&[]).unwrap();
-    let columns = Vec::from_iter(row_families.directory().unwrap().columns().unwrap());
+    let columns = row_families.directory().unwrap().columns().unwrap();
+    let columns = Vec::from_iter(columns.map(|(name, bounds)| (name, bounds.newest_start)));
     assert_eq!(columns, [(&b"a"[..], 60), (b"q", 660)]);
 }

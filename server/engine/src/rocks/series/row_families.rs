@@ -10,7 +10,7 @@ use super::keys::Keys;
 use super::latest::Newest;
 use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
-use crate::rocks::view::ReadView;
+use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::directory::DirectoryEntry;
 use crate::series::record_key::{
@@ -18,13 +18,15 @@ use crate::series::record_key::{
     record_start, row_family_len,
 };
 use hashbrown::HashMap;
+use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{FamilyId, Hlc, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, Hlc, TimestampRange};
 
 /// The series data of one snapshot.
 pub(in crate::rocks) struct RocksRowFamilies<'a> {
     engine: &'a RocksEngine,
+    mode: ReadMode,
     pub(super) should_continue: CancelCheck<'a>,
     /// One per slice and per head in memory.
     pub(super) heads: Vec<Head<'a>>,
@@ -75,6 +77,7 @@ impl RocksEngine {
         let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);
         RocksRowFamilies {
             engine: self,
+            mode: view.mode,
             should_continue: &|| true,
             heads: (on_disk.map(|slice| self.slice_cursor(slice, view)))
                 .chain(in_memory.map(|(head, _)| self.memory_cursor(head, view)))
@@ -110,8 +113,7 @@ impl<'a> RocksRowFamilies<'a> {
     fn changed_partition(&self, family: FamilyId, partition: i64) -> Option<i64> {
         let through = self.records.as_ref()?.range((family, i64::MIN)..=(family, partition));
         let is_wanted = |start: i64, record: &PartitionRecord| {
-            let has_late = || record.greatest_hlc >= self.least_hlc && self.entry.has_late(start, self.least_hlc);
-            (record.timely_hlc >= self.least_hlc || has_late()) && (record.may_repeat || !self.wants_only_repeats)
+            record.has_changed((&self.entry, start), self.least_hlc) && (record.may_repeat || !self.wants_only_repeats)
         };
         through
             .rev()
@@ -324,6 +326,34 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
         }
         self.least_hlc = hlc;
         Ok(())
+    }
+
+    fn sealed_since(&mut self, commit_ts: CommitTs, last: i64) -> Result<Option<i64>, EngineError> {
+        if self.directory()?.newest_start().is_none() {
+            return Ok(None);
+        }
+        if self.mode == ReadMode::MemoryOnly {
+            return Err(EngineError::NotInMemory(
+                "the read needs the partition records".to_owned(),
+            ));
+        }
+        if self.records.is_none() {
+            self.records = Some(self.engine.partition_records()?);
+        }
+        let family = family_of(&self.row_family);
+        let records = self
+            .records
+            .iter()
+            .flat_map(|all| all.range((family, i64::MIN)..=(family, last)));
+        // A later epoch may have an earlier clock.
+        let found = records.rev().find(
+            |((_, start), record)| match record.greatest_epoch.cmp(&commit_ts.epoch) {
+                Ordering::Less => false,
+                Ordering::Equal => record.has_changed((&self.entry, *start), commit_ts.hlc),
+                Ordering::Greater => true,
+            },
+        );
+        Ok(found.map(|((_, start), _)| self.entry.partition_end(*start).min(last)))
     }
 
     fn unskipped_from(&mut self, hlc: Hlc) -> Result<i64, EngineError> {

@@ -2,7 +2,7 @@
 
 use super::RocksRowFamilies;
 use crate::api::{CancelCheck, EngineError};
-use crate::read::iterator::{Cancellable, EntryIterator, Placement};
+use crate::read::iterator::{Cancellable, Covering, EntryIterator, Placement};
 use crate::read::selection::Selection;
 use crate::read::values::Comparison;
 use crate::rocks::iterator::CellIterator;
@@ -91,6 +91,10 @@ impl EntryIterator for TabletIterator<'_> {
 
     fn skip_column(&mut self) {
         on!(self, iter => iter.skip_column())
+    }
+
+    fn skip_deleted(&mut self, tombstone: Covering) {
+        on!(self, iter => iter.skip_deleted(tombstone))
     }
 
     fn versions_max(&mut self) -> u64 {
