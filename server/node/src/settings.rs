@@ -150,7 +150,8 @@ sections! {
         rebalance: bool = true,
         /// Bytes per second that this node sends as snapshots, over all transfers; 0 (no limit) or at least 1 MiB.
         snapshot_rate: ByteSize = ByteSize::mib(128),
-        /// The size on disk at which a tablet splits; 0 for never, otherwise at least 1MiB.
+        /// The size on disk at which a tablet splits, or up to 16 times that in a large table of series; 0 for never,
+        /// otherwise at least 1MiB.
         split_size: ByteSize = ByteSize::gib(16),
         /// The rows per second that a tablet must take for 12 s to split; 0 for never.
         split_load: u64 = 20_000,

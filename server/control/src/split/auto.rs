@@ -22,6 +22,11 @@ const FEED_BYTES_MAX: u64 = 256 << 20;
 /// The feed must also be below this part of a link's own budget, so that a few splits in a row cannot expire the link.
 const BUDGET_DIVISOR: u64 = 16;
 
+/// From this many tablets per node, a table lets its series data grow to [`SERIES_SIZE_FACTOR`] times the split size.
+/// Each tablet that a batch touches costs a log entry, whereas sealed data costs the same in any tablet (ADR 89).
+const SMALL_TABLETS_PER_NODE: usize = 4;
+const SERIES_SIZE_FACTOR: u64 = 16;
+
 /// What the leader remembers of a tablet.
 #[derive(Default)]
 struct Watched {
@@ -57,7 +62,7 @@ impl Splitter {
                     continue;
                 }
                 if change.is_none() {
-                    change = self.by_size(&tablet, state).await;
+                    change = self.by_size((&view, record), &tablet, state).await;
                 }
                 request = change.map(|change| (record, change));
             }
@@ -97,10 +102,19 @@ impl Splitter {
         })
     }
 
-    async fn by_size(&self, tablet: &Tablet, state: &mut Watched) -> Option<TabletChange> {
-        let size = Some(self.settings.size_bytes).filter(|size| *size > 0)?;
+    async fn by_size(
+        &self,
+        (view, record): (&CatalogView, &TabletRecord),
+        tablet: &Tablet,
+        state: &mut Watched,
+    ) -> Option<TabletChange> {
+        let size = self.settings.size_bytes;
         let bytes = tablet.disk_bytes();
-        if bytes < size.max(state.searched_bytes + state.searched_bytes / GROWTH_DIVISOR) {
+        if size == 0 || bytes < size.max(state.searched_bytes + state.searched_bytes / GROWTH_DIVISOR) {
+            return None;
+        }
+        let tablets_per_node = view.tablets_of(record.table).count() / active_nodes(view).max(1);
+        if !is_oversized((bytes, tablet.cell_bytes()), tablets_per_node, size) {
             return None;
         }
         let at = tablet.split_key(size).await.ok()?;
@@ -128,10 +142,21 @@ impl Splitter {
     }
 }
 
+/// True if a tablet is due for a split by size, given the number of its table's tablets.
+fn is_oversized((bytes, cell_bytes): (u64, u64), tablets_per_node: usize, split_size: u64) -> bool {
+    if tablets_per_node < SMALL_TABLETS_PER_NODE {
+        return bytes >= split_size;
+    }
+    cell_bytes >= split_size || bytes / SERIES_SIZE_FACTOR >= split_size
+}
+
+fn active_nodes(view: &CatalogView) -> usize {
+    view.nodes.values().filter(|node| node.is_active()).count()
+}
+
 /// The number of tablets up to which load splits a table; `None` if it splits none.
 fn load_tablets_max(view: &CatalogView, settings: &SplitSettings) -> Option<usize> {
-    let nodes = view.nodes.values().filter(|node| node.is_active()).count();
-    Some(nodes.saturating_mul(settings.load_tablets_per_node))
+    Some(active_nodes(view).saturating_mul(settings.load_tablets_per_node))
         .filter(|tablets| *tablets > 1 && settings.load_rows_per_second > 0)
 }
 
@@ -152,4 +177,37 @@ fn is_ready(view: &CatalogView, record: &TabletRecord, status: &GroupStatus, fee
         && !has_parent
         && feed_bytes <= shares.fold(FEED_BYTES_MAX, u64::min)
         && record.replicas.iter().all(is_caught_up)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    /// The sizes of the tablets of a table whose rows grow evenly to 2.2 TB, with this percentage of cell records.
+    fn grown(mut tablets: Vec<u64>, nodes: usize, cell_percent: u64) -> Vec<u64> {
+        while tablets.iter().sum::<u64>() < 2_200_000_000_000 {
+            tablets.iter_mut().for_each(|bytes| *bytes += *bytes / 1_000);
+            for at in 0..tablets.len() {
+                let bytes = tablets[at];
+                if is_oversized((bytes, bytes / 100 * cell_percent), tablets.len() / nodes, 16 * GIB) {
+                    tablets[at] /= 2;
+                    tablets.push(bytes / 2);
+                }
+            }
+        }
+        tablets
+    }
+
+    #[test]
+    fn a_full_table_of_series_has_few_tablets_and_one_of_cells_has_small_ones() {
+        for first in [1, 4, 6] {
+            let series = grown(vec![GIB; first], 3, 1);
+            assert!((12..=16).contains(&series.len()), "{} tablets", series.len());
+            assert!(series.iter().all(|bytes| *bytes < 256 * GIB));
+        }
+        assert!(grown(vec![GIB], 3, 100).iter().all(|bytes| *bytes <= 16 * GIB));
+        assert!(grown(vec![GIB], 12, 1).len() >= 48, "added nodes get tablets");
+    }
 }

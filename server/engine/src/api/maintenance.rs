@@ -136,4 +136,9 @@ pub trait Maintenance {
 
     /// Bytes on disk, without rows that [`crate::Engine::narrow`] has removed.
     fn disk_bytes(&self) -> u64;
+
+    /// About how many of those are cell records, which compactions rewrite and sweeps read. Series data is not.
+    fn cell_bytes(&self) -> u64 {
+        self.disk_bytes()
+    }
 }

@@ -462,6 +462,10 @@ impl Maintenance for RocksEngine {
     fn disk_bytes(&self) -> u64 {
         self.measure_disk()
     }
+
+    fn cell_bytes(&self) -> u64 {
+        self.measure_cells()
+    }
 }
 
 #[cfg(test)]

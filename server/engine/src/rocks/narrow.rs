@@ -120,6 +120,13 @@ impl RocksEngine {
         total.saturating_sub(foreign)
     }
 
+    /// Implements [`crate::Maintenance::cell_bytes`].
+    pub(super) fn measure_cells(&self) -> u64 {
+        let (from, to) = key::bounds(&self.extent.lock().rows);
+        let size = |at| self.bytes_in(self.entries_cf(at), &from, &to);
+        self.cell_cfs_in_use().map(size).sum()
+    }
+
     /// Implements [`crate::RowReader::middle_row`].
     pub(super) fn find_middle(&self) -> Result<Option<Bytes>, EngineError> {
         // Only files have sizes by row.

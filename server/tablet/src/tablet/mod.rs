@@ -267,6 +267,11 @@ impl Tablet {
         self.engine().map_or(0, |engine| engine.disk_bytes())
     }
 
+    /// About how many of those bytes belong to families with the cells layout, or are tombstones.
+    pub fn cell_bytes(&self) -> u64 {
+        self.engine().map_or(0, |engine| engine.cell_bytes())
+    }
+
     /// A failure that needs an operator: a fault in apply or in the Raft group, or a poisoned engine.
     pub fn error(&self) -> Option<String> {
         let shared = &self.inner.shared;
