@@ -28,6 +28,8 @@ pub mod dial;
 pub mod erased;
 #[cfg(feature = "tls")]
 mod handshake;
+#[doc(hidden)]
+pub mod outbox;
 mod status;
 pub mod tcp;
 

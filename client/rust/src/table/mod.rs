@@ -439,7 +439,7 @@ pub(crate) async fn write(
                 let request_id = request_id
                     .map(|request_id| Bytes::copy_from_slice(&request_id))
                     .unwrap_or_default();
-                outbox.write(target, v1::WriteRequest { request_id, ..request }).await
+                outbox::write_shared(outbox, target, v1::WriteRequest { request_id, ..request }).await
             }
         }
     };

@@ -27,7 +27,10 @@ pub mod write_stream;
 
 use crate::access::{authorize, authorize_later};
 use crate::context::ServiceContext;
-use crate::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, full_scan_timeout, handle};
+use crate::rpc::call::{
+    DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, check_cluster, full_scan_timeout, handle,
+};
+use crate::rpc::errors::Failure;
 use tidemark_proto::v1::{self, data_server::Data};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -66,6 +69,7 @@ crate::service!(
         ) -> RpcResult<Self::WriteStreamStream> {
             let off_thread = request.extensions().get().cloned().unwrap_or_default();
             let (metadata, authorization, incoming) = authorize_later(request);
+            check_cluster(&self.context, &metadata).map_err(Failure::from)?;
             let (context, incoming) = (self.context.clone(), (incoming, off_thread));
             let responses = write_stream::serve_on(context, metadata, authorization, incoming, STALL_TIMEOUT);
             Ok(Response::new(responses))

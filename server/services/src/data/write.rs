@@ -1,8 +1,8 @@
 //! `Write`: partitions a request by tablet, sends each part to its tablet's leader and merges the results per row.
 //!
-//! Tablets are written concurrently, and a failing tablet fails only its own rows. A row counts as written once every
-//! tablet that it touches has committed it. Only a range delete can touch more than one. A part that a split
-//! has rejected is partitioned again and written to the children.
+//! Tablets are written concurrently, with one RPC per node, and a failing tablet fails only its own rows. A row counts
+//! as written once every tablet that it touches has committed it. Only a range delete can touch more than one. A part
+//! that a split has rejected is partitioned again and written to the children.
 //!
 //! ```text
 //! results of the row's tablets                result of the row
@@ -21,9 +21,11 @@ use crate::data::resend::{has_links, sign};
 use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::admission::Admission;
-use crate::rpc::call::{Call, record_leader_time};
+use crate::rpc::call::Call;
 use crate::rpc::errors::{Failure, from_wire, row_failures};
-use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request, hint, tablet_split};
+use crate::rpc::forward::{
+    Forwarding, Idempotency, Outbox, ReplicaChoice, at_leader, forward_write, hint, tablet_split,
+};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -77,7 +79,8 @@ pub async fn write(
     let expansion = context.admission.write_expansion(bytes, plan.expanded_bytes)?;
     drop(request);
     let wait = plan.peer_wait.take();
-    let mut response = execute(context, call, plan, None).await?;
+    let outbox = Outbox::default();
+    let mut response = outbox.run(execute(context, (call, &outbox), plan, None)).await?;
     drop((budget, expansion));
     response.peer = confirm(context, call, wait).await;
     Ok(response)
@@ -177,10 +180,10 @@ async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Resu
 }
 
 /// Writes the sub-batches of a plan and merges their results. Without an `order`, a write that the local replica
-/// rejects may be retried on another node.
+/// rejects may be retried on another node. It must be awaited by the future that `outbox` runs.
 pub async fn execute(
     context: &ServiceContext,
-    call: &Call,
+    (call, outbox): (&Call, &Outbox),
     plan: Plan,
     order: Option<(&Turn, OrderSlots)>,
 ) -> Result<v1::WriteResponse, Failure> {
@@ -209,6 +212,7 @@ pub async fn execute(
         let tablet_write = TabletWrite {
             context,
             call,
+            outbox,
             table: &table,
             tablet: *tablet,
             options: WriteOptions {
@@ -261,6 +265,7 @@ struct TabletResult {
 struct TabletWrite<'a> {
     context: &'a ServiceContext,
     call: &'a Call,
+    outbox: &'a Outbox,
     table: &'a TableView,
     tablet: TabletId,
     options: WriteOptions,
@@ -304,7 +309,8 @@ impl TabletWrite<'_> {
                     part.failures.extend(rows);
                     part.redirect = redirect.or(part.redirect);
                 }
-                Err(failure) => {
+                Err(mut failure) => {
+                    failure.error = with_advice(failure.error);
                     let rows = sub_batch.request_rows().map(|row| (row, failure.error.clone()));
                     part.failures.extend(rows);
                     failed.push(failure);
@@ -341,7 +347,7 @@ impl TabletWrite<'_> {
                 options: self.options,
                 outdated: Some(self.tablet),
             };
-            let response = execute(self.context, self.call, plan, None).await?;
+            let response = execute(self.context, (self.call, self.outbox), plan, None).await?;
             self.note_committed(response.committed);
             self.note_commits(sub_batch, response.commits);
             Ok((failed_rows(response.failures), response.redirect))
@@ -406,7 +412,7 @@ impl TabletWrite<'_> {
                     .collect())
             }
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, hop| {
+        let remote = |client, hop| {
             let request = v1::WriteRequest {
                 table: self.table.name.clone(),
                 rows: Vec::new(),
@@ -426,11 +432,7 @@ impl TabletWrite<'_> {
                     .unwrap_or_default(),
             };
             async move {
-                let response = client
-                    .write(forwarded_request(self.context, request, hop))
-                    .await
-                    .inspect_err(|status| record_leader_time(self.context, status))?
-                    .into_inner();
+                let response = forward_write(self.context, self.outbox, (client, hop), request).await?;
                 self.note_committed(response.committed);
                 self.note_commits(sub_batch, response.commits);
                 Ok(failed_rows(response.failures))
@@ -502,6 +504,19 @@ fn merge(partitioned: &Partitioned, parts: Vec<TabletResult>) -> Result<v1::Writ
         committed: None,
         commits: Vec::new(),
     })
+}
+
+/// Gives the next step to an error of the transport or of Raft, which do not know that they carried a write.
+fn with_advice(error: Error) -> Error {
+    if !error.next_action().is_empty() {
+        error
+    } else if is_uncertain(&error) {
+        error.action("repeat puts that have timestamps; read the rows before you repeat anything else")
+    } else if error.kind() == ErrorKind::NotLeader {
+        error.action("send the rows again; any node forwards them to the new leader")
+    } else {
+        error
+    }
 }
 
 /// True if the write may have been applied despite the error.

@@ -16,8 +16,9 @@ use crate::context::ServiceContext;
 use crate::data::peer_wait::confirm;
 use crate::data::write::{execute, plan};
 use crate::data::write_order::StreamOrder;
-use crate::rpc::call::{Call, DATA_TIMEOUT, reported_time_ms, spawn_stream};
+use crate::rpc::call::{Call, DATA_TIMEOUT, FORWARDED, reported_time_ms, spawn_stream};
 use crate::rpc::errors::{Failure, deadline_exceeded, from_write_status, to_wire};
+use crate::rpc::forward::Outbox;
 use crate::rpc::off_thread::OffThread;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
@@ -73,21 +74,25 @@ pub(crate) fn serve_on(
     // One extra slot is reserved for the final status.
     let (sender, receiver) = mpsc::channel(RESPONSES_BUFFERED + 1);
     spawn_stream("write stream", sender.clone(), async move {
+        // Behind a load balancer, most of a client's writes are for other nodes.
+        let outbox = Outbox::default();
         let mut stream = WriteStream {
             context: &context,
+            outbox: &outbox,
             metadata,
             authorization,
             stall_timeout,
             order: StreamOrder::default(),
             bytes: 0,
         };
-        off_thread.run(stream.run(incoming, &sender)).await
+        off_thread.run(outbox.run(stream.run(incoming, &sender))).await
     });
     ReceiverStream::new(receiver)
 }
 
 struct WriteStream<'a> {
     context: &'a ServiceContext,
+    outbox: &'a Outbox,
     metadata: MetadataMap,
     authorization: Authorization,
     /// How long the client may go without reading a response.
@@ -160,7 +165,7 @@ impl<'a> WriteStream<'a> {
             Err(denial) => Err(denial.into()),
         };
         let planned = plan.map(|plan| (plan.append_to(&mut self.order), plan));
-        let context = self.context;
+        let (context, outbox) = (self.context, self.outbox);
         Box::pin(async move {
             let timeout = call.remaining();
             let work = async {
@@ -168,8 +173,13 @@ impl<'a> WriteStream<'a> {
                 let wait = plan.peer_wait.take();
                 turn.wait_for_fence().await;
                 let budget = plan.cost(bytes);
-                let permit = context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?;
-                let mut response = execute(context, &call, plan, Some((&turn, slots))).await?;
+                // The forwarding node holds its own budget meanwhile, so two full nodes would wait for each other.
+                let permit = if call.forwarded {
+                    context.admission.write(budget)?
+                } else {
+                    context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?
+                };
+                let mut response = execute(context, (&call, outbox), plan, Some((&turn, slots))).await?;
                 // Later requests do not wait for the peers of this one.
                 drop((turn, permit));
                 response.peer = confirm(context, &call, wait).await;
@@ -189,7 +199,10 @@ impl<'a> WriteStream<'a> {
         self.bytes -= completed.bytes;
         let elapsed = self.context.clock.monotonic().saturating_sub(completed.started_at);
         let kind = completed.outcome.as_ref().err().map(|failure| failure.error.kind());
-        self.context.calls.count_streamed_write(kind, elapsed);
+        // A forwarded write is a part of one that its first node counts.
+        if !self.metadata.contains_key(FORWARDED) {
+            self.context.calls.count_streamed_write(kind, elapsed);
+        }
         let hint = completed
             .outcome
             .as_ref()

@@ -21,9 +21,11 @@
 mod hop;
 mod replica_choice;
 mod waiting;
+mod writes;
 
 pub use hop::{Hop, forwarded_request};
 pub use replica_choice::ReplicaChoice;
+pub use writes::{Outbox, forward_write};
 
 use crate::context::{ServiceContext, TableView, has_split};
 use crate::data::partition::no_tablet;
@@ -370,7 +372,7 @@ async fn round(
             continue;
         };
         let started_at = context.clock.monotonic();
-        let rpc = (request.send)(channel, Hop::of(call, candidates.relays(target.node)));
+        let rpc = (request.send)(channel, Hop::of(call, target.node, candidates.relays(target.node)));
         let failure = match await_response(context, tablet.id, target.node, policy.idempotency, rpc).await {
             Ok(()) => return Ok(Round::Served(Some(target.redirect()))),
             Err(failure) => failure,

@@ -81,7 +81,7 @@ impl CallMetrics {
         let requests = metrics.counter(
             "tidemark_grpc_requests",
             "Ended calls, by method and final status: OK, CANCELLED or an error kind. \
-             The method `Data.WriteStream.Write` counts the writes within streams.",
+             The method `Data.WriteStream.Write` counts the writes within the streams of clients.",
             &["method", "kind"],
         );
         let seconds = metrics.histogram(

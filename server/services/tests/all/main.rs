@@ -9,6 +9,7 @@ mod console;
 mod joining;
 mod local_reads;
 mod long_rows;
+mod many_tablets;
 mod metrics;
 mod one_node;
 mod partial_outage;

@@ -17,14 +17,17 @@ use tonic::metadata::MetadataValue;
 /// What a forwarded request carries besides its message.
 #[derive(Clone, Debug, Default)]
 pub struct Hop {
-    timeout: Duration,
+    /// The receiver, if the search for a tablet's leader has chosen it.
+    pub(super) node: Option<NodeId>,
+    pub(super) timeout: Duration,
     principal: Bytes,
-    may_relay: bool,
+    pub(super) may_relay: bool,
 }
 
 impl Hop {
-    pub(super) fn of(call: &Call, needs_relay: bool) -> Hop {
+    pub(super) fn of(call: &Call, node: NodeId, needs_relay: bool) -> Hop {
         Hop {
+            node: Some(node),
             timeout: call.remaining(),
             principal: call.principal.clone(),
             may_relay: needs_relay && !call.forwarded,
