@@ -24,7 +24,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) struct Setup {
     pub(crate) region: u16,
     pub(crate) nodes: u64,
-    /// Lines of TOML with dotted keys.
+    /// Lines of TOML with dotted keys. `HOST` stands for the node's address.
     pub(crate) settings: Vec<String>,
     /// `node.memory`, or `auto`.
     pub(crate) memory: String,
@@ -126,7 +126,7 @@ impl Setup {
             format!("listen.grpc = \"{host}:7311\"\nlisten.admin = \"{host}:7312\""),
         ];
         lines.extend((self.memory != "auto").then(|| format!("node.memory = {:?}", self.memory)));
-        lines.extend(self.settings.iter().cloned());
+        lines.extend(self.settings.iter().map(|line| line.replace("HOST", host)));
         let seeds = (1..).zip(hosts);
         lines.extend(seeds.map(|(id, host)| format!("[[seeds]]\nid = {id}\naddress = \"{host}:7311\"")));
         lines.join("\n")
@@ -248,7 +248,8 @@ impl Cluster {
         self.listeners(7312)
     }
 
-    fn listeners(&self, port: u16) -> String {
+    /// The nodes' addresses with this port, separated by commas.
+    pub(crate) fn listeners(&self, port: u16) -> String {
         let addresses: Vec<String> = self.hosts.iter().map(|host| format!("{host}:{port}")).collect();
         addresses.join(",")
     }

@@ -86,6 +86,13 @@ impl Metrics {
         };
         self.0.lines().filter_map(value).sum()
     }
+
+    /// The gRPC calls of a method that have ended.
+    pub(crate) fn calls(&self, method: &str) -> f64 {
+        let prefix = format!("tidemark_grpc_requests_total{{method=\"{method}\",");
+        let value = |line: &str| line.strip_prefix(&prefix)?.rsplit_once(' ')?.1.parse::<f64>().ok();
+        self.0.lines().filter_map(value).sum()
+    }
 }
 
 /// How often RocksDB needs a block during `operation`, in the region that needs the most. Unlike bytes read, this

@@ -7,6 +7,7 @@
 //! | `cluster` | starts regions, and runs `tidemark` against them |
 //! | `measurements` | the list of floors, and those that `tidemark bench` measures |
 //! | `fleet`, `fleet_table` | the floors of a fleet with default settings, and its table |
+//! | `full_table` | the floors of writes to many tablets |
 //! | `unusual` | the floors of a fast, a wide, a sparse and a late device |
 //! | `counters` | what the nodes have read, written and counted |
 //! | `whole_table`, `reads`, `writes` | the floors on a live table |
@@ -18,6 +19,7 @@ mod cost;
 mod counters;
 mod fleet;
 mod fleet_table;
+mod full_table;
 mod live;
 mod measurements;
 mod reads;

@@ -40,6 +40,8 @@ pub(crate) enum Floor {
     Tablets,
     /// Raft entries per call of mutate_rows to 256 tablets
     TabletsMutateRows,
+    /// RPCs that forward an HTTP body, and CPU per sample with the tablets of a full table against 4
+    FullTable,
     /// CPU per sample after day 30 against the first days, and the cost of GC and expiry
     Retention,
     /// Blocks read per uncached latest-value read, with 30 days of history
@@ -93,6 +95,7 @@ impl Floor {
             Floor::Backfill => run.backfill(),
             Floor::Tablets => run.tablets(),
             Floor::TabletsMutateRows => run.tablets_mutate_rows(),
+            Floor::FullTable => run.full_table(),
             Floor::Retention => run.retention(),
             Floor::History => run.history(),
             Floor::Latest => run.latest(),

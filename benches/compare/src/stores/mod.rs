@@ -14,6 +14,8 @@ mod tidemark_sql;
 mod victoria_metrics;
 mod victoria_metrics_queries;
 
+pub use lines::LineSender;
+
 use crate::dataset::Dataset;
 use crate::load::Sender;
 use crate::package::PackageCache;
