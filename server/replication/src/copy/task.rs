@@ -28,8 +28,8 @@ const TABLETS_PER_LINK: usize = 3;
 const EMPTY_TABLETS_PER_LINK: usize = 32;
 /// An entry batch may exceed its size by one value of 8 MiB and its key.
 const ENTRY_BATCH_EXCESS_BYTES: usize = 9 << 20;
-/// Less is copied too quickly for its progress to matter.
-const FLUSH_BYTES_MIN: u64 = 64 << 10;
+/// Less is copied too quickly for its progress to matter, and a flush of each small tablet would delay the writes.
+const FLUSH_BYTES_MIN: u64 = 4 << 20;
 /// How often an entry batch is resent to a busy peer before its memory is released.
 const BUSY_RESENDS_MAX: u32 = 5;
 /// An idle copy saves up at most this much of its rate.
