@@ -100,7 +100,8 @@ impl Run<'_> {
     pub(crate) fn late_device(&self) -> Result<Vec<Row>> {
         let mut node = Node::start(&self.setup.with_defaults(), TTL)?;
         node.cluster.create_dir("chain")?;
-        let punctual = keys("device", 150);
+        // The backlog itself takes two lookups per partition. A full backup of a small fleet would take few more.
+        let punctual = keys("device", 600);
         let month = today() - 29 * DAY..today() - DAY;
         let back_up = |node: &mut Node| {
             node.restart()?;
