@@ -16,6 +16,7 @@
 //! | `snapshot` | sending and receiving checkpoints, reservations, throttling |
 //! | `retention` | keeping the log for absent members, under a budget for the node |
 //! | `log` | the shared log store: segment files, group commit, recovery, an in-memory implementation |
+//! | `attachments` | files that travel with a command, and that the log stores apart |
 //! | `transport` | the interface for messages between nodes, and their wire format |
 //! | `state_machine` | the interface that the layer above implements |
 //! | `adapter` | implementations of openraft's traits |
@@ -39,6 +40,7 @@
 //! own optimisation level.
 
 mod adapter;
+pub mod attachments;
 mod codec;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;

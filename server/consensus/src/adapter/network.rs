@@ -26,6 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
+/// The timeout of a large append grows up to this factor.
+const APPEND_TIMEOUTS_MAX: usize = 8;
+
 /// A group's connection factory.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -144,7 +147,10 @@ impl RaftNetworkV2<Types> for Connection {
         let timeout = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {
-            Duration::from_millis(self.network.settings.append_timeout_ms)
+            // An entry with attached files is several times as large as a usual message.
+            let settings = &self.network.settings;
+            let messages = (body.len() / settings.append_bytes_max).clamp(1, APPEND_TIMEOUTS_MAX);
+            Duration::from_millis(settings.append_timeout_ms * messages as u64)
         };
         let acknowledged = &self.network.acknowledged;
         let was_acked = acknowledged.has_acked(self.target, &rpc);

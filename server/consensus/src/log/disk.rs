@@ -17,6 +17,10 @@ pub trait LogDisk: Send + Sync + 'static {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn LogFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn LogFile>>;
+    /// Gives a file a second name, which must not exist.
+    fn link(&self, _source: &Path, _path: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes creations and removals in the directory durable.
@@ -73,6 +77,10 @@ impl LogDisk for SystemDisk {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn LogFile>> {
         Ok(Arc::new(SystemFile(File::options().read(true).write(true).open(path)?)))
+    }
+
+    fn link(&self, source: &Path, path: &Path) -> io::Result<()> {
+        fs::hard_link(source, path)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -10,20 +10,22 @@
 //! All queued operations share one sync, whichever Raft group they belong to. The appenders' permits bound the queue
 //! ([`LogStore::admission`]). See `record` for the format and `recovery` for what a crash may leave behind.
 
+use super::attached::{self, FileSet, Job};
 use super::disk::{LogDisk, SystemDisk};
 use super::index::{GroupIndex, Released};
 use super::recovery;
 use super::segment::Segment;
 use super::writer::{self, Writer};
 use super::{ADMISSION_KIB_MAX, Completion, LogError, LogState, LogStore};
-use crate::codec;
-use crate::types::{Entry, LogPosition, Vote};
+use crate::types::{Entry, LogPosition, Payload, Vote};
+use crate::{attachments, codec};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, SyncSender};
 use std::thread::JoinHandle;
 use tidemark_base::GroupId;
 use tidemark_runtime::{Histogram, SharedClock};
@@ -31,6 +33,9 @@ use tokio::sync::{Notify, Semaphore};
 
 /// Offsets are 32 bits, and a segment may exceed its size by one frame.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+
+/// The entries whose files wait to be written. The records of further ones hold their files.
+const FILE_JOBS_MAX: usize = 4_096;
 
 /// Options of a [`FileLog`].
 #[derive(Clone)]
@@ -90,6 +95,8 @@ pub(crate) enum Operation {
     /// Entries that are already in the group's index, with their sequence numbers.
     Append {
         entries: Vec<(Entry, u64)>,
+        /// By the index of their entry.
+        files: BTreeMap<u64, Arc<FileSet>>,
     },
     Vote(Vote),
     Truncate {
@@ -123,6 +130,35 @@ pub(crate) struct Queue {
     pub(crate) idle: bool,
 }
 
+impl Queue {
+    /// Removes operations with about `bytes_max` of payload. Leaves those of a group from the first one whose files are
+    /// being written.
+    pub(super) fn take_ready(&mut self, bytes_max: usize) -> Vec<Queued> {
+        let (mut ready, mut held) = (Vec::new(), Vec::<Queued>::new());
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(queued) = self.pending.pop_front()
+        {
+            let mut must_wait = held.iter().any(|earlier| earlier.group.id == queued.group.id);
+            if let Operation::Append { entries, files } = &queued.operation {
+                must_wait |= files.values().any(|files| files.is_being_written());
+                if !must_wait {
+                    bytes += entries.iter().map(|(entry, _)| entry.payload.len()).sum::<usize>();
+                }
+            }
+            if must_wait {
+                held.push(queued);
+            } else {
+                ready.push(queued);
+            }
+        }
+        for queued in held.into_iter().rev() {
+            self.pending.push_front(queued);
+        }
+        ready
+    }
+}
+
 /// State shared by the callers and the writer.
 pub(crate) struct Shared {
     pub(crate) dir: PathBuf,
@@ -140,9 +176,24 @@ pub(crate) struct Shared {
     pub(crate) bytes_on_disk: AtomicU64,
     pub(crate) segments: AtomicU64,
     pub(crate) syncs: AtomicU64,
+    /// The number of the next entry's attached files.
+    next_files: AtomicU64,
+    /// See [`LogStore::offer_file`].
+    pub(crate) offered: Mutex<BTreeMap<u128, PathBuf>>,
+    /// See [`LogStore::take_damage`].
+    damage: Mutex<BTreeMap<GroupId, String>>,
 }
 
 impl Shared {
+    pub(super) fn wake_writer(&self, queue: &mut Queue) {
+        if std::mem::take(&mut queue.idle) {
+            match self.options.writer {
+                LogWriter::Thread => drop(self.wake.notify_one()),
+                LogWriter::Task => self.wake_task.notify_one(),
+            }
+        }
+    }
+
     pub(crate) fn poison(&self, reason: String) -> LogError {
         tracing::error!(dir = %self.dir.display(), %reason, "the log store is poisoned: this node must restart");
         LogError::Poisoned(self.poisoned.lock().get_or_insert(reason).clone())
@@ -161,7 +212,9 @@ impl Shared {
 /// Dropping the last handle writes the queued operations and stops the writer.
 pub struct FileLog {
     shared: Arc<Shared>,
-    writer: Mutex<Option<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Reaches the file thread. The appenders' permits bound the bytes in its queue.
+    file_jobs: Mutex<Option<SyncSender<Job>>>,
 }
 
 impl FileLog {
@@ -175,6 +228,9 @@ impl FileLog {
         }
         let queue_kib = (options.queue_bytes / 1024).max(ADMISSION_KIB_MAX as usize);
         let recovered = recovery::recover(dir, &options)?;
+        let live_files = recovered.groups.values().flat_map(|index| index.files.values());
+        let next_files = attached::remove_orphans(&*options.disk, dir, live_files);
+        let next_files = next_files.map_err(|error| LogError::Io(format!("{}: {error}", dir.display())))?;
         let groups = recovered.groups.into_iter().map(|(id, index)| {
             (
                 id,
@@ -197,23 +253,30 @@ impl FileLog {
             bytes_on_disk: AtomicU64::new(recovered.segments.iter().map(|segment| segment.size()).sum()),
             segments: AtomicU64::new(recovered.segments.len() as u64),
             syncs: AtomicU64::new(0),
+            next_files: AtomicU64::new(next_files),
+            offered: Mutex::default(),
+            damage: Mutex::default(),
             options,
         });
         let writer = Writer::new(shared.clone(), recovered.segments, recovered.next_frame);
-        let thread = match shared.options.writer {
+        let (threads, file_jobs) = match shared.options.writer {
             LogWriter::Thread => {
-                let thread = std::thread::Builder::new().name("tidemark-log".to_string());
-                let started = thread.spawn(move || writer::run(writer));
-                Some(started.map_err(|error| LogError::Io(format!("starting the log writer: {error}")))?)
+                let ((sender, jobs), shared) = (mpsc::sync_channel(FILE_JOBS_MAX), shared.clone());
+                let threads = vec![
+                    start_thread("tidemark-files", move || attached::run(&shared, jobs))?,
+                    start_thread("tidemark-log", move || writer::run(writer))?,
+                ];
+                (threads, Some(sender))
             }
             LogWriter::Task => {
                 tokio::spawn(writer::run_as_task(writer));
-                None
+                (Vec::new(), None)
             }
         };
         Ok(Arc::new(FileLog {
             shared,
-            writer: Mutex::new(thread),
+            threads: Mutex::new(threads),
+            file_jobs: Mutex::new(file_jobs),
         }))
     }
 
@@ -258,11 +321,29 @@ impl FileLog {
             self.shared.wake.notify_all();
             self.shared.wake_task.notify_one();
         }
-        if let Some(thread) = self.writer.lock().take()
-            && thread.join().is_err()
-        {
-            self.shared.poison("the log writer panicked".to_string());
+        self.file_jobs.lock().take();
+        for thread in self.threads.lock().drain(..) {
+            if thread.join().is_err() {
+                self.shared.poison("the log writer panicked".to_string());
+            }
         }
+    }
+
+    /// Starts to write the files that are attached to an entry, if it has any.
+    fn store_files(&self, entry: &Entry) -> Option<Arc<FileSet>> {
+        let Payload::Command(command) = &entry.payload else {
+            return None;
+        };
+        let (_, files) = attachments::detach(command).ok()?;
+        if files.is_empty() {
+            return None;
+        }
+        let set = FileSet::unwritten(self.shared.next_files.fetch_add(1, Ordering::Relaxed), files.len());
+        match self.shared.options.writer {
+            LogWriter::Thread => self.file_jobs.lock().as_ref()?.try_send((set.clone(), files)).ok()?,
+            LogWriter::Task => set.store(&self.shared, &files),
+        }
+        Some(set)
     }
 
     fn group(&self, id: GroupId) -> Option<Arc<GroupLog>> {
@@ -305,15 +386,14 @@ impl FileLog {
             operation,
             done,
         });
-        if queue.idle {
-            queue.idle = false;
-            match self.shared.options.writer {
-                LogWriter::Thread => drop(self.shared.wake.notify_one()),
-                LogWriter::Task => self.shared.wake_task.notify_one(),
-            }
-        }
+        self.shared.wake_writer(&mut queue);
         Ok(())
     }
+}
+
+fn start_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, LogError> {
+    let started = std::thread::Builder::new().name(name.to_owned()).spawn(run);
+    started.map_err(|error| LogError::Io(format!("starting the thread {name}: {error}")))
 }
 
 impl Drop for FileLog {
@@ -330,6 +410,7 @@ enum Source {
         offset: u32,
         len: u32,
         position: LogPosition,
+        files: Option<Arc<FileSet>>,
     },
 }
 
@@ -362,6 +443,7 @@ impl FileLog {
                     offset: location.offset,
                     len: location.len,
                     position,
+                    files: index.files.get(&at).filter(|files| files.is_stored()).cloned(),
                 },
                 (None, None) => unreachable!("an entry stays cached until it has a location on disk"),
             };
@@ -390,6 +472,8 @@ impl LogStore for FileLog {
 
     fn append(&self, group: GroupId, entries: Vec<Entry>, done: Completion) -> Result<(), LogError> {
         let first_sequence = self.shared.sequence.fetch_add(entries.len() as u64, Ordering::Relaxed);
+        let store = |entry: &Entry| Some((entry.position.index, self.store_files(entry)?));
+        let files: BTreeMap<u64, Arc<FileSet>> = entries.iter().filter_map(store).collect();
         self.submit(group, Some(done), |index| {
             if let Some(first) = entries.first() {
                 index.check_follows(group, first.position.index)?;
@@ -409,7 +493,8 @@ impl LogStore for FileLog {
             for (entry, sequence) in &entries {
                 index.push(entry, *sequence);
             }
-            Ok(Operation::Append { entries })
+            index.files.extend(files.clone());
+            Ok(Operation::Append { entries, files })
         })
     }
 
@@ -465,19 +550,58 @@ impl LogStore for FileLog {
         let Some(group) = self.group(group) else {
             return Ok(Vec::new());
         };
-        let read = |source| match source {
-            Source::Memory(entry) => Ok(entry),
-            Source::Disk {
-                segment,
-                offset,
-                len,
-                position,
-            } => segment.read_entry(offset, len, group.id, position),
+        let mut entries = Vec::new();
+        for source in self.sources(&group, from, to, bytes_max) {
+            let (entry, files) = match source {
+                Source::Memory(entry) => (entry, None),
+                Source::Disk {
+                    segment,
+                    offset,
+                    len,
+                    position,
+                    files,
+                } => (segment.read_entry(offset, len, group.id, position)?, files),
+            };
+            let Some(files) = files else {
+                entries.push(entry);
+                continue;
+            };
+            let position = entry.position;
+            match files.read(&self.shared, entry) {
+                // A purge or a truncation has removed the files meanwhile.
+                Err(_) if group.index.lock().position(position.index) != Some(position) => {
+                    return self.read(group.id, from, to, bytes_max);
+                }
+                Err(error @ LogError::Corrupt { .. }) => {
+                    self.shared.damage.lock().insert(group.id, error.to_string());
+                    return Err(error);
+                }
+                entry => entries.push(entry?),
+            }
+        }
+        Ok(entries)
+    }
+
+    fn offer_file(&self, hash: u128, path: Option<&Path>) {
+        let mut offered = self.shared.offered.lock();
+        match path {
+            Some(path) => offered.insert(hash, path.to_owned()),
+            None => offered.remove(&hash),
         };
-        self.sources(&group, from, to, bytes_max)
-            .into_iter()
-            .map(read)
-            .collect()
+    }
+
+    fn take_damage(&self, group: GroupId) -> Option<String> {
+        self.shared.damage.lock().remove(&group)
+    }
+
+    fn attached_paths(&self, group: GroupId, index: u64) -> Vec<PathBuf> {
+        let Some(group) = self.group(group) else {
+            return Vec::new();
+        };
+        match group.index.lock().files.get(&index) {
+            Some(files) if files.is_stored() => files.paths(&self.shared.dir),
+            _ => Vec::new(),
+        }
     }
 
     fn is_cached(&self, group: GroupId, from: u64, to: u64) -> bool {

@@ -3,12 +3,13 @@
 //! Both log stores use it, under a lock held by the caller. It does no I/O and changes in call order, ahead of the
 //! disk.
 
+use super::attached::FileSet;
 use super::segment::Segment;
 use super::{LogError, LogState};
 use crate::codec;
 use crate::types::{Entry, LogPosition, Vote};
 use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 
@@ -42,8 +43,12 @@ pub(crate) struct Slot {
 /// The deque never shrinks below this capacity.
 const CAPACITY_SLOTS_MIN: usize = 64;
 
-/// Locations of entries removed from the index. The writer releases their space once the removal is durable.
-pub(crate) type Released = Vec<EntryLocation>;
+/// What the entries that were removed from the index occupy. The writer releases it once the removal is durable.
+#[derive(Debug, Default)]
+pub(crate) struct Released {
+    pub(crate) locations: Vec<EntryLocation>,
+    pub(crate) files: Vec<Arc<FileSet>>,
+}
 
 /// The vote, purge position, committed position and entries of one group.
 #[derive(Debug, Default)]
@@ -54,6 +59,8 @@ pub(crate) struct GroupIndex {
     pub(crate) floor: Option<LogPosition>,
     /// The committed position has changed since it was last written.
     pub(crate) committed_dirty: bool,
+    /// The attached files, by the index of their entry.
+    pub(crate) files: BTreeMap<u64, Arc<FileSet>>,
     /// Index of the first slot.
     first: u64,
     slots: VecDeque<Slot>,
@@ -170,7 +177,7 @@ impl GroupIndex {
 
     pub(crate) fn purge(&mut self, upto: LogPosition) -> Released {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
-            return Vec::new();
+            return Released::default();
         }
         let count = usize::try_from((upto.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         let removed: Vec<Slot> = self.slots.drain(..count.min(self.slots.len())).collect();
@@ -195,7 +202,16 @@ impl GroupIndex {
 
     fn release(&mut self, removed: Vec<Slot>) -> Released {
         self.bytes -= removed.iter().map(|slot| u64::from(slot.payload_len)).sum::<u64>();
-        removed.into_iter().filter_map(|slot| slot.location).collect()
+        let kept = self.first..self.next();
+        let mut files = Vec::new();
+        self.files.retain(|index, set| {
+            if !kept.contains(index) {
+                files.push(set.clone());
+            }
+            kept.contains(index)
+        });
+        let locations = removed.into_iter().filter_map(|slot| slot.location).collect();
+        Released { locations, files }
     }
 
     /// The floor that a reset would leave.

@@ -13,6 +13,7 @@
 //! - **INV-06** Any corruption other than a torn last frame fails the open, with an error that names the file and the
 //!   offset.
 
+mod attached;
 mod disk;
 mod file;
 mod index;
@@ -35,6 +36,7 @@ pub use file::{FileLog, FileLogOptions, LogWriter};
 pub use memory::MemoryLog;
 
 use crate::types::{Entry, LogPosition, Vote};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tidemark_base::GroupId;
 use tokio::sync::Semaphore;
@@ -156,6 +158,20 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Payload bytes of the entries after `index`.
     fn bytes_after(&self, group: GroupId, index: u64) -> u64;
+
+    /// Says that a synced file at `path` has the attachment with this hash, so that an append can link it instead of
+    /// writing it. `None` withdraws the offer; do that before the file is removed.
+    fn offer_file(&self, _hash: u128, _path: Option<&Path>) {}
+
+    /// Where the attachments of an entry are stored; empty unless they are files. A purge may remove them at any time.
+    fn attached_paths(&self, _group: GroupId, _index: u64) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    /// The error of the last read that found an attached file of the group damaged or missing. It is returned once.
+    fn take_damage(&self, _group: GroupId) -> Option<String> {
+        None
+    }
 
     /// The semaphore that bounds the write queue, with one permit per KiB of entries. Appenders acquire permits before
     /// appending and release them at completion.

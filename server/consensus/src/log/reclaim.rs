@@ -4,7 +4,8 @@
 //! time.
 
 use super::LogError;
-use super::file::{GroupLog, payload_bytes};
+use super::attached::record_payload;
+use super::file::GroupLog;
 use super::record;
 use super::writer::{Writer, Written};
 use crate::codec;
@@ -80,6 +81,7 @@ impl Writer {
         while bytes < MOVE_BYTES_MAX
             && let Some(moving) = self.moving.pop_front()
         {
+            let files = moving.group.index.lock().files.get(&moving.index).cloned();
             let entry = match read_for_move(&moving) {
                 Ok(Some(entry)) => entry,
                 Ok(None) => continue,
@@ -92,8 +94,8 @@ impl Writer {
             };
             let at = self.buffer.len();
             let kind = codec::payload_code(&entry.payload);
-            let payload = payload_bytes(&entry);
-            let len = record::put_entry(&mut self.buffer, moving.group.id, &entry.position, kind, payload, true);
+            let payload = record_payload(&entry, files.as_deref());
+            let len = record::put_entry(&mut self.buffer, moving.group.id, &entry.position, kind, &payload, true);
             bytes += len as usize;
             let Moving { group, index, sequence } = moving;
             self.written.push(Written {

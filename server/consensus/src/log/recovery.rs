@@ -11,6 +11,7 @@
 //! is how PostgreSQL lost data until 2018). So recovery rewrites and syncs that frame before it is used.
 
 use super::LogError;
+use super::attached::FileSet;
 use super::disk::LogFile;
 use super::file::FileLogOptions;
 use super::index::{EntryLocation, GroupIndex, Slot};
@@ -46,6 +47,8 @@ struct Replay {
     committed: Option<LogPosition>,
     floor: Option<LogPosition>,
     entries: BTreeMap<u64, Slot>,
+    /// Those of the last entry at each index, which may have been removed since.
+    files: BTreeMap<u64, Arc<FileSet>>,
 }
 
 fn io_error(path: &Path, error: std::io::Error) -> LogError {
@@ -434,7 +437,16 @@ fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, location: Entry
     {
         return;
     }
-    let payload_len = entry.payload.len();
+    let payload_len = match FileSet::named_by(&entry.payload) {
+        Some((files, bytes)) => {
+            replay.files.insert(index, files);
+            bytes
+        }
+        None => {
+            replay.files.remove(&index);
+            entry.payload.len()
+        }
+    };
     let slot = Slot {
         term: entry.position.term,
         leader: entry.position.leader,
@@ -450,7 +462,7 @@ fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, location: Entry
 }
 
 /// Checks that the replayed entries have no gaps and builds the index.
-fn finish(id: GroupId, replay: Replay, dir: &Path) -> Result<GroupIndex, LogError> {
+fn finish(id: GroupId, mut replay: Replay, dir: &Path) -> Result<GroupIndex, LogError> {
     let mut index = GroupIndex::default();
     (index.vote, index.floor) = (replay.vote, replay.floor);
     let mut expected = replay.purged.map(|purged| purged.index + 1);
@@ -470,6 +482,7 @@ fn finish(id: GroupId, replay: Replay, dir: &Path) -> Result<GroupIndex, LogErro
         let location = slot.location.as_ref().expect("a replayed entry has a location");
         location.segment.add_live(u64::from(location.len));
         index.push_slot(at, slot);
+        index.files.extend(replay.files.remove_entry(&at));
     }
     // The committed position is only a hint. Discard it unless the entries confirm it.
     index.committed = replay.committed.filter(|position| {

@@ -8,7 +8,8 @@
 //! completions wait. If the store is closed meanwhile, that frame and everything queued behind it fail. A lack of file
 //! descriptors is waited out in the same way.
 
-use super::file::{GroupLog, Operation, Queue, Queued, Shared, payload_bytes};
+use super::attached::record_payload;
+use super::file::{GroupLog, Operation, Queue, Queued, Shared};
 use super::index::{EntryLocation, GroupIndex, Released};
 use super::reclaim::Moving;
 use super::record::{self, StateRecord};
@@ -174,18 +175,13 @@ impl Writer {
             queue.idle = true;
             return Polled::Nothing;
         }
-        queue.idle = false;
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < FRAME_BYTES_MAX
-            && let Some(queued) = queue.pending.pop_front()
-        {
-            if let Operation::Append { entries } = &queued.operation {
-                bytes += entries.iter().map(|(entry, _)| entry.payload.len()).sum::<usize>();
-            }
-            batch.push(queued);
+        let batch = queue.take_ready(FRAME_BYTES_MAX);
+        queue.idle = batch.is_empty();
+        if queue.idle {
+            Polled::Nothing
+        } else {
+            Polled::Batch(batch)
         }
-        Polled::Batch(batch)
     }
 
     fn write(&mut self, batch: &[Queued]) -> Result<(), LogError> {
@@ -296,12 +292,12 @@ impl Writer {
     fn put_operation(&mut self, queued: &Queued) {
         let (group, out) = (queued.group.id, &mut self.buffer);
         match &queued.operation {
-            Operation::Append { entries } => {
+            Operation::Append { entries, files } => {
                 for (entry, sequence) in entries {
                     let at = out.len();
                     let kind = codec::payload_code(&entry.payload);
-                    let payload = payload_bytes(entry);
-                    let len = record::put_entry(out, group, &entry.position, kind, payload, false);
+                    let payload = record_payload(entry, files.get(&entry.position.index).map(Arc::as_ref));
+                    let len = record::put_entry(out, group, &entry.position, kind, &payload, false);
                     self.written.push(Written {
                         group: queued.group.clone(),
                         index: entry.position.index,
@@ -325,7 +321,7 @@ impl Writer {
         let mut last_sequence: BTreeMap<GroupId, (&Arc<GroupLog>, u64)> = BTreeMap::new();
         for queued in batch {
             let (_, sequence) = last_sequence.entry(queued.group.id).or_insert((&queued.group, 0));
-            if let Operation::Append { entries } = &queued.operation {
+            if let Operation::Append { entries, .. } = &queued.operation {
                 *sequence = entries.last().map_or(*sequence, |(_, last)| *last);
             }
         }
@@ -493,10 +489,13 @@ impl Writer {
             match queued.operation {
                 Operation::Append { .. } => {}
                 Operation::Vote(vote) => queued.group.index.lock().vote = Some(vote),
-                Operation::Truncate { released, .. } | Operation::Purge { released, .. } => release(released),
-                Operation::Reset { floor } => release(queued.group.index.lock().reset(floor)),
+                Operation::Truncate { released, .. } | Operation::Purge { released, .. } => self.release(released),
+                Operation::Reset { floor } => {
+                    let released = queued.group.index.lock().reset(floor);
+                    self.release(released);
+                }
                 Operation::Destroy { released } => {
-                    release(released);
+                    self.release(released);
                     self.remove_group(&queued.group);
                 }
             }
@@ -507,6 +506,15 @@ impl Writer {
         self.evict();
         self.remove_dead();
         self.plan_move();
+    }
+
+    fn release(&self, released: Released) {
+        for location in released.locations {
+            location.segment.release(u64::from(location.len));
+        }
+        for files in released.files {
+            files.remove(&self.shared);
+        }
     }
 
     fn remove_group(&self, group: &Arc<GroupLog>) {
@@ -528,12 +536,6 @@ impl Writer {
                 slot.cached = None;
             }
         }
-    }
-}
-
-fn release(released: Released) {
-    for location in released {
-        location.segment.release(u64::from(location.len));
     }
 }
 

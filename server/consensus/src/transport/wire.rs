@@ -17,6 +17,7 @@
 //! payloads are slices of the received message, so nothing is copied between the transport and the log.
 
 use crate::adapter::types::{self, LogId, RaftEntry, RaftVote, Types};
+use crate::attachments::{self, Attachment};
 use crate::codec;
 use crate::types::Entry;
 use bytes::Bytes;
@@ -105,6 +106,11 @@ pub(crate) fn decode_append(body: Bytes) -> Result<AppendEntriesRequest<Types>, 
         // A gap in the indexes would panic the follower's Raft task, and no valid leader sends one.
         if position.index != next_index {
             return Err(Malformed("entry index"));
+        }
+        if let crate::Payload::Command(command) = &payload
+            && !attachments::detach(command)?.1.iter().all(Attachment::is_intact)
+        {
+            return Err(Malformed("an attached file does not match its hash"));
         }
         next_index = next_index.wrapping_add(1);
         entries.push(types::raft_entry(Entry { position, payload })?);
