@@ -40,6 +40,12 @@ impl Coverage {
         if gap.is_some() && !allow_gap {
             return Err(incomplete(info, region));
         }
+        if info.restore.is_some() {
+            let message = format!("table {} is being restored", info.name);
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::CopyIncomplete, message);
+            let action = "wait for tidemark backup restore; if that has stopped, run it again";
+            return Err(BackupError::Client(error.action(action).into()));
+        }
         let lag = StandbyLag::of(region, info.ownership.as_ref(), info.max_rpo, &links);
         Ok(Coverage { gap, lag })
     }

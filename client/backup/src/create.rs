@@ -1,6 +1,7 @@
 //! Takes a backup: the lease first, then objects and an index for each tablet, and the manifest last (INV-83).
 
 use crate::coverage::{Coverage, StandbyLag};
+use crate::days::day_end;
 use crate::error::{BackupError, Result, blocking};
 use crate::id::BackupId;
 use crate::index::{Count, Piece};
@@ -8,7 +9,7 @@ use crate::inventory::{Backup, State, list_at, origin};
 use crate::lease::{LEASE, Lease, PartRows, RELEASE_TIMEOUT, RENEWAL};
 use crate::manifest::{MANIFEST, Manifest, Part, Source, Span, StoredFamily, encode_checked};
 use crate::page::{PageWriter, Replaced};
-use crate::part::{Interrupted, OBJECT_BYTES, PartWriter};
+use crate::part::{Interrupted, OBJECT_BYTES, PartWriter, unencodable};
 use crate::store::Store;
 use crate::{Meter, Progress, now_ms};
 use bytes::Bytes;
@@ -391,6 +392,7 @@ impl Job<'_> {
         let empty = Piece {
             rows: rest.clone(),
             full: false,
+            replaces: false,
             expiry_micros: i64::MAX,
             cells: 0,
             count: Count {
@@ -405,12 +407,15 @@ impl Job<'_> {
             let mut page = match self.table.read_backup_page(&self.info, &rest, options.clone()).await {
                 // The pages so far stay in their objects, where nothing refers to them.
                 Err(error) if error.reason() == Reason::PinExpired && attempts < ROW_ATTEMPTS => {
-                    (piece, options, attempts) = (empty.clone(), first.clone(), attempts + 1);
+                    writer.forget_blocks_from(&rest.start).await?;
+                    piece = empty.clone();
+                    options = first.clone();
+                    attempts += 1;
                     continue;
                 }
                 page => page?,
             };
-            self.check_page(&page, &rest)?;
+            let families = self.check_page(&page, &rest)?;
             writer.index.has_continued |= first.since.is_some() && !page.diverged;
             writer.index.has_diverged |= page.diverged;
             let full = page.range.is_covered_by(&page.replaced_ranges);
@@ -423,18 +428,25 @@ impl Job<'_> {
             };
             let (mark, tablet) = (page.mark, page.mark_range.clone());
             (options.previous, options.inside) = (mark, page.inside.take());
-            if let Some((bytes, cells)) = blocking(move || encode(page, full)).await?? {
+            let names_rows = !page.replaced_ranges.is_empty() || !page.replaced_buckets.is_empty();
+            piece.replaces |= names_rows && !full;
+            writer
+                .push_blocks(&page.blocks, |block| day_end(&families, block))
+                .await?;
+            let (bytes, cells) = blocking(move || encode(page, full)).await??;
+            if let Some(bytes) = bytes {
                 piece.pages.push(writer.push_page(bytes).await?);
-                piece.cells += cells;
-                self.meter.add(0, cells);
             }
+            piece.cells += cells;
+            self.meter.add(0, cells);
             if options.inside.is_none() {
                 return Ok(Copied { piece, mark, tablet });
             }
         }
     }
 
-    fn check_page(&self, page: &BackupPage, rest: &RowRange) -> Result<()> {
+    /// Returns the families of the page.
+    fn check_page(&self, page: &BackupPage, rest: &RowRange) -> Result<Vec<StoredFamily>> {
         if page.range.start != rest.start || page.range.is_empty() || !rest.includes(&page.range) {
             let message = "the server returned other rows than were requested";
             return Err(BackupError::rejected(message, "report this as a bug"));
@@ -449,7 +461,7 @@ impl Job<'_> {
         if *totals.families.get_or_insert_with(|| families.clone()) != families {
             return Err(self.families_changed());
         }
-        Ok(())
+        Ok(families)
     }
 
     fn families_changed(&self) -> BackupError {
@@ -458,15 +470,15 @@ impl Job<'_> {
     }
 }
 
-/// The stored form of a page and the number of its cells; `None` if the index says everything. Blocks.
-fn encode(page: BackupPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
-    let failed = |cause: String| BackupError::rejected(format!("cannot encode a page: {cause}"), "run it again");
+/// The stored form of a page without its blocks, unless the index says everything, and the number of all its cells.
+/// Blocks.
+fn encode(page: BackupPage, full: bool) -> Result<(Option<Vec<u8>>, u64)> {
     let mut writer = PageWriter::default();
     if !page.cells.is_empty() {
-        for_each_cell(&page.cells, |cell| writer.push(cell)).map_err(|error| failed(error.to_string()))?;
+        for_each_cell(&page.cells, |cell| writer.push(cell)).map_err(unencodable)?;
     }
     let mut cells = writer.cells;
-    for_each_block(&page.blocks, |block| cells += block.cells).map_err(|error| failed(error.to_string()))?;
+    for_each_block(&page.blocks, |block| cells += block.cells).map_err(unencodable)?;
     let replaced = if full {
         Replaced::default()
     } else {
@@ -475,11 +487,8 @@ fn encode(page: BackupPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
             buckets: page.replaced_buckets,
         }
     };
-    if cells == 0 && replaced.is_empty() {
-        return Ok(None);
+    if writer.cells == 0 && replaced.is_empty() {
+        return Ok((None, cells));
     }
-    let bytes = writer
-        .finish(&replaced, &page.blocks)
-        .map_err(|error| failed(error.to_string()))?;
-    Ok(Some((bytes, cells)))
+    Ok((Some(writer.finish(&replaced, &[]).map_err(unencodable)?), cells))
 }

@@ -13,6 +13,9 @@ pub(crate) struct Index {
     /// Oldest first. All but the last were adopted from interrupted backups. The pieces of a layer follow each other
     /// from the part's first row, and those of the last layer of a finished part reach its end.
     pub(crate) layers: Vec<Vec<Piece>>,
+    /// The pages with the series blocks of all layers. Those of a layer and a day are in row order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) days: Vec<DayPage>,
     /// The newest mark for all rows that some layer has.
     pub(crate) spans: Vec<Span>,
     /// Some tablet had the record of the previous backup (INV-92).
@@ -30,11 +33,26 @@ pub(crate) struct Piece {
     pub(crate) full: bool,
     /// Cells that had expired at this time are not part of the backup, although older layers may hold them.
     pub(crate) expiry_micros: i64,
-    /// The cells in `pages`.
+    /// Its last page names rows that it replaces.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) replaces: bool,
+    /// The cells in `pages` and in the pages of days.
     pub(crate) cells: u64,
     pub(crate) count: Count,
-    /// Only a large row has more than one. There is none if nothing has changed.
+    /// They have the cells outside blocks, and in older backups the blocks too. Only a large row has more than one.
     pub(crate) pages: Vec<FileRef>,
+}
+
+/// Series blocks of several pieces of one layer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DayPage {
+    pub(crate) layer: usize,
+    /// Blocks of other rows do not count, and neither do those for which the layer has no piece.
+    #[serde(with = "hex_range")]
+    pub(crate) rows: RowRange,
+    /// All timestamps are less.
+    pub(crate) before: i64,
+    pub(crate) page: FileRef,
 }
 
 /// How many cells the table had in some rows. A restore must give as many.
@@ -56,6 +74,12 @@ impl Index {
     /// The pieces of all layers.
     pub(crate) fn pieces(&self) -> impl Iterator<Item = &Piece> {
         self.layers.iter().flatten()
+    }
+
+    /// The pages of all layers.
+    pub(crate) fn pages(&self) -> impl Iterator<Item = &FileRef> {
+        let of_pieces = self.pieces().flat_map(|piece| &piece.pages);
+        of_pieces.chain(self.days.iter().map(|day| &day.page))
     }
 
     /// How many cells the rows had, if all were counted.

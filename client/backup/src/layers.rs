@@ -7,37 +7,41 @@
 //! left out rows that a newer layer replaces, dropped families, and what had expired at the newest piece
 //! ```
 //! The servers do the rest: the newest layer wins at each coordinate, and then the version limit applies. Each layer
-//! has one page and one batch in memory.
+//! has one page and one batch in memory. The blocks of days follow afterwards, one day and one layer at a time.
 
+use crate::batch::{Batch, PartitionBatches, Sink};
 use crate::error::{BackupError, Result};
 use crate::id::BackupId;
-use crate::index::Piece;
+use crate::index::{DayPage, Piece};
 use crate::manifest::{MANIFEST, Manifest, StoredFamily};
-use crate::page::Page;
+use crate::page::{Page, Replaced};
 use crate::store::Store;
-use bytes::Bytes;
-use tidemark_base::blocks::{BlocksBuilder, PackedBlock};
-use tidemark_base::cells::{CellsBuilder, PackedCell};
+use futures::{StreamExt, stream};
+use std::collections::BTreeMap;
+use tidemark_base::blocks::PackedBlock;
+use tidemark_base::cells::PackedCell;
 use tidemark_base::{FamilyId, RowRange, TimestampRange};
-use tidemark_client::LoadBatch;
 
-/// A batch is sent once it has this size, or this many cells outside blocks.
-const BATCH_BYTES: usize = 2 << 20;
-const BATCH_CELLS: usize = 20_000;
-/// Constant readings take almost no bytes, and the server decodes at most 64 Mi cells for a request.
-const BATCH_BLOCK_CELLS: u64 = 16 << 20;
-
-/// Stores batches.
-pub(crate) trait Sink {
-    /// The batch must be durable when this returns.
-    async fn load(&mut self, batch: LoadBatch) -> Result<()>;
-}
+/// The pages of a day that are read at a time.
+const PAGES_AHEAD: usize = 4;
 
 /// What is restored of each row.
 pub(crate) struct Wanted<'a> {
     /// The families of the newest backup, each with its ID in the new table.
     pub(crate) families: Vec<(&'a StoredFamily, FamilyId)>,
     pub(crate) timestamps: TimestampRange,
+}
+
+impl Wanted<'_> {
+    /// The timestamps to load of a family, in a window that was read at `expiry_micros`.
+    fn timestamps_of(&self, family: &StoredFamily, expiry_micros: i64) -> TimestampRange {
+        let mut timestamps = self.timestamps;
+        // Later cells may evict a wanted one from an older layer. The restore deletes them afterwards.
+        if family.max_versions.is_some() {
+            timestamps.to = i64::MAX;
+        }
+        family.live_at(expiry_micros).intersect(timestamps)
+    }
 }
 
 /// The layers of a chain, for some rows.
@@ -54,6 +58,7 @@ struct Layer<'a> {
     id: &'a BackupId,
     /// In row order. There are gaps where a run was interrupted.
     pieces: Vec<Piece>,
+    days: Vec<DayPage>,
 }
 
 struct Window {
@@ -69,18 +74,31 @@ impl<'a> Layers<'a> {
     pub(crate) async fn open(store: &'a Store, chain: &'a [Manifest], rows: &RowRange) -> Result<Layers<'a>> {
         let (mut layers, mut newest) = (Vec::new(), Vec::new());
         for manifest in chain.iter().rev() {
-            let mut own: Vec<Vec<Piece>> = Vec::new();
+            let (id, mut own) = (&manifest.id, Vec::new());
             newest.clear();
             for part in manifest.parts.iter().filter(|part| part.rows.overlaps(rows)) {
                 let index = manifest.index(store, part).await?;
                 newest.extend(index.newest().iter().filter(|piece| piece.rows.overlaps(rows)).cloned());
-                own.resize(own.len().max(index.layers.len()), Vec::new());
+                own.resize_with(own.len().max(index.layers.len()), || Layer {
+                    id,
+                    pieces: Vec::new(),
+                    days: Vec::new(),
+                });
                 for (layer, pieces) in own.iter_mut().zip(index.layers) {
-                    layer.extend(pieces.into_iter().filter(|piece| piece.rows.overlaps(rows)));
+                    (layer.pieces).extend(pieces.into_iter().filter(|piece| piece.rows.overlaps(rows)));
+                }
+                for day in index.days.into_iter().filter(|day| day.rows.overlaps(rows)) {
+                    let unknown = || store.damaged(id, &part.index.name, "names a layer that it lacks");
+                    own.get_mut(day.layer).ok_or_else(unknown)?.days.push(day);
                 }
             }
-            let id = &manifest.id;
-            layers.extend(own.into_iter().map(|pieces| Layer { id, pieces }));
+            layers.append(&mut own);
+        }
+        if u16::try_from(layers.len()).is_err() {
+            return Err(BackupError::rejected(
+                "the chain has too many backups",
+                "restore an earlier one",
+            ));
         }
         let broken = || store.damaged(&chain[0].id, MANIFEST, "has a chain without a full backup");
         let windows = windows(&layers, rows).ok_or_else(broken)?;
@@ -92,17 +110,101 @@ impl<'a> Layers<'a> {
         })
     }
 
-    /// Sends the rows to the sink. `last_loaded` is the greatest of them that an earlier call has stored.
+    /// The ends of the days that have blocks.
+    pub(crate) fn days(&self) -> impl Iterator<Item = i64> {
+        self.layers.iter().flat_map(|layer| &layer.days).map(|day| day.before)
+    }
+
+    /// Sends the blocks of the day that ends at `before` to the sink.
+    pub(crate) async fn load_day(&self, wanted: &Wanted<'_>, before: i64, sink: &mut impl Sink) -> Result<()> {
+        for (number, layer) in self.layers.iter().enumerate() {
+            let counts_in = |day: &&DayPage| day.before == before && self.counts_in(number, &day.rows);
+            let read = |day| async move { (day, self.read_day(layer, day).await) };
+            let mut pages = stream::iter(layer.days.iter().filter(counts_in))
+                .map(read)
+                .buffered(PAGES_AHEAD);
+            let mut batches = PartitionBatches::new(number as u16);
+            while let Some((day, page)) = pages.next().await {
+                let mut replaced = BTreeMap::new();
+                for block in page?.blocks.iter().filter(|block| day.rows.contains(&block.row)) {
+                    let family = wanted.families.iter().find(|(stored, _)| stored.id == block.family.0);
+                    let (Some(window), Some((family, id))) = (self.window_of(&block.row), family) else {
+                        continue;
+                    };
+                    if !self.has_row(number, (window, &block.row), &mut replaced).await? {
+                        continue;
+                    }
+                    let packed = PackedBlock {
+                        row: &block.row,
+                        family: *id,
+                        timestamps: (block.timestamps).intersect(wanted.timestamps_of(family, window.expiry_micros)),
+                        cells: block.cells,
+                        data: &block.data,
+                    };
+                    batches
+                        .push(family.partition_end(block.timestamps.to), packed, sink)
+                        .await?;
+                }
+            }
+            batches.finish(sink).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_day(&self, layer: &Layer<'_>, day: &DayPage) -> Result<Page> {
+        Page::read(self.store, layer.id, &day.page).await
+    }
+
+    /// False if newer layers have all of the rows.
+    fn counts_in(&self, layer: usize, rows: &RowRange) -> bool {
+        let after = self.windows.partition_point(|window| window.rows.start <= rows.start);
+        let windows = self.windows[after.saturating_sub(1)..].iter();
+        let mut overlapping = windows.take_while(|window| window.rows.overlaps(rows));
+        overlapping.any(|window| window.pieces.iter().any(|(number, _)| *number == layer))
+    }
+
+    fn window_of(&self, row: &[u8]) -> Option<&Window> {
+        let after = self.windows.partition_point(|window| *window.rows.start <= *row);
+        self.windows[..after].last().filter(|window| window.rows.contains(row))
+    }
+
+    /// True if a layer counts for a row of the window. `replaced` keeps what was read of the newer pieces.
+    async fn has_row(
+        &self,
+        layer: usize,
+        (window, row): (&Window, &[u8]),
+        replaced: &mut BTreeMap<(usize, usize), Replaced>,
+    ) -> Result<bool> {
+        for &(number, at) in &window.pieces {
+            if number <= layer {
+                return Ok(number == layer);
+            }
+            let piece = &self.layers[number].pieces[at];
+            let (true, Some(page)) = (piece.replaces, piece.pages.last()) else {
+                continue;
+            };
+            if !replaced.contains_key(&(number, at)) {
+                // Rows mostly ascend, so the layer's earlier piece is not needed again.
+                replaced.retain(|(of, _), _| *of != number);
+                let page = Page::read(self.store, self.layers[number].id, page).await?;
+                replaced.insert((number, at), page.replaced);
+            }
+            if replaced[&(number, at)].contains(row) {
+                return Ok(false);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Sends all but the blocks of days to the sink. `last_loaded` is the greatest row that an earlier call stored.
     pub(crate) async fn load(
         &self,
         wanted: &Wanted<'_>,
         last_loaded: Option<&[u8]>,
         sink: &mut impl Sink,
     ) -> Result<()> {
-        let too_many = |_| BackupError::rejected("the chain has too many backups", "restore an earlier one");
-        let numbers = 0..u16::try_from(self.layers.len()).map_err(too_many)?;
         let cursor = |(layer, number): (&Layer<'a>, u16)| Cursor::new(self.store, layer.id, number);
-        let mut cursors: Vec<Cursor<'_>> = self.layers.iter().zip(numbers).map(cursor).collect();
+        let mut cursors: Vec<Cursor<'_>> = self.layers.iter().zip(0..).map(cursor).collect();
         // A window starts a piece and a step ends a batch of each layer, so this gives about two requests per page.
         // The steps depend only on the indexes, so every call has the same ones.
         for step in self.windows.chunks(self.layers.len()) {
@@ -128,13 +230,7 @@ impl<'a> Layers<'a> {
         sink: &mut impl Sink,
     ) -> Result<()> {
         let target = |(family, id): &(&StoredFamily, FamilyId)| {
-            let mut timestamps = wanted.timestamps;
-            // Later cells may evict a wanted one from an older layer. The restore deletes them afterwards.
-            if family.max_versions.is_some() {
-                timestamps.to = i64::MAX;
-            }
-            let timestamps = family.live_at(window.expiry_micros).intersect(timestamps);
-            (family.id, *id, timestamps)
+            (family.id, *id, wanted.timestamps_of(family, window.expiry_micros))
         };
         let mut filter = Filter {
             rows: &window.rows,
@@ -304,94 +400,5 @@ impl<'a> Cursor<'a> {
             }
         }
         Ok(())
-    }
-}
-
-struct Batch {
-    layer: u16,
-    cells: CellsBuilder,
-    blocks: BlocksBuilder,
-    /// What the cells expand to on the server, which repeats their keys.
-    cells_bytes: usize,
-    block_cells: u64,
-    /// The least and the greatest row.
-    rows: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-impl Batch {
-    fn new(layer: u16) -> Batch {
-        Batch {
-            layer,
-            cells: CellsBuilder::new(),
-            blocks: BlocksBuilder::default(),
-            cells_bytes: 0,
-            block_cells: 0,
-            rows: None,
-        }
-    }
-
-    fn push_cell(&mut self, cell: PackedCell<'_>) {
-        self.include(cell.row);
-        self.cells_bytes += cell.row.len() + cell.qualifier.len() + cell.value.len();
-        self.cells.push(cell);
-    }
-
-    fn push_block(&mut self, block: PackedBlock<'_>) {
-        if block.timestamps.from <= block.timestamps.to {
-            self.include(block.row);
-            self.block_cells = self.block_cells.saturating_add(block.cells);
-            self.blocks.push(block);
-        }
-    }
-
-    fn include(&mut self, row: &[u8]) {
-        let (first, last) = self.rows.get_or_insert_with(|| (row.to_vec(), row.to_vec()));
-        if *row > **last {
-            row.clone_into(last);
-        } else if *row < **first {
-            row.clone_into(first);
-        }
-    }
-
-    fn is_full(&self) -> bool {
-        self.cells_bytes + self.blocks.bytes_len() >= BATCH_BYTES
-            || self.cells.len() >= BATCH_CELLS
-            || self.block_cells >= BATCH_BLOCK_CELLS
-    }
-
-    async fn send(&mut self, sink: &mut impl Sink) -> Result<()> {
-        let Some((first, last)) = self.rows.take() else {
-            return Ok(());
-        };
-        (self.cells_bytes, self.block_cells) = (0, 0);
-        let rows = RowRange {
-            start: Bytes::from(first),
-            end: RowRange::row(&last).end,
-        };
-        let batch = LoadBatch::new(self.layer, rows)
-            .cells(self.cells.finish())
-            .blocks(self.blocks.finish());
-        sink.load(batch).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_batch_of_constant_readings_is_limited_by_its_cells() {
-        let (mut batch, mut cells) = (Batch::new(0), 0);
-        while !batch.is_full() {
-            batch.push_block(PackedBlock {
-                row: b"r",
-                family: FamilyId(1),
-                timestamps: TimestampRange::ALL,
-                cells: 36_000,
-                data: &[0; 100],
-            });
-            cells += 36_000;
-        }
-        assert!(cells < 64 << 20, "the server would reject {cells} cells");
     }
 }

@@ -14,14 +14,17 @@
 //! | `coverage` | whether the region's copy of the table is complete |
 //! | `create` | full and incremental backups |
 //! | `part` | packs the pages of one part into objects, and adopts those of an interrupted backup |
-//! | `layers` | turns a chain of backups into batches for `Data.Load` |
+//! | `days` | keeps the series blocks of each day apart |
+//! | `layers`, `batch` | turn a chain of backups into batches for `Data.Load` |
 //! | `counts` | compares the loaded table with the counts in a backup |
 //! | `restore` | loads a temporary table, or continues to, and renames it |
 //! | `verify`, `prune` | checking and removing backups |
 
+mod batch;
 mod counts;
 mod coverage;
 mod create;
+mod days;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod error;
@@ -63,6 +66,10 @@ pub struct Progress {
     pub parts: usize,
     /// Cells copied or checked.
     pub cells: u64,
+    /// A restore has loaded everything from this timestamp on.
+    pub loaded_from_micros: Option<i64>,
+    /// The table of a restore has its name already, and can be used.
+    pub is_open: bool,
 }
 
 /// Accumulates the progress of concurrent parts and reports each change.
@@ -81,9 +88,15 @@ impl<'a> Meter<'a> {
     }
 
     pub(crate) fn add(&self, parts: usize, cells: u64) {
+        self.update(|progress| {
+            progress.parts_done += parts;
+            progress.cells += cells;
+        });
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Progress)) {
         let mut progress = self.progress.get();
-        progress.parts_done += parts;
-        progress.cells += cells;
+        change(&mut progress);
         self.progress.set(progress);
         (self.report)(progress);
     }

@@ -117,7 +117,7 @@ pub(crate) struct StoredFamily {
     pub(crate) max_versions: Option<u32>,
     compression: String,
     /// Present for the series layout.
-    block_ms: Option<u64>,
+    pub(crate) block_ms: Option<u64>,
     value_type: String,
     /// By qualifier, in hexadecimal.
     column_types: BTreeMap<String, String>,

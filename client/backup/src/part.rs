@@ -4,21 +4,26 @@
 //! the same rows again from the adopted marks, so it is as fresh as a backup that started from nothing (INV-83). It
 //! never writes to the other backup, which may still be running.
 
-use crate::error::Result;
+use crate::days::{Day, Days};
+use crate::error::{BackupError, Result, blocking};
 use crate::id::BackupId;
-use crate::index::{Index, Piece};
+use crate::index::{DayPage, Index, Piece};
 use crate::inventory::{Backup, State, origin};
 use crate::lease::{Lease, PartRows};
 use crate::manifest::{FileRef, Span, encode_checked, open};
+use crate::page::{PageWriter, Replaced};
 use crate::store::{Store, checksum};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
 use tidemark_base::RowRange;
+use tidemark_base::blocks::{PackedBlock, for_each_block};
 use tidemark_client::BackupMark;
 
 /// An object ends with the page in which it reaches this size.
 pub(crate) const OBJECT_BYTES: u64 = 32 << 20;
+/// Smaller days of an object share a page.
+const DAY_BYTES_MIN: u64 = 64 << 10;
 /// A restore holds a page of each layer in memory, so a part that has this many starts over.
 const LAYERS_MAX: usize = 16;
 /// How many interrupted backups are searched for each part.
@@ -62,6 +67,10 @@ impl Interrupted {
     }
 }
 
+pub(crate) fn unencodable(cause: impl std::fmt::Display) -> BackupError {
+    BackupError::rejected(format!("cannot encode a page: {cause}"), "run it again")
+}
+
 /// Collects the pages and pieces of a part, in row order.
 pub(crate) struct PartWriter<'a> {
     store: &'a Store,
@@ -76,6 +85,8 @@ pub(crate) struct PartWriter<'a> {
     /// The pages of the next object.
     pages: Vec<Bytes>,
     pages_bytes: u64,
+    /// Its blocks that are not in pages yet.
+    days: Days,
 }
 
 impl<'a> PartWriter<'a> {
@@ -90,6 +101,7 @@ impl<'a> PartWriter<'a> {
             spans: Vec::new(),
             pages: Vec::new(),
             pages_bytes: 0,
+            days: Days::default(),
         }
     }
 
@@ -125,7 +137,7 @@ impl<'a> PartWriter<'a> {
 
     /// Nothing else checks the files of an unfinished backup, and a new one must not report their damage as a success.
     async fn has_intact_pages(&self, index: &Index) -> bool {
-        let pages = Vec::from_iter(index.pieces().flat_map(|piece| &piece.pages));
+        let pages = Vec::from_iter(index.pages());
         let reads = stream::iter(pages).map(|page| self.store.read_checked(self.id, page));
         let reads = reads.buffer_unordered(COPIES_AT_A_TIME);
         reads.all(|read| std::future::ready(read.is_ok())).await
@@ -138,20 +150,72 @@ impl<'a> PartWriter<'a> {
         };
         let mut index: Index = open(&bytes).ok()?;
         index.layers.pop_if(|pieces| pieces.is_empty());
+        index.days.retain(|day| day.layer < index.layers.len());
         // The others have only pages of a large row that was not finished.
-        let pages = index.pieces().flat_map(|piece| &piece.pages);
-        let used: BTreeSet<String> = pages.map(|page| page.name.clone()).collect();
+        let used: BTreeSet<String> = index.pages().map(|page| page.name.clone()).collect();
         index.objects.retain(|name, _| used.contains(name));
         (1..LAYERS_MAX).contains(&index.layers.len()).then_some(index)
     }
 
     /// Appends a page. It is durable once a later call has written the object.
     pub(crate) async fn push_page(&mut self, page: Vec<u8>) -> Result<FileRef> {
-        // Before the page and not after it, so that the progress has the piece of the object's last page.
-        if self.pages_bytes >= self.object_bytes {
+        self.make_room().await?;
+        Ok(self.add_page(page))
+    }
+
+    /// Appends the packed blocks of the next rows. `before` gives the day of each.
+    pub(crate) async fn push_blocks(&mut self, blocks: &[u8], before: impl Fn(&PackedBlock<'_>) -> i64) -> Result<()> {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        self.make_room().await?;
+        for_each_block(blocks, |block| self.days.push(before(&block), block)).map_err(unencodable)?;
+        let full = self.days.take_full();
+        self.add_days(full).await
+    }
+
+    /// Disowns the blocks of the rows from `row` on, which will be read again.
+    pub(crate) async fn forget_blocks_from(&mut self, row: &Bytes) -> Result<()> {
+        self.close_days().await?;
+        let layer = self.index.layers.len();
+        for day in self.index.days.iter_mut().filter(|day| day.layer == layer) {
+            day.rows.end = day.rows.end.take().min(Some(row.clone()));
+        }
+        self.index.days.retain(|day| !day.rows.is_empty());
+        Ok(())
+    }
+
+    /// Call it before adding to an object and not after, so that the progress has the piece of its last page.
+    async fn make_room(&mut self) -> Result<()> {
+        if self.pages_bytes + self.days.bytes >= self.object_bytes {
+            self.close_days().await?;
             self.write_object().await?;
             self.write_progress().await?;
         }
+        Ok(())
+    }
+
+    async fn close_days(&mut self) -> Result<()> {
+        let days = self.days.take_all(DAY_BYTES_MIN.min(self.object_bytes) as usize);
+        self.add_days(days).await
+    }
+
+    async fn add_days(&mut self, days: Vec<Day>) -> Result<()> {
+        for Day { before, rows, blocks } in days {
+            let page = blocking(move || PageWriter::default().finish(&Replaced::default(), &blocks)).await?;
+            let page = self.add_page(page.map_err(unencodable)?);
+            let layer = self.index.layers.len();
+            self.index.days.push(DayPage {
+                layer,
+                rows,
+                before,
+                page,
+            });
+        }
+        Ok(())
+    }
+
+    fn add_page(&mut self, page: Vec<u8>) -> FileRef {
         let file = FileRef {
             name: self.next_object(),
             offset: Some(self.pages_bytes),
@@ -160,7 +224,7 @@ impl<'a> PartWriter<'a> {
         };
         self.pages_bytes += file.bytes;
         self.pages.push(page.into());
-        Ok(file)
+        file
     }
 
     /// Appends a piece whose pages have been pushed. If `continues`, its mark replaces that of the previous piece.
@@ -175,6 +239,7 @@ impl<'a> PartWriter<'a> {
 
     /// Writes the last object and the index.
     pub(crate) async fn finish(mut self) -> Result<(FileRef, Index)> {
+        self.close_days().await?;
         if !self.pages.is_empty() {
             self.write_object().await?;
         }

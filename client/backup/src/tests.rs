@@ -106,9 +106,9 @@ fn ranges(splits: &BTreeSet<u8>) -> Vec<RowRange> {
 }
 
 /// Qualifier 1 goes into blocks, whose data is a timestamp and a value for each cell.
-fn page(cells: &[(Coordinate, u8)], replaced: &Replaced) -> Vec<u8> {
+fn page(cells: &[(Coordinate, u8)]) -> (PageWriter, Bytes) {
     let (mut writer, mut blocks) = (PageWriter::default(), BlocksBuilder::default());
-    for column in cells.chunk_by(|(a, _), (b, _)| (a.0, a.1, a.2) == (b.0, b.1, b.2)) {
+    for column in cells.chunk_by(|(a, _), (b, _)| (a.0, a.1, a.2, a.3.0 / 2) == (b.0, b.1, b.2, b.3.0 / 2)) {
         let (row, family, qualifier, Reverse(to)) = column[0].0;
         let (row, family) = (&[row], FamilyId(FAMILY_IDS[family]));
         if qualifier == 1 {
@@ -133,13 +133,14 @@ fn page(cells: &[(Coordinate, u8)], replaced: &Replaced) -> Vec<u8> {
             });
         }
     }
-    writer.finish(replaced, &blocks.finish()).unwrap()
+    (writer, blocks.finish())
 }
 
 fn piece(rows: RowRange, full: bool) -> Piece {
     Piece {
         rows,
         full,
+        replaces: false,
         expiry_micros: 1_000 + EXPIRED_THROUGH,
         cells: 0,
         count: Count {
@@ -160,8 +161,18 @@ async fn write_piece(writer: &mut PartWriter<'_>, replaced: &Replaced, (rows, fu
     let (cells, mut piece) = (Vec::from_iter(cells), piece(rows, full));
     let pages = cells.chunks(if is_one_row { 3 } else { usize::MAX });
     for cells in pages.chain((cells.is_empty() && !replaced.is_empty()).then_some(&[][..])) {
-        piece.pages.push(writer.push_page(page(cells, replaced)).await.unwrap());
+        let (page, mut blocks) = page(cells);
+        // Every third run keeps the blocks in the pieces, as older backups do. A day has two timestamps.
+        if mark % 3 != 2 {
+            let day_end = |block: &PackedBlock<'_>| block.timestamps.to / 2 * 2 + 2;
+            writer.push_blocks(&std::mem::take(&mut blocks), day_end).await.unwrap();
+        }
+        if page.cells > 0 || !blocks.is_empty() || !replaced.is_empty() {
+            let page = page.finish(replaced, &blocks).unwrap();
+            piece.pages.push(writer.push_page(page).await.unwrap());
+        }
     }
+    piece.replaces = !replaced.is_empty();
     writer.push_piece(piece, Some(tidemark_client::BackupMark([mark; 3])), false);
 }
 
@@ -488,6 +499,7 @@ fn restore_options() -> RestoreOptions {
         rows: RowRange::all(),
         timestamps: tidemark_client::TimestampRange::ALL,
         without_ttl: false,
+        newest_first: false,
         tablets_max: None,
         parallel: 1,
     }

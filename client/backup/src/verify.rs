@@ -81,8 +81,7 @@ async fn verify_part(
             wrong_size.push(name);
         }
     }
-    let pages = index.pieces().flat_map(|piece| &piece.pages);
-    for page in pages.filter(|page| !wrong_size.contains(&&page.name)) {
+    for page in index.pages().filter(|page| !wrong_size.contains(&&page.name)) {
         let cells = finding(count_cells(store, &manifest.id, page).await, &mut problems)?;
         meter.add(0, cells.unwrap_or(0));
     }

@@ -194,6 +194,7 @@ pub(crate) mod tests {
                 failback: None,
             }),
             history_window: None,
+            restore: None,
         }
     }
 

@@ -68,7 +68,7 @@ pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef, VersionLimit};
 pub use schema::{
-    CopyState, CopyUse, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer,
+    CopyState, CopyUse, FamilySettings, Precision, ReplicationMode, Restore, SyncRound, TableSchema, WriteKind, Writer,
 };
 pub use value::{ColumnTypes, Value, ValueType};
 pub use version::{ClusterVersion, TableVersions, VersionRange};

@@ -72,6 +72,9 @@ pub const AGGREGATE_TABLETS_MAX: usize = 64;
 pub const READ_STALENESS_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 /// Default time block length of a series family, in microseconds: one hour.
 pub const SERIES_BLOCK_MICROS_DEFAULT: i64 = 3600 * 1_000_000;
+/// The time blocks of a partition, whose files are stored, moved and dropped together. A read of one time block of all
+/// rows reads its whole partition, and a row's history takes a seek per partition.
+pub const BLOCKS_PER_PARTITION: i64 = 4;
 /// How far a remote commit timestamp may be ahead of the local clock before its stream is paused (R8).
 pub const MAX_OFFSET_MS: u64 = 10_000;
 /// How far a leader's clock may be from the median of its group before it stops assigning commit timestamps (R8).

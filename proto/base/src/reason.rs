@@ -306,7 +306,8 @@ pub enum Reason {
     RegionNotServing,
     /// The client did not send the request: its preferred region cannot serve, and the other region's copy of the table
     /// is incomplete. Restore the preferred region, or address the other one directly to use what it has. A backup or
-    /// a schema change also fails with this reason if the state of its region's copy does not allow it.
+    /// a schema change also fails with this reason if the state of its region's copy does not allow it. So does a read
+    /// of timestamps that a restore has yet to load: read a later range, or wait.
     CopyIncomplete,
 
     // Other

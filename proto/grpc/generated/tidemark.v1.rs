@@ -594,6 +594,20 @@ pub struct Table {
     /// How long deleted and overwritten cells are kept for Filter.as_of_micros and Data.Undo; 0 = not at all.
     #[prost(uint64, tag = "15")]
     pub history_ms: u64,
+    /// Absent unless a restore is loading the table.
+    #[prost(message, optional, tag = "16")]
+    pub restore: ::core::option::Option<Restore>,
+}
+/// How far a restore has loaded a table. Until it ends, the table keeps all tombstones and cannot be replicated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Restore {
+    /// The name with which the table was created.
+    #[prost(string, tag = "1")]
+    pub temporary_name: ::prost::alloc::string::String,
+    /// Series families are complete from this timestamp on, and the others entirely. A read of earlier timestamps fails
+    /// with COPY_INCOMPLETE. Absent if nothing is complete.
+    #[prost(int64, optional, tag = "2")]
+    pub loaded_from_micros: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTableRequest {
@@ -614,6 +628,9 @@ pub struct CreateTableRequest {
     /// Absent = microseconds, and any precision if the table exists.
     #[prost(enumeration = "Precision", optional, tag = "6")]
     pub precision: ::core::option::Option<i32>,
+    /// A restore will load the table; see Table.restore.
+    #[prost(bool, tag = "7")]
+    pub is_restore: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTablesRequest {
@@ -684,6 +701,15 @@ pub struct AlterTableRequest {
     /// From 1 second to 30 days; 0 ends the history. Absent = unchanged.
     #[prost(uint64, optional, tag = "9")]
     pub history_ms: ::core::option::Option<u64>,
+    /// Lowers Table.restore.loaded_from_micros. Absent = unchanged.
+    #[prost(int64, optional, tag = "10")]
+    pub loaded_from_micros: ::core::option::Option<i64>,
+    /// Ends the restore, whatever it has loaded.
+    #[prost(bool, tag = "11")]
+    pub end_restore: bool,
+    /// The ID of the table whose restore the two fields above change. TABLE_NOT_FOUND if the name is another table's.
+    #[prost(uint64, tag = "12")]
+    pub restored_table_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubTableRequest {

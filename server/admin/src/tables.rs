@@ -91,6 +91,7 @@ impl TablesService {
             max_future_micros: max_future,
             precision: request.precision.map(convert::precision).transpose()?,
             if_not_exists: request.if_not_exists,
+            is_restore: request.is_restore,
         };
         let table = self.execute(command).await?;
         self.push_schema(call, table).await;
@@ -102,6 +103,10 @@ impl TablesService {
         for change in &mut set {
             keep_types(&self.context, call, &request.name, change).await?;
         }
+        let restore_change = |loaded_from_micros| tidemark_catalog::RestoreChange {
+            table_id: request.restored_table_id,
+            loaded_from_micros,
+        };
         let command = Command::AlterTable {
             request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
@@ -113,6 +118,10 @@ impl TablesService {
             history_micros: request
                 .history_ms
                 .map(|ms| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)),
+            restore: match (request.end_restore, request.loaded_from_micros) {
+                (true, _) => Some(restore_change(None)),
+                (false, from) => from.map(Some).map(restore_change),
+            },
             max_rpo: tidemark_catalog::MaxRpoChange {
                 ms: request.max_rpo_ms,
                 throttle: request.rpo_throttle,

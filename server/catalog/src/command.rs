@@ -178,6 +178,9 @@ pub enum Command {
         /// Succeed if a table with this name, these families and the given settings already exists.
         #[serde(default)]
         if_not_exists: bool,
+        /// A restore will load it.
+        #[serde(default, skip_serializing_if = "serde_adapter::is_default")]
+        is_restore: bool,
     },
     /// Atomically changes a table's families: drops, then sets, then adds. Returns [`CommandOutput::Table`].
     AlterTable {
@@ -204,6 +207,9 @@ pub enum Command {
         /// 0 ends the history, and `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         history_micros: Option<i64>,
+        /// `None` leaves the restore unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        restore: Option<crate::RestoreChange>,
         /// `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
         precision: Option<Precision>,

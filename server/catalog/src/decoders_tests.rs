@@ -56,6 +56,7 @@ fn commands() {
                 max_future_micros: Some(1_000_000),
                 precision: None,
                 if_not_exists: true,
+                is_restore: false,
             },
         ),
         proposed(

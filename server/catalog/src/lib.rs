@@ -58,6 +58,7 @@ mod protection;
 mod record;
 mod recovery;
 mod request_id;
+mod restore;
 mod round;
 mod serde_adapter;
 mod signing_key;
@@ -92,6 +93,7 @@ pub use protection::{
 pub use record::{LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
+pub use restore::{RestoreChange, RestoreRecord};
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use signing_key::SigningKey;
 pub use store::check_format;

@@ -111,6 +111,7 @@ fn command() -> impl Strategy<Value = Command> {
         max_future_micros: None,
         precision: None,
         if_not_exists,
+        is_restore: false,
     });
     let alter = (
         table(),
@@ -128,6 +129,7 @@ fn command() -> impl Strategy<Value = Command> {
         precision: None,
         max_rpo: Default::default(),
         history_micros: None,
+        restore: None,
     });
     let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {
         let mut families = crate::TableFamilies::default();

@@ -276,6 +276,9 @@ pub struct TableRecord {
     /// The formats that its tablets may use.
     #[serde(default, skip_serializing_if = "is_default", with = "serde_adapter")]
     pub versions: TableVersions,
+    /// Set from its creation until a restore has loaded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<crate::RestoreRecord>,
 }
 
 impl TableRecord {
@@ -333,6 +336,7 @@ impl TableRecord {
                 .map(|ours| ours.writer(may_write(ours.mode) && !self.is_yielding())),
             lease: self.lease_rule(region),
             versions: self.versions,
+            restore: self.restore.as_ref().map(Into::into),
             max_future_micros: self.max_future_micros,
             precision: self.precision,
             history_ms: NonZeroU64::new(self.history_micros.unsigned_abs() / 1_000),

@@ -241,6 +241,7 @@ fn create(name: &str, request: u8) -> Command {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     }
 }
 

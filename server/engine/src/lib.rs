@@ -43,8 +43,9 @@ pub mod row_cache;
 pub mod series;
 
 pub use api::{
-    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
-    Maintenance, OnVerified, RangeDigest, RowReader, RowRequest, Verified, WriteBatch, WriteSize,
+    Access, BlockFiles, BuiltFile, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord,
+    GcReport, GcSafePoint, InlineCheck, Maintenance, OnVerified, Origins, RangeDigest, RowReader, RowRequest, Verified,
+    WriteBatch, WriteSize,
 };
 pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
 #[cfg(any(test, feature = "testing"))]

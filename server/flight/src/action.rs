@@ -120,6 +120,7 @@ pub(crate) fn parse(action: &Action) -> Result<Parsed> {
                     .collect::<Result<_>>()?,
                 split_at: new.split_at.into_iter().map(|key| key.0).collect(),
                 max_future_ms: 0,
+                is_restore: false,
                 precision: None,
                 if_not_exists: new.if_not_exists,
             }))

@@ -45,6 +45,10 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
         throttle_rpo_ms: schema.throttle_rpo_ms.map_or(0, NonZeroU64::get),
         has_millisecond_precision: schema.precision == Precision::Milliseconds,
         history_ms: schema.history_ms.map_or(0, NonZeroU64::get),
+        restore: schema.restore.as_ref().map(|restore| stored::Restore {
+            temporary_name: restore.temporary_name.clone(),
+            loaded_from_micros: restore.loaded_from_micros,
+        }),
         local_version: version(schema.versions.local),
         shared_version: version(schema.versions.shared),
         lease: schema.lease.map(|rule| stored::LeaseRule {
@@ -93,6 +97,10 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         },
         history_ms: NonZeroU64::new(record.history_ms),
         lease: record.lease.map(load_lease).transpose()?,
+        restore: record.restore.map(|restore| tidemark_base::Restore {
+            temporary_name: restore.temporary_name,
+            loaded_from_micros: restore.loaded_from_micros,
+        }),
         versions: TableVersions {
             local: record.local_version.map(ClusterVersion).unwrap_or_default(),
             shared: record.shared_version.map(ClusterVersion).unwrap_or_default(),

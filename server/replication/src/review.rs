@@ -58,7 +58,7 @@ impl ListPage {
     pub(crate) async fn of_salvage(page: TabletPage, position: ListPosition) -> Result<ListPage> {
         let (entry_batches, tablet, skip) = (page.entry_batches, position.tablet, position.skip);
         let bytes = entry_batches.iter().map(Bytes::len).sum();
-        let (cells, has_more) = compute(bytes, move || cells_after(entry_batches, skip)).await??;
+        let (cells, has_more) = compute(bytes, move |_| cells_after(entry_batches, skip)).await??;
         let next = if has_more {
             let skip = skip + cells.len() as u64;
             Some(ListPosition { skip, ..position })

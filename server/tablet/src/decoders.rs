@@ -5,7 +5,7 @@ use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{Ack, ApplyState};
 use crate::command::Command;
-use crate::command::operation::{conditional, import, load, remote, resend, write};
+use crate::command::operation::{conditional, import, ingest, load, remote, resend, write};
 use crate::command::{cold, response};
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::Cursor;
@@ -30,6 +30,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "remote", |b| command(b, remote::KIND)),
     ("tablet-command", "import", |b| command(b, import::KIND)),
     ("tablet-command", "load", |b| command(b, load::KIND)),
+    ("tablet-command", "ingest", |b| command(b, ingest::KIND)),
     ("tablet-command", "resend", |b| command(b, resend::KIND)),
     ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
     ("tablet-state", "retirement", |b| Retirement::decode(b).is_ok()),

@@ -5,6 +5,7 @@ use crate::EntryBatch;
 use crate::apply::batch_request_ids::{KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::RequestIdParams;
+use crate::command::operation::ingest;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, discard, pin, record_backup, record_copy,
     replay, retire, set_schema,
@@ -167,6 +168,15 @@ fn commands() {
             load::encode(&load::Load {
                 commit_ts: FIRST,
                 cells: imported.entries.clone(),
+            }),
+        ),
+        command(
+            "ingest",
+            ingest::encode(&ingest::Ingest {
+                commit_ts: FIRST,
+                source: ingest::Source::Copy { round: 7 },
+                families: vec![tidemark_base::FamilyId(3)],
+                bounds: vec![FIRST],
             }),
         ),
         command("resend", resend::encode(&resent)),

@@ -75,6 +75,7 @@ mod mutants;
 pub mod peer;
 mod propose;
 mod read;
+mod restore;
 mod retirement;
 mod scrub;
 mod settings;

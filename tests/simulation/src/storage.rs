@@ -73,6 +73,7 @@ impl Storage for SimulatedStorage {
             compacts_automatically: false,
             batch_bytes: BATCH_BYTES,
             run_rows: 2,
+            file_bytes_min: 0,
             ..RocksSettings::default()
         })?;
         let factory = Arc::new(RocksFactory::new(data.join("tablets"), shared, clock.clone())?);

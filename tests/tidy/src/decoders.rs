@@ -35,6 +35,8 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ),
     ("TimeSpans::decode", "reads fixed-size numbers with checked lengths"),
     ("Run::decode", "has its own property test with arbitrary bytes"),
+    ("Header::parse", "has its own property test with arbitrary bytes"),
+    ("Index::decode", "has its own property test with arbitrary bytes"),
     ("Gaps::decode", "has its own property test with arbitrary bytes"),
     ("row::unpack", "wraps `cells::for_each_cell`, which is registered"),
     ("Target::unpack", "wraps `row::unpack`"),

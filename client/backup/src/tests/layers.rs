@@ -1,8 +1,9 @@
 //! INV-83: loading the layers of a chain gives the table's latest state.
 
 use super::*;
+use crate::batch::Sink;
 use crate::counts::expected;
-use crate::layers::{Layers, Sink, Wanted};
+use crate::layers::{Layers, Wanted};
 use crate::page::bucket_of;
 use proptest::collection::btree_set;
 use tidemark_base::blocks::for_each_block;
@@ -153,11 +154,25 @@ async fn restore_equals_the_table(rounds: Vec<Round>, tablets: BTreeSet<u8>, fro
             .await
             .unwrap();
     }
-    let mut restored: Cells = server.cells.into_iter().map(|(key, (_, value))| (key, value)).collect();
-    evict(&mut restored);
     let is_live = |key: &Coordinate| key.1 < EXPIRING || (key.1 == EXPIRING && key.3.0 > EXPIRED_THROUGH);
     table.cells.retain(|key, _| is_live(key) && key.3.0 >= from);
-    assert_eq!(restored, table.cells);
+    // INV-134: after each day, the table is complete from the end of the next one on.
+    for (before, loaded_from) in [(6, 4), (4, 2), (2, 0)] {
+        for rows in ranges(&tablets) {
+            let layers = Layers::open(&store, &chain, &rows).await.unwrap();
+            layers.load_day(&wanted, before, &mut server).await.unwrap();
+        }
+        let mut restored: Cells = server.cells.iter().map(|(key, (_, value))| (*key, *value)).collect();
+        evict(&mut restored);
+        let is_loaded = |(key, _): &(&Coordinate, &u8)| key.3.0 >= loaded_from;
+        assert!(
+            restored
+                .iter()
+                .filter(is_loaded)
+                .eq(table.cells.iter().filter(is_loaded)),
+            "{restored:?}"
+        );
+    }
 }
 
 proptest! {
@@ -185,7 +200,7 @@ proptest! {
 async fn a_restore_reads_no_page_outside_its_rows_or_before_its_last_step() {
     let (store, mut table) = (memory(), Model::default());
     let changes = (0..3)
-        .flat_map(|row| [(row, 0, 1, 1, 99), (row, 0, 1, 4, 99)])
+        .flat_map(|row| [(row, 0, 0, 1, 99), (row, 0, 0, 4, 99)])
         .collect();
     let chain = back_up(&store, &mut table, vec![(changes, [1, 2].into(), 0, 9)]).await;
     store.delete(&chain[0].id, vec![OBJECT.to_owned()]).await.unwrap();
@@ -207,9 +222,42 @@ async fn a_restore_reads_no_page_outside_its_rows_or_before_its_last_step() {
             server
                 .cells
                 .into_keys()
-                .eq(expected.iter().map(|row| (*row, 0, 1, Reverse(1))))
+                .eq(expected.iter().map(|row| (*row, 0, 0, Reverse(1))))
         );
     }
+}
+
+#[tokio::test]
+async fn the_blocks_of_a_row_that_is_read_again_are_not_restored() {
+    let (store, mut backup) = (memory(), manifest(1, &[]));
+    let id = backup.id.clone();
+    let mut writer = PartWriter::new(&store, &id, 0, u64::MAX);
+    let [first, second] = ranges(&[1].into()).try_into().unwrap();
+    let cell = |row, timestamp| ((row, 0, 1, Reverse(timestamp)), 99);
+    write_piece(&mut writer, &Replaced::default(), (first, true, [cell(0, 1)].into()), 1).await;
+    writer.push_blocks(&page(&[cell(1, 0)]).1, |_| 2).await.unwrap();
+    writer.forget_blocks_from(&second.start).await.unwrap();
+    write_piece(
+        &mut writer,
+        &Replaced::default(),
+        (second, true, [cell(1, 1)].into()),
+        1,
+    )
+    .await;
+    finish_part(&mut backup, writer, RowRange::all()).await;
+    let wanted = Wanted {
+        families: vec![(&backup.families[0], FamilyId(0))],
+        timestamps: TimestampRange::ALL,
+    };
+    let mut server = Server {
+        batches_left: 9,
+        ..Server::default()
+    };
+    let layers = Layers::open(&store, std::slice::from_ref(&backup), &RowRange::all())
+        .await
+        .unwrap();
+    layers.load_day(&wanted, 2, &mut server).await.unwrap();
+    assert!(server.cells.into_keys().eq([cell(0, 1).0, cell(1, 1).0]));
 }
 
 #[test]

@@ -169,6 +169,7 @@ pub(crate) struct Prune {
     before_help = "\
 Examples:
   tidemark backup restore --from s3://backups/tidemark --table telemetry_restored
+  tidemark backup restore --from s3://backups/tidemark --table telemetry --newest-first
   tidemark backup restore --from /mnt/backups --source telemetry --table archive --no-ttl
   tidemark backup restore --from /mnt/backups --table pumps --prefix pump- --since 2026-03-01T00:00:00Z",
     after_help = "\
@@ -203,6 +204,10 @@ pub(crate) struct Restore {
     /// Only cells with a timestamp before this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     until: Option<String>,
+    /// Give the table its name once the last day is loaded. It then takes writes while the older days load, and a read
+    /// that needs those fails
+    #[arg(long, conflicts_with = "until")]
+    newest_first: bool,
     /// Create the families without TTLs, which also restores the cells that have expired since the backup
     #[arg(long)]
     no_ttl: bool,
@@ -231,6 +236,7 @@ impl Restore {
             rows: selection.range()?,
             timestamps: selection.cells.timestamps()?,
             without_ttl: self.no_ttl,
+            newest_first: self.newest_first,
             tablets_max: self.tablets.map(usize::from),
             parallel: self.parallel.get(),
         })
@@ -271,8 +277,36 @@ fn show_progress(verb: &'static str) -> impl Fn(Progress) {
                 parts_done,
                 parts,
                 cells,
+                ..
             } = progress;
             eprintln!("{verb} {cells} cells; {parts_done} of {parts} tablets done");
+        }
+    }
+}
+
+/// Like [`show_progress`], and says at once when the table can be used.
+fn show_restore_progress(table: &str) -> impl Fn(Progress) {
+    let (shown_at, was_open) = (Cell::new(Instant::now()), Cell::new(false));
+    move |progress| {
+        let opens = progress.is_open && !was_open.replace(true);
+        if !opens && shown_at.get().elapsed() < PROGRESS_INTERVAL {
+            return;
+        }
+        shown_at.set(Instant::now());
+        let cells = progress.cells;
+        match progress.loaded_from_micros {
+            Some(i64::MIN) => eprintln!(
+                "restored {cells} cells; counted {} of {} tablets",
+                progress.parts_done, progress.parts
+            ),
+            Some(from) if opens => eprintln!(
+                "table {table} now takes writes, and reads from {} on",
+                format_time(from)
+            ),
+            Some(from) if from < Timestamp::now().as_micros() => {
+                eprintln!("restored {cells} cells; complete from {} on", format_time(from));
+            }
+            _ => eprintln!("restored {cells} cells"),
         }
     }
 }
@@ -546,7 +580,7 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
             );
         }
     }
-    let progress = show_progress("restored");
+    let progress = show_restore_progress(&restore.table);
     let warn = |cause| eprintln!("warning: pause any prune of this location, which cannot see this restore: {cause}");
     let restored = backups::restore(&client, &store, manifest, &options, &progress, warn, interrupted()?).await?;
     if restored.resumed {

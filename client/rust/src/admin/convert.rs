@@ -97,6 +97,7 @@ impl From<TableSpec> for v1::CreateTableRequest {
             split_at: spec.split_at.into_iter().map(Into::into).collect(),
             max_future_ms: spec.max_future.map_or(0, millis),
             if_not_exists: spec.if_not_exists,
+            is_restore: spec.is_restore,
             precision: spec.precision.map(wire_precision),
         }
     }
@@ -114,6 +115,9 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
             .max_rpo
             .map(|limit| limit.map_or(0, |limit| millis(limit).max(1))),
         rpo_throttle: change.rpo_throttle,
+        loaded_from_micros: change.loaded_from.map(crate::Timestamp::as_micros),
+        end_restore: change.end_restore,
+        restored_table_id: change.restored_table_id,
         history_ms: change
             .history
             .map(|length| length.map_or(0, |length| millis(length).max(1))),
@@ -143,6 +147,10 @@ impl From<v1::Table> for TableInfo {
             revision: table.revision,
             peers: table.peers,
             ownership: table.ownership.map(Into::into),
+            restore: table.restore.map(|restore| tidemark_base::Restore {
+                temporary_name: restore.temporary_name,
+                loaded_from_micros: restore.loaded_from_micros,
+            }),
         }
     }
 }

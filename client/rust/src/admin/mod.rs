@@ -76,6 +76,8 @@ pub struct TableInfo {
     pub peers: Vec<String>,
     /// The owner. `None` if every write is allowed because the table is not replicated.
     pub ownership: Option<Ownership>,
+    /// Set while a restore is loading the table. A read of timestamps that it lacks fails with `COPY_INCOMPLETE`.
+    pub restore: Option<tidemark_base::Restore>,
 }
 
 /// A peer region.

@@ -131,6 +131,8 @@ pub struct TableSpec {
     pub precision: Option<Precision>,
     /// Succeed if the table already exists with the same families.
     pub if_not_exists: bool,
+    /// A restore will load the table; see [`TableInfo::restore`](crate::TableInfo::restore).
+    pub is_restore: bool,
 }
 
 impl TableSpec {
@@ -255,6 +257,12 @@ pub struct TableChange {
     pub rpo_throttle: Option<bool>,
     /// How long to keep deleted and overwritten cells, from 1 second to 30 days. `Some(None)` gives up the history.
     pub history: Option<Option<Duration>>,
+    /// The table's restore has loaded everything from this timestamp on.
+    pub loaded_from: Option<crate::Timestamp>,
+    /// Ends the table's restore, whatever it has loaded.
+    pub end_restore: bool,
+    /// The [ID](crate::TableInfo::id) of the table that `loaded_from` and `end_restore` are meant for.
+    pub restored_table_id: u64,
 }
 
 impl TableChange {

@@ -53,6 +53,17 @@ pub struct TableSchema {
     pub lease: Option<LeaseRule>,
     /// The formats that the tablet may use.
     pub versions: crate::TableVersions,
+    /// Set from the table's creation until a restore has loaded it. Tablets keep all tombstones meanwhile.
+    pub restore: Option<Restore>,
+}
+
+/// How far a restore has loaded a table. It takes the newest timestamps first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restore {
+    /// The name with which the table was created. It identifies the backup and the options.
+    pub temporary_name: String,
+    /// Series families are complete from this timestamp on, and the others entirely. `None` if nothing is complete.
+    pub loaded_from_micros: Option<i64>,
 }
 
 /// The precision of the cell timestamps that a table's servers assign. Explicit timestamps are stored as they are.
@@ -95,6 +106,7 @@ impl TableSchema {
             history_ms: None,
             lease: None,
             versions: crate::TableVersions::default(),
+            restore: None,
         }
     }
 

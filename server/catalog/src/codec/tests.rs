@@ -41,6 +41,7 @@ fn create() -> Command {
         max_future_micros: Some(1_000_000),
         precision: None,
         if_not_exists: true,
+        is_restore: false,
     }
 }
 
@@ -64,6 +65,7 @@ fn alter() -> Command {
         precision: None,
         max_rpo: Default::default(),
         history_micros: None,
+        restore: None,
     }
 }
 

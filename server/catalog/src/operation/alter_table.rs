@@ -21,6 +21,7 @@ pub(crate) struct Request<'a> {
     pub(crate) max_rpo: MaxRpoChange,
     pub(crate) precision: Option<Precision>,
     pub(crate) history_micros: Option<i64>,
+    pub(crate) restore: Option<crate::RestoreChange>,
     pub(crate) now: Stamp,
 }
 
@@ -33,7 +34,16 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         table.check_keeps_history(request.set, request.drop)?;
     }
     let table = table_mut(state, request.name)?;
-    let changed = altered(TableFamilies::of(table), request)?.store(table);
+    if !request.drop.is_empty() {
+        table.check_not_restoring()?;
+    }
+    let restore = table.restore_after(request.restore)?;
+    let mut changed = altered(TableFamilies::of(table), request)?.store(table);
+    if restore != table.restore {
+        table.restore = restore;
+        table.revision += 1;
+        changed = true;
+    }
     if request.max_rpo != MaxRpoChange::default() {
         crate::failback::forget_throttle(table);
     }
@@ -118,6 +128,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.max_future_micros.is_none()
         && request.precision.is_none()
         && request.history_micros.is_none()
+        && request.restore.is_none()
         && request.max_rpo == MaxRpoChange::default()
     {
         return Err(Error::invalid(Reason::RequestInvalid, "the request changes nothing")

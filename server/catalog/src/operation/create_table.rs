@@ -28,6 +28,7 @@ pub(crate) struct Request<'a> {
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) precision: Option<Precision>,
     pub(crate) if_not_exists: bool,
+    pub(crate) is_restore: bool,
 }
 
 /// The ID of a new history. The request ID is random; the checksum separates the tables of a caller that repeats one.
@@ -73,6 +74,10 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         ownership: None,
         protection: Default::default(),
         versions: Default::default(),
+        restore: request.is_restore.then(|| crate::RestoreRecord {
+            temporary_name: request.name.to_owned(),
+            loaded_from_micros: None,
+        }),
     };
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);

@@ -87,6 +87,7 @@ impl CatalogState {
                 max_future_micros,
                 precision,
                 if_not_exists,
+                is_restore,
                 ..
             } => {
                 let request = create_table::Request {
@@ -97,6 +98,7 @@ impl CatalogState {
                     max_future_micros: *max_future_micros,
                     precision: *precision,
                     if_not_exists: *if_not_exists,
+                    is_restore: *is_restore,
                 };
                 create_table::apply(self, &request)
             }
@@ -109,6 +111,7 @@ impl CatalogState {
                 precision,
                 max_rpo,
                 history_micros,
+                restore,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -120,6 +123,7 @@ impl CatalogState {
                     precision: *precision,
                     max_rpo: *max_rpo,
                     history_micros: *history_micros,
+                    restore: *restore,
                     now,
                 };
                 alter_table::apply(self, &request)

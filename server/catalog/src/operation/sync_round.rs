@@ -57,6 +57,7 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
         create(&mut next, join.table, new)?;
     }
     let table = table_mut(&mut next, join.table)?;
+    table.check_not_restoring()?;
     check_links(table, here, join)?;
     // INV-99: they may have come after the coordinator looked.
     let has_source = (join.plan.members.iter()).any(|member| member.name != here.name && member.found.has_rows);
@@ -87,6 +88,7 @@ fn create(state: &mut CatalogState, name: &str, new: &NewTable) -> Result<()> {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     };
     create_table::apply(state, &request)?;
     state.view.index();

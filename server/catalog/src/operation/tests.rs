@@ -157,6 +157,7 @@ impl Create {
             max_future_micros: self.max_future_micros,
             precision: None,
             if_not_exists: self.if_not_exists,
+            is_restore: false,
         }
     }
 }
@@ -181,6 +182,7 @@ impl Alter {
             precision: None,
             max_rpo: Default::default(),
             history_micros: None,
+            restore: None,
         }
     }
 }

@@ -103,6 +103,8 @@ kinds! {
     Split = "SPLIT",
     /// A sync round is copying a table between regions.
     Sync = "SYNC",
+    /// A restore has not finished loading a table.
+    Restore = "RESTORE",
     /// The nodes run different releases, or the new one has not been finalized.
     Upgrade = "UPGRADE",
 }

@@ -86,6 +86,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(operations::check(inputs, &groups));
     findings.extend(links::check(inputs));
     findings.extend(protection::check(inputs.view));
+    findings.extend(check_restores(inputs.view));
     findings.extend(certificates::check(inputs));
     certificates::correct_advice(&mut findings);
     findings.sort_by_key(|finding| finding.kind);
@@ -98,6 +99,16 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
         under_replicated_tablets: tablets().filter(|tablet| tablet.healthy() < tablet.wanted).count(),
         leaderless_tablets: tablets().filter(|tablet| tablet.leader.is_none()).count(),
     }
+}
+
+/// The servers cannot tell whether the command that loads a table still runs.
+fn check_restores(view: &CatalogView) -> impl Iterator<Item = Finding> {
+    let restoring = view.tables.values().filter(|table| table.restore.is_some());
+    restoring.map(|table| {
+        let name = &table.name;
+        let message = format!("table {name} is incomplete; if tidemark backup restore has stopped, run it again");
+        Finding::new(Kind::Restore, format!("table {name}"), message)
+    })
 }
 
 /// Reports inputs that may hide a problem.

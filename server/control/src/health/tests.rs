@@ -55,6 +55,7 @@ impl Region {
             max_future_micros: None,
             precision: None,
             if_not_exists: false,
+            is_restore: false,
         };
         catalog.execute(create).unwrap();
         let mut view = catalog.view().clone();

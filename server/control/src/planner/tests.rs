@@ -74,6 +74,7 @@ impl Region {
             max_future_micros: None,
             precision: None,
             if_not_exists: false,
+            is_restore: false,
         };
         self.catalog.execute(create).unwrap();
     }

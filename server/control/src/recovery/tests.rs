@@ -18,6 +18,7 @@ fn create(model: &mut CatalogModel, name: &str) {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     };
     model.execute(create).unwrap();
 }

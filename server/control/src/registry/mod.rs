@@ -277,6 +277,7 @@ impl TabletRegistry {
             Ok(false) => return,
             Err(error) => Err(error),
         };
+        self.collect_log_damage(record.id);
         match started {
             Ok(tablet) => {
                 if let Err(e) = self.found(record, &tablet).await {
@@ -357,6 +358,8 @@ impl TabletRegistry {
         let Some(record) = record.filter(|record| is_renamed && record.is_on(self.deps.node)) else {
             return;
         };
+        // A restore ends with a rename. A replay would add its last files again, and compaction would rewrite them.
+        let _ = tokio::time::timeout(TABLET_TIMEOUT, tablet.flush()).await;
         self.running.write().remove(&record.id);
         if tokio::time::timeout(TABLET_TIMEOUT, tablet.stop()).await.is_err() {
             self.running.write().insert(record.id, tablet);

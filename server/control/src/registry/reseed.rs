@@ -90,6 +90,13 @@ impl TabletRegistry {
         }
     }
 
+    /// Marks the replica if a file of its log is damaged. That needs no verification, which would not read the log.
+    pub(super) fn collect_log_damage(&self, id: TabletId) {
+        if let Some(cause) = self.deps.host.log().take_damage(id.group()) {
+            self.mark(id, Stage::Confirmed, &cause);
+        }
+    }
+
     /// Records a failed read of the replica's files.
     pub(crate) fn suspect(&self, id: TabletId, cause: &str) {
         let stage = self.marks().stage_after_failure(id, self.deps.clock.monotonic());

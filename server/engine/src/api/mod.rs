@@ -8,6 +8,7 @@
 //!   apply:  write_batch() -> put_cell, put_tombstone, put_feed, put_state … -> commit     one atomic write
 //!   read:   read(spec, now) -> cursor of visible cells, computed as if garbage collection had already run (O15)
 //!   copy:   read_entries(spec, cursor) -> EntryBatch -> import in a write batch of another tablet  set union
+//!           or build_files on its leader -> ingest on each replica                                 series blocks
 //!   later:  flush() makes commits durable;  checkpoint(dir);  collect_garbage(safe_point)
 //! ```
 //! State records (applied index, membership, schema, replication cursors, request IDs, quarantine) become
@@ -16,6 +17,7 @@
 pub(crate) mod cursor;
 pub(crate) mod error;
 mod feed;
+mod files;
 mod maintenance;
 mod rows;
 pub(crate) mod write_batch;
@@ -23,12 +25,14 @@ pub(crate) mod write_batch;
 pub use cursor::{CancelCheck, CellCursor, CellVisitor, RangeDigest};
 pub use error::EngineError;
 pub use feed::{Feed, FeedRecord};
+pub use files::{BlockFiles, BuiltFile, InlineCheck, Origins};
 pub use maintenance::{GcReport, GcSafePoint, Maintenance, OnVerified, Verified};
 pub use rows::{Access, RowReader};
 pub use write_batch::{WriteBatch, WriteSize};
 
+use crate::entry_batch::EntryBatch;
 use bytes::Bytes;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tidemark_base::{CommitTs, FamilyId, RowRange, TableSchema, VersionLimit};
 
@@ -58,6 +62,25 @@ pub(crate) fn is_durable_key(key: &[u8]) -> bool {
 pub trait Engine: RowReader + Feed + Maintenance + Send + Sync {
     /// Starts an atomic write.
     fn write_batch(&self) -> Box<dyn WriteBatch + '_>;
+
+    /// Writes the series blocks of a validated entry batch into files, and returns the other entries with them. Leaves
+    /// out the cells of blocks that this engine has sealed already. Blocks. The in-memory engine builds no files.
+    fn build_files(
+        &self,
+        entry_batch: &EntryBatch,
+        _stays_inline: InlineCheck<'_>,
+        _should_continue: CancelCheck<'_>,
+    ) -> Result<(EntryBatch, Vec<BlockFiles>), EngineError> {
+        Ok((entry_batch.clone(), Vec::new()))
+    }
+
+    /// Adds the files that some replica has built, in their order. Each may come with a path that has the same bytes,
+    /// which is then linked. It is idempotent, and blocks. Their families must be live.
+    ///
+    /// Unlike a commit, the blocks survive a crash at once, so they can be present without earlier commits (INV-133).
+    fn ingest(&self, _files: &[(Bytes, Option<PathBuf>)]) -> Result<(), EngineError> {
+        Err(EngineError::Invalid("this engine has no files".to_owned()))
+    }
 
     /// True if a commit would hit a write stall now. Such a commit may block for many seconds and must not run on an
     /// async worker thread. The check takes about a microsecond. A false result holds for the next commit unless

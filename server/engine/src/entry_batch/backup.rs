@@ -6,6 +6,7 @@
 
 use super::EntryBatch;
 use super::builder::EntryBatchBuilder;
+use crate::api::CancelCheck;
 use crate::read::blocks::MERGED_CELLS_MAX;
 use crate::series::is_block;
 use crate::series::record_key::time_block;
@@ -28,11 +29,12 @@ impl EntryBatch {
         layer: u16,
         rows: &RowRange,
         schema: &TableSchema,
+        should_continue: CancelCheck<'_>,
     ) -> Result<(EntryBatch, u64), Malformed> {
         let mut loader = Loader {
             schema,
             layer,
-            builder: EntryBatchBuilder::default(),
+            builder: EntryBatchBuilder::with_capacity(blocks.len()),
             cutter: BlockCutter::default(),
             coordinates: HashSet::new(),
             cells: 0,
@@ -44,7 +46,9 @@ impl EntryBatch {
             result = result.and_then(|()| loader.add_cell(cell, commit_ts, rows));
         })?;
         for_each_block(blocks, |block| {
-            if rows.contains(block.row) {
+            if !should_continue() {
+                result = Err(Malformed("the request was cancelled"));
+            } else if rows.contains(block.row) {
                 result = result.and_then(|()| loader.add_block(block));
             }
         })?;

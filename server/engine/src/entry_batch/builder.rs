@@ -25,6 +25,13 @@ pub(super) struct EntryBatchBuilder {
 }
 
 impl EntryBatchBuilder {
+    pub(super) fn with_capacity(bytes: usize) -> EntryBatchBuilder {
+        EntryBatchBuilder {
+            out: Vec::with_capacity(bytes),
+            ..EntryBatchBuilder::default()
+        }
+    }
+
     /// The approximate size so far.
     pub(super) fn len(&self) -> usize {
         self.out.len() + self.body.len()

@@ -6,8 +6,9 @@
 //!         | 0x01 | key                                                             of an entry or a time block
 //!         | 0x02 | timestamp i64 | commit_ts (14) | qualifier slice | key          inside that time block
 //! ```
-//! It names no record number, segment or operand, because those differ between replicas.
+//! It names no record number, segment or operand, because those differ between replicas. `pass` may add a prefix.
 
+use super::pass::Pass;
 use crate::series::Point;
 use crate::series::transfer::Position;
 use bytes::Bytes;
@@ -25,8 +26,8 @@ pub(super) enum Cursor {
 /// The cursor at which a read of entries continues after [`crate::Engine::narrow`]. Clipping reorders the range
 /// entries, so they are sent again.
 pub fn narrowed_cursor(cursor: &Bytes) -> Bytes {
-    match Cursor::decode(cursor) {
-        Ok(Cursor::Ranges(_)) => Bytes::new(),
+    match Pass::split(cursor) {
+        Ok((pass, within)) if matches!(Cursor::decode(within), Ok(Cursor::Ranges(_))) => pass.cursor(&[]),
         _ => cursor.clone(),
     }
 }

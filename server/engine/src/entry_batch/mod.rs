@@ -8,6 +8,8 @@
 //! builder   writes an entry batch
 //! backup    checks what a restore loads
 //! cursor    the position at which a read of entries continues
+//! divide    takes the blocks out of an entry batch, and cuts the rest to the size of a log entry
+//! pass      the partitions that a read of entries is at
 //! read      the scan behind Engine::read_entries, for both engines
 //! ```
 //! An entry batch holds logical entries and self-contained series blocks, so it does not depend on storage keys, on the
@@ -16,6 +18,8 @@
 mod backup;
 mod builder;
 mod cursor;
+mod divide;
+pub(crate) mod pass;
 pub(crate) mod read;
 mod record;
 #[cfg(test)]
@@ -27,7 +31,7 @@ pub(crate) use record::Record;
 
 use crate::api::write_batch::WriteBatch;
 use crate::range_entry::RangeTombstone;
-use crate::series::transfer::BlockReader;
+use crate::series::transfer::{BlockReader, Cells};
 use builder::EntryBatchBuilder;
 use bytes::Bytes;
 use record::{CHECKSUM_BYTES, FORMAT, HEADER_BYTES, Kind};
@@ -84,20 +88,38 @@ impl EntryBatch {
     /// Decodes every cell and checks it against the header and the size limits. Call this once on an entry batch from
     /// another region: an import stores blocks without decoding their values.
     pub fn validate(&self) -> Result<(), Malformed> {
-        let (mut greatest, mut fits) = (0, true);
-        self.visit_cells(
-            |_| true,
-            |cell| {
-                greatest = cell.commit_ts.hlc.max(Hlc(greatest)).0;
-                fits &= cell.row.len() <= limits::ROW_BYTES_MAX
-                    && cell.qualifier.len() <= limits::QUALIFIER_BYTES_MAX
-                    && cell.value.len() <= limits::VALUE_BYTES_MAX;
-            },
-        )?;
+        self.validate_with(&|| {})
+    }
+
+    /// Like [`EntryBatch::validate`], and calls `pause` before each record.
+    pub fn validate_with(&self, pause: &dyn Fn()) -> Result<(), Malformed> {
+        let (mut greatest, mut fits) = (Hlc::MIN, true);
+        let mut reader = BlockReader::default();
+        self.try_records(|record| {
+            pause();
+            fits &= !record.has_cells() || record.row.len() <= limits::ROW_BYTES_MAX;
+            match record.kind {
+                // The format of a block limits its qualifiers.
+                Kind::Block => reader.for_each_column(record.body, |column| {
+                    if column.has_new_points {
+                        greatest = (column.points.iter()).fold(greatest, |hlc, point| hlc.max(point.commit_ts.hlc));
+                    }
+                    if let Cells::Any { values, .. } = column.cells {
+                        fits &= values.iter().all(|value| value.len() <= limits::VALUE_BYTES_MAX);
+                    }
+                }),
+                Kind::Cells => record.plain_cells(|cell| {
+                    greatest = greatest.max(cell.commit_ts.hlc);
+                    fits &= cell.qualifier.len() <= limits::QUALIFIER_BYTES_MAX
+                        && cell.value.len() <= limits::VALUE_BYTES_MAX;
+                }),
+                _ => Ok(()),
+            }
+        })?;
         if !fits {
             return Err(Malformed("a cell in the entry batch exceeds the size limits"));
         }
-        self.check_hlc(Hlc(greatest))
+        self.check_hlc(greatest)
     }
 
     /// The expanded size of the cells, except those of blocks that an import under `schema` leaves encoded. Counting

@@ -11,6 +11,7 @@
 use super::EntryBatch;
 use super::builder::EntryBatchBuilder;
 use super::cursor::Cursor;
+use super::pass::Pass;
 use crate::api::cursor::CancelCheck;
 use crate::api::error::EngineError;
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT};
@@ -40,6 +41,9 @@ pub struct EntrySpec<'a> {
     pub bytes_target: usize,
     /// The approximate size at which an entry batch ends inside a row. A single larger entry is sent alone.
     pub bytes_max: usize,
+    /// The size of an entry batch of whole time blocks, which the receiver can store as files. The read then goes by
+    /// partition, newest first. With 0 it goes by row, and blocks count like other entries.
+    pub blocks_bytes: usize,
 }
 
 /// The result of one step of a read of entries.
@@ -58,7 +62,7 @@ const VISITED_FACTOR: usize = 32;
 
 /// The cost of importing a cell, in the unit of `bytes_max`. Encoded cells can be arbitrarily small, but a receiver
 /// with the cell layout writes a whole key for each, all in one batch.
-fn cell_load(key_bytes: usize) -> usize {
+pub(super) fn cell_load(key_bytes: usize) -> usize {
     2 + key_bytes / 64
 }
 
@@ -70,6 +74,8 @@ pub(crate) struct Snapshot<'a, C, R> {
     pub(crate) row_families: R,
     pub(crate) ranges: &'a RangeEntries,
     pub(crate) schema: Option<&'a TableSchema>,
+    /// The part that is read.
+    pub(crate) pass: Pass,
 }
 
 /// Runs one step of a read of entries. `stored_bytes` estimates the size of a key range.
@@ -81,8 +87,11 @@ pub(crate) fn read_entries<C: EntryIterator, R: RowFamilyCursor>(
     stored_bytes: impl Fn(&[u8], &[u8]) -> u64,
 ) -> Result<EntryPage, EngineError> {
     let cursor = Cursor::decode(cursor).map_err(|e| EngineError::Invalid(format!("invalid entry cursor: {e}")))?;
-    let mut step = Step::new(spec, snapshot.schema, should_continue);
+    let mut step = Step::new(spec, (snapshot.schema, snapshot.pass), should_continue);
     let next = match cursor {
+        Cursor::Ranges(_) if !step.pass.is_first() => {
+            step.rows(&mut snapshot.cells, &mut snapshot.row_families, &[], None)?
+        }
         Cursor::Ranges(from) => match step.range_entries(snapshot.ranges, &from) {
             Some(next) => Some(next),
             None => step.rows(&mut snapshot.cells, &mut snapshot.row_families, &[], None)?,
@@ -108,6 +117,7 @@ pub(crate) fn read_entries<C: EntryIterator, R: RowFamilyCursor>(
 struct Step<'a> {
     spec: &'a EntrySpec<'a>,
     schema: Option<&'a TableSchema>,
+    pass: Pass,
     should_continue: CancelCheck<'a>,
     /// The keys of `spec.rows`.
     start: Vec<u8>,
@@ -115,6 +125,8 @@ struct Step<'a> {
     builder: EntryBatchBuilder,
     /// The total [`cell_load`] of the entry batch.
     load: usize,
+    /// The bytes of whole time blocks that do not count towards the size.
+    uncounted: usize,
     visited: usize,
     row_prefix: Vec<u8>,
     row: Vec<u8>,
@@ -125,16 +137,22 @@ struct Step<'a> {
 }
 
 impl<'a> Step<'a> {
-    fn new(spec: &'a EntrySpec<'a>, schema: Option<&'a TableSchema>, should_continue: CancelCheck<'a>) -> Step<'a> {
+    fn new(
+        spec: &'a EntrySpec<'a>,
+        (schema, pass): (Option<&'a TableSchema>, Pass),
+        should_continue: CancelCheck<'a>,
+    ) -> Step<'a> {
         let (start, end) = key::bounds(&spec.rows);
         Step {
             spec,
             schema,
+            pass,
             should_continue,
             start,
             end,
             builder: EntryBatchBuilder::default(),
             load: 0,
+            uncounted: 0,
             visited: 0,
             row_prefix: Vec::new(),
             row: Vec::new(),
@@ -148,8 +166,12 @@ impl<'a> Step<'a> {
         }
     }
 
+    fn size(&self) -> usize {
+        self.builder.len().saturating_sub(self.uncounted)
+    }
+
     fn fits(&self, bytes: usize, load: usize) -> bool {
-        (self.builder.len() + bytes).max(self.load + load) <= self.spec.bytes_max
+        (self.size() + bytes).max(self.load + load) <= self.spec.bytes_max
     }
 
     /// True if the step must end before `key`, whatever its entry holds.
@@ -157,7 +179,7 @@ impl<'a> Step<'a> {
         let is_new_row = !self.row_prefix.is_empty() && !key.starts_with(&self.row_prefix);
         let has_read = |bytes: usize| self.visited > bytes.saturating_mul(VISITED_FACTOR);
         let target = self.spec.bytes_target;
-        has_read(self.spec.bytes_max) || is_new_row && (has_read(target) || self.builder.len().max(self.load) > target)
+        has_read(self.spec.bytes_max) || is_new_row && (has_read(target) || self.size().max(self.load) > target)
     }
 
     fn is_dropped(&self, family: FamilyId) -> bool {
@@ -201,7 +223,7 @@ impl<'a> Step<'a> {
         let first_row_family = row_family_len(start).map_or(start, |length| &start[..length]).to_vec();
         // Within its row family, a cell key precedes all time blocks.
         let resumed = RecordKey::parse(start).ok().map(|record| record.start);
-        cells.seek(start);
+        cells.seek(if self.pass.is_first() { start } else { &self.end });
         check(cells)?;
         row_families.seek(&first_row_family)?;
         loop {
@@ -251,7 +273,10 @@ impl<'a> Step<'a> {
         let family = family_of(row_family);
         let layout = self.schema.and_then(|schema| schema.family(family)).map(|f| f.layout);
         let length = layout.and_then(|layout| layout.block_micros());
+        let times = length.map_or(TimestampRange::ALL, |length| self.pass.times(length));
         let first = length.map_or(i64::MIN, |length| self.spec.times.from.saturating_sub(length - 1));
+        let first = first.max(times.from);
+        last = last.min(times.to);
         // A step that selects nothing must still end.
         if inside.is_none() && self.ends_before(row_family) {
             return Ok(Some(Cursor::Rows(key_of(last), None)));
@@ -345,13 +370,16 @@ impl<'a> Step<'a> {
     fn time_block(&mut self, parts: &[Vec<u8>], key: &[u8], family: FamilyId) -> Result<Option<Cursor>, Malformed> {
         let mut blocks: Vec<(Vec<u8>, Summary)> = Vec::new();
         let (mut bytes, mut load) = (0, 0);
+        // A file costs its bytes, but little for each cell.
+        let scale = (self.spec.blocks_bytes / self.spec.bytes_target.max(1)).max(1);
         for value in parts {
             self.visited += key.len() + value.len();
             if let Some((block, summary)) = self.cutter.select(value, self.selection)? {
                 bytes += key.len() + block.len();
                 load += summary.cells * cell_load(key.len());
                 blocks.push((block, summary));
-                if !self.fits(bytes, load) {
+                let is_too_large = bytes.max(load) > self.spec.bytes_max;
+                if is_too_large || !self.fits(bytes / scale, load / scale / scale) {
                     return if self.builder.is_empty() {
                         self.slice(parts, key, family, None)
                     } else {
@@ -360,10 +388,13 @@ impl<'a> Step<'a> {
                 }
             }
         }
-        self.load += load;
+        self.load += load / scale / scale;
+        let before = self.builder.len();
         for (block, summary) in blocks {
             self.builder.push_block(&self.row, family, &block, summary.greatest_hlc);
         }
+        let added = self.builder.len() - before;
+        self.uncounted += added - added / scale;
         Ok(None)
     }
 

@@ -27,6 +27,7 @@ impl MemoryEngine {
             row_families: NoRowFamilies,
             ranges: &content.ranges,
             schema: schema.as_deref(),
+            pass: crate::entry_batch::pass::Pass::ONLY,
         };
         read_entries(snapshot, spec, cursor, should_continue, |from, to| {
             let entries = content

@@ -19,10 +19,10 @@ use super::filter::Flushed;
 use super::series::TabletIterator;
 use super::view::ReadMode;
 use crate::api::{
-    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
-    Maintenance, OnVerified, RowReader, RowRequest, WriteBatch, is_durable_key,
+    Access, BlockFiles, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport,
+    GcSafePoint, InlineCheck, Maintenance, OnVerified, RowReader, RowRequest, WriteBatch, is_durable_key,
 };
-use crate::entry_batch::{EntryPage, EntrySpec};
+use crate::entry_batch::{EntryBatch, EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::inspect;
 use crate::read::iterator::EntryIterator;
@@ -31,7 +31,7 @@ use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ErrorKind, FlushOptions, WriteOptions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -96,6 +96,19 @@ impl RocksEngine {
 impl Engine for RocksEngine {
     fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
         Box::new(RocksBatch::new(self))
+    }
+
+    fn build_files(
+        &self,
+        entry_batch: &EntryBatch,
+        stays_inline: InlineCheck<'_>,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<(EntryBatch, Vec<BlockFiles>), EngineError> {
+        self.build_block_files(entry_batch, stays_inline, should_continue)
+    }
+
+    fn ingest(&self, files: &[(Bytes, Option<PathBuf>)]) -> Result<(), EngineError> {
+        self.ingest_block_files(files)
     }
 
     fn is_write_stalled(&self) -> bool {

@@ -5,6 +5,7 @@ use super::iterator::CellIterator;
 use super::series::{Newest, RocksRowFamilies, TabletIterator};
 use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, EngineError};
+use crate::entry_batch::pass::Pass;
 use crate::entry_batch::read::{EntryPage, EntrySpec, Snapshot, read_entries};
 use crate::gc::target::Target;
 use crate::key;
@@ -175,19 +176,37 @@ impl RocksEngine {
     ) -> Result<EntryPage, EngineError> {
         let schema = self.schema.load_full();
         let upper = spec.rows.end.as_deref().map(key::row_prefix);
-        let (cells, row_families, ranges) = self.cell_and_series_iterators(ReadView {
+        let view = ReadView {
             upper: upper.as_deref(),
             ..ReadView::all(ReadMode::Bulk)
-        });
+        };
+        let partitions = match spec.blocks_bytes {
+            0 => Vec::new(),
+            _ => self.changed_partitions(spec.after_hlc)?,
+        };
+        // Files are compressed, and a pass of several partitions should fit into one entry batch.
+        let pass_bytes = (spec.blocks_bytes as u64 / 4).max(1);
+        let (pass, within) = match cursor {
+            [] => (Pass::plan(i64::MAX, &partitions, pass_bytes), cursor),
+            _ => Pass::split(cursor).map_err(|e| EngineError::Invalid(format!("invalid entry cursor: {e}")))?,
+        };
+        let (cells, row_families, ranges) = {
+            let ranges = self.ranges.read();
+            let row_families = self.row_families(&view, pass.times_of_all(schema.as_deref()));
+            (self.cell_iterator(&view), row_families, ranges.clone())
+        };
         let snapshot = Snapshot {
             cells,
             row_families,
             ranges: &ranges,
             schema: schema.as_deref(),
+            pass,
         };
-        read_entries(snapshot, spec, cursor, should_continue, |from, to| {
-            self.bytes_between(from, to)
-        })
+        let stored_bytes = |from: &[u8], to: &[u8]| self.bytes_between(from, to);
+        let mut page = read_entries(snapshot, spec, within, should_continue, stored_bytes)?;
+        let total_bytes = self.measure_cells() + partitions.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        pass.finish(&mut page, &partitions, (pass_bytes, total_bytes));
+        Ok(page)
     }
 
     /// Returns separate cursors over cell records and series data, plus the range entries, from one snapshot.

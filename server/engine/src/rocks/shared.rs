@@ -84,6 +84,8 @@ pub struct RocksSettings {
     pub batch_bytes: usize,
     /// The rows that one summary covers. An overwrite or a delete makes aggregates read that many until it is rebuilt.
     pub run_rows: usize,
+    /// Imported blocks of one partition become a file from this size on. A smaller file would be mostly overhead.
+    pub file_bytes_min: usize,
     /// Whether RocksDB starts compactions by itself. A simulation starts them, so that its runs can be repeated.
     pub compacts_automatically: bool,
 }
@@ -102,6 +104,7 @@ impl Default for RocksSettings {
             tombstone_bytes: 1 << 30,
             batch_bytes: 256 << 10,
             run_rows: 2_048,
+            file_bytes_min: 16 << 10,
             compacts_automatically: true,
         }
     }
@@ -257,6 +260,11 @@ impl RocksShared {
 
     pub(super) fn database(&self) -> &Options {
         &self.template
+    }
+
+    /// The options for writing a file of series blocks outside a database.
+    pub(super) fn block_file(&self) -> Options {
+        self.column_family(self.settings.memtable_bytes, self.blocks(), Compression::Zstd)
     }
 
     pub(super) fn column_families(

@@ -11,6 +11,7 @@ use super::limits::CELLS_MAX;
 use super::parts::Parts;
 use super::pieces::{cells_bound, for_each_unit};
 use super::{Arena, ColumnSet, InlineValue, Merger, Point};
+use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 
 /// How late parts change the visible cells of a time block.
@@ -74,6 +75,29 @@ impl Additions {
         }
         Ok(is_shared)
     }
+}
+
+/// `block` without the entries that `stored` has; `None` if nothing is left. A large time block is compared only as
+/// bytes, so the result may still repeat entries.
+pub(crate) fn subtract(merger: &mut Merger, block: &Bytes, stored: &Parts) -> Result<Option<Bytes>, Malformed> {
+    if stored.iter().any(|part| part == block) {
+        return Ok(None);
+    }
+    if stored.iter().chain([&block[..]]).map(cells_bound).sum::<usize>() > 2 * CELLS_MAX {
+        return Ok(Some(block.clone()));
+    }
+    let old = merger.union(stored.iter())?;
+    let mut new = merger.union([&block[..]])?;
+    new.retain(|qualifier, point, value, arena| {
+        let Some(column) = old.find(qualifier).map(|at| &old.columns()[at]) else {
+            return true;
+        };
+        let found = column
+            .points
+            .binary_search_by_key(&point, |at| old.points()[*at as usize]);
+        !found.is_ok_and(|at| are_equal((value, arena), (column.values[at], old.arena())))
+    });
+    Ok((!new.is_empty()).then(|| merger.encode(&new).into()))
 }
 
 /// The cell at a coordinate, in a set without overwritten ones.

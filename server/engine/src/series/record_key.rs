@@ -13,6 +13,7 @@ use super::point::Point;
 use crate::key::{self, EntryKind};
 use tidemark_base::FamilyId;
 use tidemark_base::codec::Malformed;
+use tidemark_base::limits::BLOCKS_PER_PARTITION;
 
 /// The kind byte after the family in a record key. It sorts after those of cells and tombstones.
 const KIND_SERIES: u8 = 2;
@@ -20,8 +21,6 @@ const KIND_SERIES: u8 = 2;
 pub(super) const KIND_COLUMN: u8 = 1;
 pub(super) const FAMILY_BYTES: usize = 4;
 const TIMESTAMP_BYTES: usize = 8;
-/// A read of one time block of all rows reads its whole partition, and a row's history takes a seek per partition.
-const BLOCKS_PER_PARTITION: i64 = 4;
 /// The part of a record key that follows the row.
 pub(crate) const RECORD_TAIL_BYTES: usize = FAMILY_BYTES + 1 + TIMESTAMP_BYTES;
 pub(crate) const PARTITION_PREFIX_BYTES: usize = FAMILY_BYTES + TIMESTAMP_BYTES;

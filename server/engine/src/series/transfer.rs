@@ -99,6 +99,15 @@ pub(crate) struct BlockReader {
 impl BlockReader {
     /// Verifies the checksums and summarises a stored value without decoding its cells.
     pub(crate) fn summarize(&mut self, value: &[u8]) -> Result<Summary, Malformed> {
+        self.summarize_with(value, |_| {})
+    }
+
+    /// Like [`BlockReader::summarize`], and calls `each` with the commit timestamp of every point.
+    pub(crate) fn summarize_with(
+        &mut self,
+        value: &[u8],
+        mut each: impl FnMut(CommitTs),
+    ) -> Result<Summary, Malformed> {
         let mut summary = Summary {
             cells: 0,
             first: i64::MAX,
@@ -109,6 +118,7 @@ impl BlockReader {
             increases: true,
         };
         summary.cells = self.for_each_point(value, |Point { timestamp, commit_ts }| {
+            each(commit_ts);
             summary.increases &= timestamp > summary.last;
             summary.first = summary.first.min(timestamp);
             summary.last = summary.last.max(timestamp);

@@ -44,6 +44,7 @@ pub fn everything(bytes_max: usize) -> EntrySpec<'static> {
         through_hlc: Hlc::MAX,
         bytes_target: bytes_max,
         bytes_max,
+        blocks_bytes: 0,
     }
 }
 
@@ -68,6 +69,20 @@ pub fn import(engine: &dyn Engine, entry_batches: &[EntryBatch]) {
         let mut batch = engine.write_batch();
         batch.import(entry_batch);
         batch.commit().unwrap();
+    }
+}
+
+/// Imports as a tablet does: the entries that stay inline, then the files.
+fn import_as_files(engine: &dyn Engine, entry_batches: &[EntryBatch]) {
+    for entry_batch in entry_batches {
+        let (rest, built) = engine
+            .build_files(entry_batch, &|row, _| row == b"b", &|| true)
+            .unwrap();
+        import(engine, &rest.divide(100).unwrap());
+        for entry in built {
+            let files = entry.files.iter().map(|file| (file.bytes.clone(), file.path.clone()));
+            engine.ingest(&Vec::from_iter(files)).unwrap();
+        }
     }
 }
 
@@ -138,10 +153,16 @@ proptest! {
         (ours, theirs) in (any_entries(), any_entries()),
         kinds in (0usize..5, 0usize..5),
         bytes_max in prop_oneof![0usize..400, Just(1 << 20)],
+        blocks_bytes in prop_oneof![Just(0), 1usize..4_000],
     ) {
         let (a, b) = (layout(kinds.0), layout(kinds.1));
-        fill(&a, &ours);
-        fill(&b, &theirs);
+        for (world, entries) in [(&a, &ours), (&b, &theirs)] {
+            let (sealed, rest) = entries.split_at(entries.len() / 2 * usize::from(blocks_bytes > 0));
+            write_engine(world.engine(), sealed).unwrap();
+            world.seal();
+            fill(world, rest);
+        }
+        let import = if blocks_bytes > 0 { import_as_files } else { import };
         let union: BTreeSet<RowEntry> = ours.into_iter().chain(theirs).collect();
         let mut oracle = Oracle::new();
         union.iter().for_each(|entry| oracle.add(entry.clone()));
@@ -149,7 +170,7 @@ proptest! {
             // Fills the row cache, which the import must then maintain.
             let rows = [&b""[..], b"a", b"a\0", b"b"];
             rows.iter().for_each(|row| drop(latest(to.engine(), row)));
-            let entry_batches = read_all(&[from], &everything(bytes_max));
+            let entry_batches = read_all(&[from], &EntrySpec { blocks_bytes, ..everything(bytes_max) });
             assert_tombstones_come_first(&entry_batches);
             import(to.engine(), &entry_batches);
             prop_assert_eq!(&stored(to), &union);
@@ -183,6 +204,7 @@ proptest! {
             through_hlc: commit_ts(through).hlc,
             bytes_target: bytes_max / 2,
             bytes_max,
+blocks_bytes: 0,
         };
         let sent: BTreeSet<RowEntry> = sent(&read_all(&[&one, &other], &spec)).into_iter().collect();
         let clipped = EntryBatch::from_entries(&entries).clip(&spec.rows).entries().unwrap();

@@ -115,6 +115,7 @@ fn the_row_cache_copies_and_range_entries_forget_the_other_rows() {
             through_hlc: Hlc::MAX,
             bytes_target: 1 << 20,
             bytes_max: 1 << 20,
+            blocks_bytes: 0,
         };
         let entry_batch = engine.read_entries(&everything, &[], &|| true).unwrap().entry_batch;
         assert!(!entry_batch.is_empty() && entry_batch.clip(&rows("", Some("m"))).is_empty());

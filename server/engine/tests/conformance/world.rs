@@ -139,6 +139,7 @@ pub fn shared() -> &'static Arc<RocksShared> {
             memtables_bytes: 64 << 20,
             memtable_bytes: 4 << 20,
             run_rows: 2,
+            file_bytes_min: 0,
             ..RocksSettings::default()
         })
         .unwrap()

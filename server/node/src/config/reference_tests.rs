@@ -120,6 +120,7 @@ async fn metrics_reference_page_is_current() {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     };
     node.catalog().execute(create).await.unwrap();
     let started = async {

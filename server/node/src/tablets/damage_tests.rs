@@ -102,6 +102,7 @@ impl Region {
             max_future_micros: None,
             precision: None,
             if_not_exists: true,
+            is_restore: false,
         };
         until("three nodes", async || (catalog.view().nodes.len() == 3).then_some(())).await;
         until("the table is created", async || {

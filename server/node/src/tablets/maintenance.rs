@@ -238,6 +238,7 @@ mod tests {
             max_future_micros: None,
             precision: None,
             if_not_exists: false,
+            is_restore: false,
         };
         node.catalog().execute(create).await.unwrap();
         let tablet = || node.tablets().all().pop();

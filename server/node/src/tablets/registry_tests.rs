@@ -128,6 +128,7 @@ async fn node_with_two(dir: &Path) -> (Node, PairedStorage) {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     };
     node.catalog().execute(create).await.unwrap();
     (node, storage)

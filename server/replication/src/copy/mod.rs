@@ -31,7 +31,7 @@ use tidemark_base::{Error, Reason, Result, RowRange, TabletId};
 pub use tidemark_proto::replication::CopyScope;
 
 /// Smaller entry batches are processed on the async thread.
-const INLINE_BYTES_MAX: usize = 64 << 10;
+const INLINE_BYTES_MAX: usize = 4 << 10;
 
 /// The rows of a copy's source tablet.
 pub fn source_rows(scope: &CopyScope) -> RowRange {
@@ -58,13 +58,16 @@ pub struct ShipCopy {
     pub chunk_bytes: u64,
 }
 
-/// Runs a job whose cost is proportional to `bytes`, on a blocking thread if it is large.
-pub(crate) async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+/// Runs a job whose cost is proportional to `bytes`, on a blocking thread if it is large. It then yields to writes
+/// whenever it calls its argument.
+pub(crate) async fn compute<T: Send + 'static>(
+    bytes: usize,
+    job: impl FnOnce(&dyn Fn()) -> T + Send + 'static,
+) -> Result<T> {
     if bytes <= INLINE_BYTES_MAX {
-        return Ok(job());
+        return Ok(job(&|| {}));
     }
-    let done = tidemark_runtime::spawn_blocking(job).await;
-    done.map_err(|error| Error::internal(format!("processing an entry batch failed: {error}")))
+    tidemark_tablet::spawn_scan((), |should_continue| Ok(job(&|| _ = should_continue()))).await
 }
 
 pub(crate) fn corrupt_entry_batch(why: impl std::fmt::Display) -> Error {

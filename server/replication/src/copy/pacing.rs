@@ -10,6 +10,8 @@ use tidemark_base::{Error, ErrorKind, Reason};
 /// Entry batches are sized to be acknowledged within this time, so that a slow link shows progress and a failure loses
 /// little.
 const ENTRY_BATCH_TIME_TARGET: Duration = Duration::from_secs(2);
+/// Series blocks become files, which should be large, so an entry batch of them may be this many times the limit.
+const BLOCKS_FACTOR: usize = 8;
 /// The time left is estimated from the progress in this period.
 const SPEED_WINDOW: Duration = Duration::from_secs(60);
 /// Bounds of the delay while a copy waits for something that clears by itself.
@@ -24,14 +26,15 @@ pub(super) struct EntryBatchSize {
 }
 
 impl EntryBatchSize {
+    /// `max` is the limit for entries outside blocks.
     pub(super) fn new(max: usize) -> EntryBatchSize {
         EntryBatchSize {
             bytes: (max / 4).max(COPY_ENTRY_BATCH_BYTES_MIN),
-            max,
+            max: max * BLOCKS_FACTOR,
         }
     }
 
-    /// Under a rate limit, an entry batch is at most half a second's worth.
+    /// The size for series blocks. Under a rate limit, an entry batch is at most half a second's worth.
     pub(super) fn next(&self, rate: Option<u64>) -> usize {
         let allowed = rate.map_or(usize::MAX, |rate| usize::try_from(rate / 2).unwrap_or(usize::MAX));
         self.bytes.min(allowed).max(COPY_ENTRY_BATCH_BYTES_MIN).min(self.max)
@@ -150,7 +153,7 @@ mod tests {
         size.on_response(Duration::ZERO, false);
         assert_eq!(size.next(None), 256 << 10);
         (0..9).for_each(|_| size.on_response(Duration::ZERO, true));
-        assert_eq!((size.next(None), size.next(Some(100_000))), (1 << 20, 50_000));
+        assert_eq!((size.next(None), size.next(Some(100_000))), (8 << 20, 50_000));
         (0..20).for_each(|_| size.on_response(10 * SECOND, true));
         assert_eq!(size.next(None), COPY_ENTRY_BATCH_BYTES_MIN);
     }

@@ -149,10 +149,10 @@ impl CopyTarget {
         // The catalog may have changed during the transfer.
         let tablets = targets(&view, from, scope)?;
         let (codec, packed, declared) = (message.codec, message.entry_batch.clone(), message.chunk_bytes);
-        let unpack = move || {
+        let unpack = move |pause: &dyn Fn()| {
             let bytes = decompress(codec, &packed, declared).map_err(|error| corrupt_entry_batch(error.message()))?;
             let entry_batch = EntryBatch::decode(bytes).map_err(corrupt_entry_batch)?;
-            entry_batch.validate().map_err(corrupt_entry_batch)?;
+            entry_batch.validate_with(pause).map_err(corrupt_entry_batch)?;
             let mut parts = Vec::new();
             partition(&entry_batch, &tablets, &mut parts);
             Ok::<_, Error>((entry_batch.greatest_hlc(), parts))

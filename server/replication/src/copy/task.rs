@@ -197,20 +197,21 @@ impl CopyTask {
     ) -> Result<Option<Piece>, Setback> {
         let Some(cursor) = cursor else { return Ok(None) };
         let rate = self.share.bucket.lock().rate();
-        let bytes_max = self.share.entry_batch_size.lock().next(rate);
-        let memory = self.memory.acquire(bytes_max + ENTRY_BATCH_EXCESS_BYTES).await;
+        let blocks_bytes = self.share.entry_batch_size.lock().next(rate);
+        let bytes_target = blocks_bytes.min(self.settings.copy_entry_batch_bytes_max);
+        let memory = self.memory.acquire(blocks_bytes + ENTRY_BATCH_EXCESS_BYTES).await;
         let mut memory = memory.map_err(|error| Setback::Here(Error::internal(error.to_string())))?;
         let _scan = self.scans.acquire().await;
         let page = self
             .tablet
-            .read_entries(scope.round, filter.clone(), cursor, bytes_max)
+            .read_entries(scope.round, filter.clone(), cursor, (bytes_target, blocks_bytes))
             .await;
         let page = page.map_err(Setback::Here)?;
         let mut message = None;
         if !page.entry_batch.is_empty() {
             let bytes = page.entry_batch.bytes().clone();
             let chunk_bytes = bytes.len();
-            let compressed = compute(chunk_bytes, move || compress(bytes.to_vec())).await;
+            let compressed = compute(chunk_bytes, move |_| compress(bytes.to_vec())).await;
             let (codec, entry_batch) = compressed.map_err(Setback::Here)?;
             message = Some(ShipCopy {
                 from: self.from.clone(),

@@ -43,6 +43,7 @@ async fn create(region: &Region, layout: Layout, splits: &[&str]) {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     };
     region.catalog.execute(create).await.unwrap();
     region.table_ready(TABLE).await;

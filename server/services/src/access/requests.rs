@@ -108,6 +108,8 @@ inspect! { m;
         "max_rpo_ms": m.max_rpo_ms,
         "rpo_throttle": m.rpo_throttle,
         "history_ms": m.history_ms,
+        "loaded_from_micros": m.loaded_from_micros,
+        "end_restore": m.end_restore,
         "precision": m.precision.map(|_| m.precision().as_str_name()),
     })),
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),

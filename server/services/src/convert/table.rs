@@ -29,6 +29,10 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         id: record.id.0,
         history_ms: record.history_micros.unsigned_abs() / 1_000,
         history: record.history.clone(),
+        restore: record.restore.as_ref().map(|restore| v1::Restore {
+            temporary_name: restore.temporary_name.clone(),
+            loaded_from_micros: restore.loaded_from_micros,
+        }),
         state: record.state(view.region).to_string(),
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),

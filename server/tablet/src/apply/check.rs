@@ -179,7 +179,7 @@ mod tests {
             },
             payload: Payload::Blank,
         };
-        let applied = apply_entries(&mut state, &engine, vec![entry]);
+        let applied = apply_entries(&mut state, &engine, Default::default(), vec![entry]);
         assert!(matches!(applied, Err(ApplyError::Fault(_))));
         assert_eq!(load(), stored);
     }

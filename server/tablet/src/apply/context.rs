@@ -12,6 +12,7 @@
 use crate::apply::batch_request_ids::{self, KeyInterval, Origin, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
+use crate::apply::machine::durable_index;
 use crate::apply::state::{TabletState, fault};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, encode_write};
@@ -20,22 +21,32 @@ use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_PURGED, KEY_SYNC, PREFIX_EVICTED};
+use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_PURGED, KEY_SCHEMA, KEY_SYNC, PREFIX_EVICTED};
 use crate::sync::deletes::Part;
 use crate::sync::state::SyncState;
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidemark_base::{CellRef, Hlc, TombstoneRef, VersionLimit};
+use tidemark_base::{CellRef, GroupId, Hlc, TombstoneRef, VersionLimit};
 use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
-use tidemark_consensus::{LogPosition, StateMachineFault};
+use tidemark_consensus::attachments::Attachment;
+use tidemark_consensus::{LogPosition, LogStore, StateMachineFault};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
 use tidemark_runtime::mutant;
 
 /// Batch size at which the batch is committed between two entries.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// What a replica knows beyond its entries. It changes how much an ingest writes, but not the result.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Replica<'a> {
+    /// Its log, which has the attached files.
+    pub(crate) log: Option<(&'a dyn LogStore, GroupId)>,
+    /// The index of the last compare command that it has applied.
+    pub(crate) compared_index: u64,
+}
 
 /// The tablet state, the engine and the pending write batch during one apply call.
 pub(crate) struct ApplyContext<'a> {
@@ -47,6 +58,7 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) position: Option<LogPosition>,
     /// The late writes of the command being applied.
     pub(crate) late: Arrivals,
+    pub(crate) replica: Replica<'a>,
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
@@ -63,6 +75,7 @@ impl<'a> ApplyContext<'a> {
             lead_ms: 0,
             position: None,
             late: Arrivals::default(),
+            replica: Replica::default(),
             batch,
             dirty: false,
             no_space: false,
@@ -226,6 +239,34 @@ impl<'a> ApplyContext<'a> {
         }
         self.state.apply_state.rows_applied += 1;
         Ok(())
+    }
+
+    /// Adds files of blocks that keep their commit timestamps. Like `commit`, call it before any change.
+    ///
+    /// INV-133: the files survive a crash at once, and the entries since the last flush are then applied again with the
+    /// blocks present. That must not include one that looks at the blocks: a freeze, its sweep or a comparison.
+    pub(crate) fn ingest(&mut self, files: &[Attachment]) -> Result<(), StateMachineFault> {
+        self.settle_before(CommitTs::MIN)?;
+        // Commits the end of the sweep ahead of this entry, which is harmless if it is applied again.
+        self.dirty = true;
+        self.commit()?;
+        let engine = self.engine;
+        let durable_sync = engine.durable_state(KEY_SYNC).map(|bytes| SyncState::decode(&bytes));
+        let durable_sweep = durable_sync.transpose().map_err(fault)?.and_then(|sync| sync.sweep);
+        let needs_flush = durable_sweep != self.state.sync.sweep
+            || engine.durable_state(KEY_SCHEMA) != engine.state(KEY_SCHEMA).map_err(fault)?
+            || durable_index(engine) < self.replica.compared_index;
+        let paths = match (self.replica.log, self.position) {
+            (Some((log, group)), Some(position)) => log.attached_paths(group, position.index),
+            _ => Vec::new(),
+        };
+        let with_path = |(at, file): (usize, &Attachment)| (file.bytes.clone(), paths.get(at).cloned());
+        let files = Vec::from_iter(files.iter().enumerate().map(with_path));
+        let flushed = if needs_flush { engine.flush() } else { Ok(()) };
+        flushed.and_then(|()| engine.ingest(&files)).map_err(|error| {
+            self.no_space = matches!(error, EngineError::NoSpace(_));
+            fault(error)
+        })
     }
 
     /// Stores a stream's report, unless a later one has arrived.

@@ -5,7 +5,7 @@
 //! flushed state.
 
 use crate::apply::check::{self, Positions};
-use crate::apply::context::ApplyContext;
+use crate::apply::context::{ApplyContext, Replica};
 use crate::apply::disk_full::DiskFullWait;
 use crate::apply::log_clock::log_micros;
 use crate::apply::state::{TabletState, fault};
@@ -20,8 +20,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_consensus::{
-    AppliedState, ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, Entry, LogPosition, Payload,
-    StateMachine, StateMachineFault,
+    AppliedState, ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, Entry, LogPosition, LogStore,
+    Payload, StateMachine, StateMachineFault,
 };
 use tidemark_engine::{Engine, EngineError};
 
@@ -32,7 +32,10 @@ const FORCED_FLUSH_BYTES_MIN: u64 = 4 << 20;
 pub(crate) struct TabletStateMachine {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,
+    log: Arc<dyn LogStore>,
     state: TabletState,
+    /// See [`Replica::compared_index`].
+    compared_index: u64,
     /// Set while the disk is full.
     disk_full_wait: Option<DiskFullWait>,
     /// The node's memtables were over their limit before the current apply, which therefore runs on a blocking thread.
@@ -41,7 +44,7 @@ pub(crate) struct TabletStateMachine {
 
 impl TabletStateMachine {
     /// Loads the state from the engine as of its last flush. Blocks.
-    pub(crate) fn open(shared: Arc<Shared>) -> Result<TabletStateMachine, StateMachineFault> {
+    pub(crate) fn open(shared: Arc<Shared>, log: Arc<dyn LogStore>) -> Result<TabletStateMachine, StateMachineFault> {
         let engine = shared.engine().map_err(fault)?;
         let state = TabletState::load(&*engine, shared.descriptor.range.clone())?;
         shared.advance_log_clock(&*engine);
@@ -49,7 +52,9 @@ impl TabletStateMachine {
         Ok(TabletStateMachine {
             shared,
             engine,
+            log,
             state,
+            compared_index: 0,
             disk_full_wait: None,
             is_memory_short: Cell::new(false),
         })
@@ -68,7 +73,11 @@ impl TabletStateMachine {
             let rest = found
                 .as_ref()
                 .map_or_else(Vec::new, |(at, ..)| entries.split_off(at + 1));
-            match apply_entries(&mut self.state, &*self.engine, entries) {
+            let replica = Replica {
+                log: Some((&*self.log, self.shared.descriptor.tablet.group())),
+                compared_index: self.compared_index,
+            };
+            match apply_entries(&mut self.state, &*self.engine, replica, entries) {
                 Ok(responses) if applied.is_empty() => applied = responses,
                 Ok(responses) => applied.extend(responses),
                 Err(ApplyError::NoSpace { mut responses, reason }) => {
@@ -78,6 +87,7 @@ impl TabletStateMachine {
                 Err(fault) => return Err(fault),
             }
             if let Some((_, index, command)) = found {
+                self.compared_index = index;
                 let (state, shared) = (&self.state, &self.shared);
                 let times = (log_micros(state.apply_state.hlc_max), shared.clock.monotonic());
                 let rows = (&state.range, state.schema.clone());
@@ -135,11 +145,13 @@ impl TabletStateMachine {
 pub(crate) fn apply_entries(
     state: &mut TabletState,
     engine: &dyn Engine,
+    replica: Replica<'_>,
     entries: Vec<Entry>,
 ) -> Result<Vec<Bytes>, ApplyError> {
     let first = entries.first().map_or(0, |entry| entry.position.index);
     let mut responses = Vec::with_capacity(entries.len());
     let mut ctx = ApplyContext::new(state, engine);
+    ctx.replica = replica;
     let Err(fault) = run_entries(&mut ctx, entries, &mut responses) else {
         return Ok(responses);
     };

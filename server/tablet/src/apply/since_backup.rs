@@ -100,11 +100,7 @@ impl TabletState {
             }
         }
         entry_batch.visit_tombstones(|tombstone| self.note_delete(tombstone.commit_ts));
-        let peers = self.schema.iter().flat_map(|schema| &schema.peers);
-        let common_hlc = peers
-            .map(|peer| self.sync.peer(*peer).common.hlc())
-            .min()
-            .unwrap_or(Hlc::MAX);
+        let common_hlc = (self.sync).synced_with_all(self.schema.as_ref().map_or(&[], |schema| &schema.peers));
         let (purged, mut last) = (self.purged_deletes.clone(), (Vec::new(), false));
         entry_batch.visit_commits(|row, commit_ts| {
             if commit_ts.hlc <= common_hlc && last.0 != row {

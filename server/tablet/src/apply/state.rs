@@ -337,11 +337,13 @@ impl TabletState {
         below.map_or(applied, |below| applied.min(below))
     }
 
-    /// Raises the purge horizon to the GC safe point, unless a sync round or a pin may still bring older entries.
+    /// Raises the purge horizon to the GC safe point, unless a sync round, a restore or a pin may still bring older
+    /// entries.
     pub(crate) fn advance_purge_horizon(&mut self) {
-        let Some(schema) = self.schema.as_ref().filter(|schema| schema.sync.is_none()) else {
+        let Some(schema) = &self.schema else { return };
+        if schema.sync.is_some() || schema.restore.is_some() {
             return;
-        };
+        }
         let safe_point = self.publish(0).gc_safe_point(schema, &self.range);
         if safe_point.hlc >= self.sync.pinned_until_hlc {
             self.apply_state.purge_horizon = self.apply_state.purge_horizon.max(safe_point);

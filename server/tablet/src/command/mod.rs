@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! command := kind u8 | body
-//!            1 write · 2 conditional · 3 cold · 4 remote · 11 import · 20 load · 21 resend
+//!            1 write · 2 conditional · 3 cold · 4 remote · 11 import · 20 load · 21 resend · 22 ingest
 //! ```
 //! A command that carries rows has a hand-written body, documented in its module in [`operation`], so that apply shares
 //! the memory of the log entry. All other commands are protobuf messages of kind 3: see [`cold`].
 //!
-//! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`].
+//! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`]. The header of
+//! [`attachments`] goes before both.
 //!
 //! Kind numbers never change meaning. A command that does not decode stops the replica. It is never skipped,
 //! because the replica would then diverge from the others.
@@ -22,15 +23,15 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
-    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, load, pin,
-    record_backup, record_copy, remote, replay, resend, retire, set_schema, write,
+    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, ingest, load,
+    pin, record_backup, record_copy, remote, replay, resend, retire, set_schema, write,
 };
 use crate::peer::late;
 use crate::retirement::Split;
 use bytes::Bytes;
 use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_consensus::StateMachineFault;
+use tidemark_consensus::{StateMachineFault, attachments};
 use tidemark_records::cold_command::{Operation, RecordBackup, Replay};
 
 /// A decoded command.
@@ -48,6 +49,7 @@ pub(crate) enum Command {
     RecordCopy(record_copy::RecordCopy),
     RecordBackup(RecordBackup),
     Load(load::Load),
+    Ingest(ingest::Ingest),
     Resend(resend::Resend),
     Pin(pin::Pin),
     ClearSalvage(u64),
@@ -67,6 +69,7 @@ impl Command {
             remote::KIND => Command::Remote(remote::decode(bytes, &mut r)?),
             import::KIND => Command::Import(import::decode(bytes, &mut r)?),
             load::KIND => Command::Load(load::decode(bytes, &mut r)?),
+            ingest::KIND => Command::Ingest(ingest::decode(&mut r)?),
             resend::KIND => Command::Resend(resend::decode(bytes, &mut r)?),
             cold::KIND => Command::from_cold(cold::decode(&mut r)?)?,
             _ => return Err(Malformed::NEWER),
@@ -93,18 +96,20 @@ impl Command {
     }
 
     /// Decodes and applies one command; returns the response.
-    pub(crate) fn run(bytes: &Bytes, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
-        let command = Command::decode(bytes).map_err(|e| match e {
+    pub(crate) fn run(entry: &Bytes, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+        let undecodable = |e| match e {
             Malformed::NEWER => crate::apply::state::newer("a command in the log"),
             Malformed(why) => fault(format!(
                 "a command in the log does not decode ({why}): the log is corrupt"
             )),
-        })?;
+        };
+        let (bytes, files) = attachments::detach(entry).map_err(undecodable)?;
+        let command = Command::decode(&bytes).map_err(undecodable)?;
         // INV-58: before the request IDs too, because only the children know whether a retry has been applied.
         if ctx.state.retirement.is_some() {
             return Ok(response::failed(&crate::error::retired()));
         }
-        ctx.lead_ms = clock_lead::split(expansion::strip(bytes)).map_or(0, |(lead_ms, _)| lead_ms);
+        ctx.lead_ms = clock_lead::split(expansion::strip(&bytes)).map_or(0, |(lead_ms, _)| lead_ms);
         // With peers, the safe point waits for them, so a write cannot move it.
         let keeps_safe_point = matches!(command, Command::Write(_)) && ctx.state.has_peers();
         let response = match command {
@@ -120,6 +125,7 @@ impl Command {
             Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
             Command::RecordBackup(backup) => record_backup::apply(backup, ctx),
             Command::Load(command) => load::apply(command, ctx),
+            Command::Ingest(command) => ingest::apply(command, &files, ctx),
             Command::Resend(command) => resend::apply(command, ctx),
             Command::Pin(command) => pin::apply(command, ctx),
             Command::ClearSalvage(expected) => Ok(clear_salvage::apply(expected, ctx)),
@@ -153,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_decoder_never_panics(kind in 0u8..22, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn the_decoder_never_panics(kind in 0u8..23, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut command = vec![kind];
             command.extend_from_slice(&bytes);
             let _ = Command::decode(&command.into());

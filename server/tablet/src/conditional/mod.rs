@@ -227,6 +227,7 @@ impl<'a> Round<'a> {
     ) -> Result<Option<(Decided, Option<NewCells>)>> {
         let stored = StoredRow {
             engine: self.engine,
+            schema: self.schema,
             row: &attempt.row,
             read_micros: evaluation_micros(attempt.commit_ts).max(attempt.now_micros),
             earlier: self.changed.get(&attempt.row).and_then(Option::as_ref),

@@ -7,6 +7,7 @@
 
 use super::read_modify_write::NewCells;
 use super::{Allowance, read_error};
+use crate::restore::check_loaded;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::batch::SERVER_TIMESTAMP;
@@ -14,7 +15,7 @@ use tidemark_base::normalize::{RowDeletes, normalize};
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::{
     BatchBuilder, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, ReadFilter, ReadSpec, Reason, Result, RowRef,
-    TimestampRange,
+    TableSchema, TimestampRange,
 };
 use tidemark_engine::{Access, CellCursor, Engine};
 
@@ -52,6 +53,7 @@ impl<'a> Placed<'a> {
 /// The stored row that a conditional write changes.
 pub(crate) struct StoredRow<'a> {
     pub(crate) engine: &'a dyn Engine,
+    pub(crate) schema: &'a TableSchema,
     pub(crate) row: &'a [u8],
     /// The time at which expiry is evaluated.
     pub(crate) read_micros: i64,
@@ -67,6 +69,8 @@ impl StoredRow<'_> {
         if !should_continue() {
             return Err(read_error(tidemark_engine::EngineError::Cancelled));
         }
+        // A restore makes no conditional writes, so the temporary name allows nothing.
+        check_loaded(self.schema, "", &filter)?;
         let spec = ReadSpec {
             filter,
             ..ReadSpec::row(self.row)

@@ -6,11 +6,11 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::{TabletState, fault, for_each};
 use crate::peer::late_list::{HASHES_MAX, LateList, LateTotals};
 use crate::state_keys::{KEY_LATE, PREFIX_LATE};
-use crate::sync::state::Received;
+use crate::sync::state::{Received, SyncState};
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CellRef, CommitTs, Scope, TombstoneRef};
+use tidemark_base::{CellRef, CommitTs, Scope, TableSchema, TombstoneRef};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
 use xxhash_rust::xxh3::xxh3_64;
@@ -139,11 +139,23 @@ fn store_list(ctx: &mut ApplyContext<'_>) {
     ctx.batch().put_state(KEY_LATE, &value);
 }
 
-/// Lists the late entries of a copied entry batch: those that are newer than anything received from their writer
-/// before. A region that has never been a peer was not the primary, so its entries are not late.
+/// True for a copied entry of an earlier epoch that is newer than anything received from its writer before. A region
+/// that has never been a peer was not the primary, so its entries are not late.
+pub(crate) fn is_copied_late(schema: &TableSchema, sync: &SyncState, commit_ts: CommitTs) -> bool {
+    let below = schema.writer.as_ref().map_or(0, |writer| writer.late_below);
+    if !sync.relinked || commit_ts.epoch >= below {
+        return false;
+    }
+    let received = sync.peer(commit_ts.region).received;
+    received != Received::NoLink && !received.may_include(commit_ts.hlc)
+}
+
+/// Lists the late entries of a copied entry batch.
 pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, entry_batch: &EntryBatch) -> Result<(), StateMachineFault> {
-    let below = late_below(ctx.state);
-    if below == 0 || !ctx.state.sync.relinked {
+    let Some(schema) = ctx.state.schema.clone() else {
+        return Ok(());
+    };
+    if late_below(ctx.state) == 0 || !ctx.state.sync.relinked {
         return Ok(());
     }
     let hash = xxh3_64(entry_batch.bytes());
@@ -151,10 +163,7 @@ pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, entry_batch: &EntryBatch) -
         return Ok(());
     }
     let sync = ctx.state.sync.clone();
-    let is_late = |commit_ts: CommitTs| {
-        let received = sync.peer(commit_ts.region).received;
-        commit_ts.epoch < below && received != Received::NoLink && !received.may_include(commit_ts.hlc)
-    };
+    let is_late = |commit_ts| is_copied_late(&schema, &sync, commit_ts);
     let (arrivals, list) = (&mut ctx.late, &mut ctx.state.late);
     entry_batch.visit_tombstones(|tombstone| {
         let is_expiry = matches!(tombstone.scope, Scope::RowRange { family: Some(_), .. });

@@ -6,6 +6,7 @@ use crate::conditional::Attempt;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
 use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Result, TableSchema};
+use tidemark_consensus::attachments::Attachment;
 use tidemark_runtime::Permit;
 use tokio::sync::oneshot;
 
@@ -70,8 +71,13 @@ pub(crate) enum Proposal {
     SetSchema(Arc<TableSchema>, Responder<Bytes>),
     /// Advances the closed timestamp.
     ClosedTimestamp(Responder<Bytes>),
-    /// A function that encodes a command, with a commit timestamp above those of its entries.
-    Timed(Foreign, Box<dyn FnOnce(CommitTs) -> Bytes + Send>, Responder<Bytes>),
+    /// A function that encodes a command, with a commit timestamp above those of its entries, and its files.
+    Timed(
+        Foreign,
+        Box<dyn FnOnce(CommitTs) -> Bytes + Send>,
+        Vec<Attachment>,
+        Responder<Bytes>,
+    ),
     /// An encoded command that needs no commit timestamp.
     Encoded(Bytes, Responder<Bytes>),
 }
@@ -83,7 +89,7 @@ pub(crate) fn reject(request: Request, error: Error) {
         Proposal::Conditional(_, responder) => reply(responder, Err(error)),
         Proposal::Remote(_, _, responder)
         | Proposal::SetSchema(_, responder)
-        | Proposal::Timed(_, _, responder)
+        | Proposal::Timed(.., responder)
         | Proposal::ClosedTimestamp(responder)
         | Proposal::Encoded(_, responder) => reply(responder, Err(error)),
     }

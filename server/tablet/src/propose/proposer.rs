@@ -44,6 +44,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
 use tidemark_base::{Error, Hlc, Result, TableSchema};
+use tidemark_consensus::attachments::{Attachment, attach};
 use tidemark_consensus::{BatchSlot, Group, LeaderStatus, LogStore, Pending, ProposeError, Role};
 use tidemark_records::cold_command::Operation;
 use tidemark_runtime::{ByteBudget, CancellationToken, Permit, TimeKind, mutant};
@@ -59,6 +60,7 @@ struct Submission {
     has_commit_ts: bool,
     /// 0 if it writes no rows.
     expanded_bytes: usize,
+    files: Vec<Attachment>,
 }
 
 impl Submission {
@@ -74,6 +76,7 @@ impl Submission {
             command,
             has_commit_ts: false,
             expanded_bytes,
+            files: Vec::new(),
         }
     }
 }
@@ -307,11 +310,14 @@ impl Proposer {
                 self.propose_schema(term, &schema, responder, Some(permit)).await;
             }
             Proposal::ClosedTimestamp(responder) => self.propose_closed_timestamp(term, responder, Some(permit)).await,
-            Proposal::Timed(foreign, encode, responder) => {
+            Proposal::Timed(foreign, encode, files, responder) => {
                 let observed = self.timestamps.observe_remote(foreign.greatest_hlc);
                 match observed.and_then(|()| self.timestamps.commit_ts(1)) {
                     Ok(commit_ts) => {
-                        let submission = Submission::timed(encode(commit_ts), foreign.expanded_bytes);
+                        let submission = Submission {
+                            files,
+                            ..Submission::timed(encode(commit_ts), foreign.expanded_bytes)
+                        };
                         self.submit_and_reply(term, submission, responder, Some(permit)).await;
                     }
                     Err(error) => reply(responder, Err(error)),
@@ -435,9 +441,8 @@ impl Proposer {
                 expiry_micros: self.shared.clock_verdict.now_micros(TimeKind::Expiry),
             });
         let submission = Submission {
-            command: set_schema::encode(schema, time),
             has_commit_ts: time.is_some(),
-            expanded_bytes: self.replayed_bytes(),
+            ..Submission::untimed(set_schema::encode(schema, time), self.replayed_bytes())
         };
         self.group.announce_commits();
         self.submit_and_reply(term, submission, responder, permit).await;
@@ -478,6 +483,7 @@ impl Proposer {
         let version = mutant!(CommandNotGated => tidemark_runtime::release::TEST_VERSION, else versions.local);
         let prefixed = has_commit_ts.then(|| clock_lead::prefixed(version, self.timestamps.lead_ms(), &command));
         let command = expansion::prefix(submission.expanded_bytes, prefixed.flatten().unwrap_or(command));
+        let command = attach(command, &submission.files);
         let submitted = tokio::select! {
             submitted = self.group.submit_in_term(term, command) => submitted,
             _ = self.shutdown.cancelled() => {

@@ -193,6 +193,12 @@ impl SyncState {
         self.peers.get(&peer).copied().unwrap_or_default()
     }
 
+    /// The tablet has had the entries of all these peers through this hlc.
+    pub(crate) fn synced_with_all(&self, peers: &[RegionId]) -> Hlc {
+        let common = peers.iter().map(|peer| self.peer(*peer).common.hlc());
+        common.min().unwrap_or(Hlc::MAX)
+    }
+
     /// The status of `round`. Fails with `SYNC_PENDING` before it and `SUPERSEDED` during a later one.
     pub(crate) fn in_round(&self, round: u64) -> Result<&Arc<SyncStatus>, Error> {
         match &self.round {

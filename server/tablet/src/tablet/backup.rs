@@ -11,8 +11,10 @@
 //! In the last case, a cell can only have been overwritten, evicted or expired, which a restore repeats.
 
 use super::Tablet;
+use super::files::Prepared;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::{ApplyState, for_each};
+use crate::command::operation::ingest::Source;
 use crate::command::operation::load::{self, Load};
 use crate::command::operation::record_backup::{self, BackupRecord, Backups};
 use crate::command::response;
@@ -189,28 +191,44 @@ impl Tablet {
 
     /// Stores the packed cells and packed blocks that lie in this tablet, and returns the number of their cells. At
     /// each coordinate the greatest `layer` wins, and any write beats them all, so loads may be repeated and reordered.
-    /// Leader only. Fails once the table has had a peer or a delete.
+    /// Leader only. Fails once the table has had a peer, or a delete outside a restore.
     pub async fn load(&self, layer: u16, cells: Bytes, blocks: Bytes, guard: impl Send + 'static) -> Result<u64> {
         let (schema, rows) = (
             self.schema().ok_or_else(error::schema_pending)?,
             self.descriptor().range.clone(),
         );
-        let check = move |_: CancelCheck<'_>| {
-            let checked = EntryBatch::from_backup((&cells, &blocks), layer, &rows, &schema);
-            checked.map_err(|e| Error::invalid(Reason::RequestInvalid, format!("cannot load the page: {}", e.0)))
+        // Only the leader needs files, and a follower would build them before it is refused.
+        self.read_index().await?;
+        let shared = self.shared().clone();
+        let check = move |should_continue: CancelCheck<'_>| {
+            let checked = EntryBatch::from_backup((&cells, &blocks), layer, &rows, &schema, should_continue);
+            let invalid =
+                |e: Malformed| Error::invalid(Reason::RequestInvalid, format!("cannot load the page: {}", e.0));
+            let (entry_batch, count) = checked.map_err(invalid)?;
+            let prepare =
+                |engine: Arc<dyn Engine>| Prepared::new(&*engine, &entry_batch, &|_, _| false, should_continue);
+            let prepared = shared.engine().and_then(prepare);
+            Ok((prepared.map_err(|e| error::engine(&shared.descriptor, e))?, count))
         };
-        let (cells, count) = spawn_scan((guard, self.reserve_decoding().await), check).await?;
-        if cells.is_empty() {
-            return Ok(0);
+        let (prepared, count) = spawn_scan((guard, self.reserve_decoding().await), check).await?;
+        for cells in prepared.inline {
+            self.propose_load(cells).await?;
         }
+        self.propose_files(Source::Backup, prepared.files).await?;
+        Ok(count)
+    }
+
+    async fn propose_load(&self, cells: EntryBatch) -> Result<()> {
         let foreign = Foreign {
             greatest_hlc: cells.greatest_hlc(),
             expanded_bytes: self.expanded_bytes(0, [&cells].into_iter())?,
         };
         let bytes = cells.bytes().len();
         let encode = Box::new(move |commit_ts| load::encode(&Load { commit_ts, cells }));
-        let proposed = self.propose_and_wait(bytes, |responder| Proposal::Timed(foreign, encode, responder));
-        proposed.await.map(|_| count)
+        let proposed = self.propose_and_wait(bytes, |responder| {
+            Proposal::Timed(foreign, encode, Vec::new(), responder)
+        });
+        proposed.await.map(drop)
     }
 
     fn read_page(

@@ -1,14 +1,15 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `catch_up.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs`, `backup.rs`, `history.rs` and
-//! `undo.rs`.
+//! `replication.rs`, `catch_up.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs`, `backup.rs`, `files.rs`,
+//! `history.rs` and `undo.rs`.
 //!
 //! An `async` or generic function is compiled in the crate that calls it. So that an edit of the engine does not
 //! recompile the layers above, a method that uses the engine returns a boxed future or goes through [`Store`] (ADR 87).
 
 pub(crate) mod backup;
 mod catch_up;
+mod files;
 mod history;
 mod late;
 mod local_read;
@@ -125,7 +126,8 @@ impl Tablet {
         } = options;
         settings.validate()?;
         let budget = ByteBudget::new(settings.queue_bytes_max);
-        let purged = host.log().state(descriptor.tablet.group()).purged;
+        let log = host.log().clone();
+        let purged = log.state(descriptor.tablet.group()).purged;
         let open = move || -> Result<(Arc<Shared>, TabletStateMachine)> {
             let engine = factory
                 .open(descriptor.tablet)
@@ -139,7 +141,7 @@ impl Tablet {
                 engine,
                 &metrics,
             ));
-            let machine = TabletStateMachine::open(shared.clone()).map_err(|f| {
+            let machine = TabletStateMachine::open(shared.clone(), log).map_err(|f| {
                 let cause = if tidemark_base::version::is_about_newer_data(&f.0) {
                     EngineError::Unsupported("a state record has a format that this release does not know".to_owned())
                 } else {

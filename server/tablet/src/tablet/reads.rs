@@ -3,9 +3,10 @@
 use super::Tablet;
 use crate::error;
 use crate::read::{self, ReadEnd, Reader};
+use crate::restore::check_loaded;
 use crate::shared::Shared;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{CommitTs, Error, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
+use tidemark_base::{CommitTs, Error, ReadFilter, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
 use tidemark_engine::row_cache::is_cacheable_read;
 use tidemark_engine::{Access, CancelCheck, CellVisitor, EngineError, RangeDigest};
 use tidemark_runtime::Permit;
@@ -30,6 +31,7 @@ impl Tablet {
         should_continue: CancelCheck<'_>,
         each: CellVisitor<'_>,
     ) -> Result<ReadEnd> {
+        self.check_loaded(&spec.filter)?;
         let engine = self.engine().map_err(error::engine_error)?;
         let reader = Reader {
             engine: &*engine,
@@ -51,7 +53,7 @@ impl Tablet {
     /// Like [`Tablet::read_cells`], but only from the row cache. Returns false if the cache could not serve the whole
     /// read; the cells delivered until then are correct but incomplete.
     pub fn read_cached(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> bool {
-        if !is_cacheable_read(spec) {
+        if !is_cacheable_read(spec) || self.check_loaded(&spec.filter).is_err() {
             return false;
         }
         let Ok(engine) = self.engine() else { return false };
@@ -84,6 +86,7 @@ impl Tablet {
     /// The scan runs on a blocking thread and is cancelled when this future is dropped. `guard`, typically a
     /// concurrency permit, is dropped when that thread finishes.
     pub async fn digest(&self, range: RowRange, now_micros: i64, guard: impl Send + 'static) -> Result<RangeDigest> {
+        self.check_loaded(&ReadFilter::default())?;
         let shared = self.inner.shared.clone();
         let range = range.intersect(&shared.descriptor.range);
         if range.is_empty() {
@@ -138,6 +141,14 @@ impl Tablet {
             .await
             .map_err(|error| error.object(self.descriptor().to_string()))?;
         self.check_history(as_of).map(|()| out)
+    }
+
+    /// Fails if a restore has yet to load cells that the filter selects.
+    pub(super) fn check_loaded(&self, filter: &ReadFilter) -> Result<()> {
+        let (Some(schema), table) = (self.schema(), &self.descriptor().table_name) else {
+            return Ok(());
+        };
+        check_loaded(&schema, table, filter).map_err(|error| error.object(format!("table {table}")))
     }
 
     /// Limits `spec` to this tablet's rows. Returns false if it then selects nothing.

@@ -13,7 +13,10 @@ use tidemark_engine::{
 
 /// The data of a replica. Reads block, so run them on a blocking thread. If a snapshot replaces the replica's engine,
 /// this one stays readable.
-pub struct Store(Arc<dyn Engine>);
+pub struct Store {
+    engine: Arc<dyn Engine>,
+    tablet: Tablet,
+}
 
 /// The visible cells of one snapshot.
 pub struct Cursor<'a>(Box<dyn CellCursor + 'a>);
@@ -21,14 +24,18 @@ pub struct Cursor<'a>(Box<dyn CellCursor + 'a>);
 impl Tablet {
     /// Fails once the tablet has stopped.
     pub fn store(&self) -> Result<Store> {
-        self.engine().map(Store).map_err(engine_error)
+        Ok(Store {
+            engine: self.engine().map_err(engine_error)?,
+            tablet: self.clone(),
+        })
     }
 }
 
 impl Store {
     /// Opens a cursor. `spec` must be normalised. TTLs are evaluated at `now_micros`.
     pub fn read<'a>(&'a self, spec: &ReadSpec, now_micros: i64, access: Access<'a>) -> Result<Cursor<'a>> {
-        self.0
+        self.tablet.check_loaded(&spec.filter)?;
+        self.engine
             .read_with(spec, now_micros, access)
             .map(Cursor)
             .map_err(engine_error)
@@ -43,7 +50,7 @@ impl Store {
         bytes_max: u64,
         should_continue: CancelCheck<'_>,
     ) -> Result<Fingerprint> {
-        match FingerprintCursor::open((&*self.0, schema), rows, moment, should_continue).map_err(engine_error)? {
+        match FingerprintCursor::open((&*self.engine, schema), rows, moment, should_continue).map_err(engine_error)? {
             Some(cursor) => cursor.read(bytes_max).map_err(engine_error),
             None => Ok(Fingerprint::default()),
         }
@@ -51,17 +58,17 @@ impl Store {
 
     /// About `bytes_max` of the feed's records from `from_seq` on, and at least one if there is any.
     pub fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>> {
-        self.0.feed(from_seq, bytes_max).map_err(engine_error)
+        self.engine.feed(from_seq, bytes_max).map_err(engine_error)
     }
 
     /// True if a write would wait for flushes or compactions.
     pub fn is_write_stalled(&self) -> bool {
-        self.0.is_write_stalled()
+        self.engine.is_write_stalled()
     }
 
     /// The memory that accepts writes, and all that is not flushed.
     pub fn memtable_bytes(&self) -> (u64, u64) {
-        self.0.memtable_bytes()
+        self.engine.memtable_bytes()
     }
 
     pub(super) fn aggregate(
@@ -71,7 +78,8 @@ impl Store {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<()> {
-        self.0
+        self.tablet.check_loaded(&spec.filter)?;
+        self.engine
             .aggregate(spec, now_micros, out, should_continue)
             .map_err(engine_error)
     }
@@ -83,7 +91,8 @@ impl Store {
         now_micros: i64,
         out: &mut dyn Accumulator,
     ) -> Result<bool> {
-        match self.0.aggregate_in_memory(spec, now_micros, out) {
+        self.tablet.check_loaded(&spec.filter)?;
+        match self.engine.aggregate_in_memory(spec, now_micros, out) {
             Ok(()) => Ok(true),
             Err(EngineError::NotInMemory(_)) => Ok(false),
             Err(error) => Err(engine_error(error)),

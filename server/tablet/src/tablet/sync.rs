@@ -2,12 +2,15 @@
 //! to retry.
 
 use super::Tablet;
+use super::files::Prepared;
 use crate::command::operation::clear_salvage;
 use crate::command::operation::import::{self, Import, Source};
+use crate::command::operation::ingest;
 use crate::command::operation::pin::{self, Pin};
 use crate::command::operation::record_copy::{self, RecordCopy};
 use crate::command::response;
 use crate::error;
+use crate::peer::late::is_copied_late;
 use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
 use crate::state_keys::PREFIX_SALVAGE;
@@ -62,14 +65,14 @@ impl Tablet {
         Ok(CopyFilter::new(common_hlc, &purged))
     }
 
-    /// Reads about `bytes_target` of the entries from before the freeze that pass `filter`, from `cursor` on (empty
-    /// at the start).
+    /// Reads the entries from before the freeze that pass `filter`, from `cursor` on (empty at the start): about
+    /// `blocks_bytes` of series blocks, or `bytes_target` of others.
     pub fn read_entries(
         &self,
         round: u64,
         filter: Arc<CopyFilter>,
         cursor: Bytes,
-        bytes_target: usize,
+        (bytes_target, blocks_bytes): (usize, usize),
     ) -> BoxFuture<'_, Result<EntryPage>> {
         Box::pin(async move {
             let status = self.shared().sync().0.in_round(round)?.clone();
@@ -93,6 +96,7 @@ impl Tablet {
                     through_hlc: status.frozen_hlc,
                     bytes_target,
                     bytes_max: bytes_target + WHOLE_ROW_BYTES,
+                    blocks_bytes,
                 };
                 engine.read_entries(&spec, &cursor, should_continue)
             };
@@ -123,8 +127,8 @@ impl Tablet {
             }
             // A lagging replica lacks cells, and would reject them.
             self.read_index().await?;
-            let (judged, now_micros) = (entry_batch.clone(), self.now_micros());
-            let judge = move |engine: &dyn Engine, _: CancelCheck<'_>| {
+            let now_micros = self.now_micros();
+            let prepare = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
                 let judge = Judge {
                     schema: &schema,
                     sync: &sync,
@@ -132,14 +136,28 @@ impl Tablet {
                     origin,
                     now_micros,
                 };
-                judge.rejections(&judged, engine)
+                let rejections = judge.rejections(&entry_batch, engine)?;
+                // Apply must see these cells: it lists late writes, and tells backups which rows to replace.
+                let common_hlc = sync.synced_with_all(&schema.peers);
+                let stays_inline = |row: &[u8], commit_ts: CommitTs| {
+                    is_copied_late(&schema, &sync, commit_ts)
+                        || (commit_ts.hlc <= common_hlc && purged.has_row_delete_above(row, common_hlc))
+                };
+                Ok((
+                    rejections,
+                    Prepared::new(engine, &entry_batch, &stays_inline, should_continue)?,
+                ))
             };
-            for rejection in self.with_engine(judge).await? {
+            let (rejections, prepared) = self.with_engine(prepare).await?;
+            for rejection in rejections {
                 self.propose_import(Source::Rejection { round }, rejection.tombstones, rejection.salvage)
                     .await?;
             }
-            self.propose_import(Source::Copy { round }, entry_batch, EntryBatch::default())
-                .await
+            for entries in prepared.inline {
+                self.propose_import(Source::Copy { round }, entries, EntryBatch::default())
+                    .await?;
+            }
+            self.propose_files(ingest::Source::Copy { round }, prepared.files).await
         })
     }
 
@@ -211,7 +229,9 @@ impl Tablet {
     pub async fn pin_purge_horizon(&self, until_hlc: Hlc) -> Result<Hlc> {
         let encode = Box::new(move |commit_ts| pin::encode(Pin { commit_ts, until_hlc }));
         let body = self
-            .propose_and_wait(1, |responder| Proposal::Timed(Foreign::default(), encode, responder))
+            .propose_and_wait(1, |responder| {
+                Proposal::Timed(Foreign::default(), encode, Vec::new(), responder)
+            })
             .await?;
         response::decode_number(&body).map(Hlc)
     }
@@ -266,9 +286,11 @@ impl Tablet {
                 salvage,
             })
         });
-        self.propose_and_wait(bytes, |responder| Proposal::Timed(foreign, encode, responder))
-            .await
-            .map(drop)
+        self.propose_and_wait(bytes, |responder| {
+            Proposal::Timed(foreign, encode, Vec::new(), responder)
+        })
+        .await
+        .map(drop)
     }
 
     /// Runs `work` on a blocking thread, and cancels it when the future is dropped.

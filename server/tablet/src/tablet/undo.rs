@@ -96,6 +96,7 @@ impl Tablet {
         request: &UndoRequest,
         should_continue: CancelCheck<'_>,
     ) -> Result<(UndoPage, Option<PackedBatch>)> {
+        self.check_loaded(&tidemark_base::ReadFilter::default())?;
         let failed = |error| error::engine(self.descriptor(), error);
         let (engine, schema) = (
             self.engine().map_err(failed)?,

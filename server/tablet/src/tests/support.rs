@@ -226,7 +226,7 @@ impl Replica {
             },
             payload: Payload::Command(self.log[index].clone()),
         });
-        apply_entries(&mut self.state, &self.engine, entries.collect())
+        apply_entries(&mut self.state, &self.engine, Default::default(), entries.collect())
     }
 
     /// Simulates a crash: reverts to the last flush and replays the rest of the log.

@@ -206,6 +206,7 @@ impl Pair {
             through_hlc: sender.sync.in_round(round).unwrap().frozen_hlc,
             bytes_target: 100,
             bytes_max: 100,
+            blocks_bytes: 0,
         };
         let judge = Judge {
             schema: target.schema.as_ref().unwrap(),

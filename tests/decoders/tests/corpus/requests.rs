@@ -233,6 +233,7 @@ fn administration() {
         families: vec![family.clone()],
         split_at: vec!["k".into()],
         max_future_ms: 60_000,
+        is_restore: false,
         precision: None,
         if_not_exists: true,
     };
@@ -251,6 +252,9 @@ fn administration() {
         rpo_throttle: None,
         precision: None,
         history_ms: None,
+        loaded_from_micros: None,
+        end_restore: false,
+        restored_table_id: 0,
     };
     let peer = v1::Peer {
         name: "west".into(),

@@ -1,5 +1,6 @@
 //! Backup and restore through the CLI (INV-83).
 
+mod files;
 mod resume;
 
 use anyhow::{Context, Result, ensure};

@@ -54,6 +54,9 @@ pub(crate) struct Alter {
     /// What happens beyond max-rpo; a new limit alerts
     #[arg(long, value_name = "ACTION")]
     on_max_rpo: Option<RpoAction>,
+    /// Give up an unfinished restore: reads of the times that it has not loaded then return what there is
+    #[arg(long)]
+    end_restore: bool,
     /// Confirm a change that deletes cells
     #[arg(long)]
     yes: bool,
@@ -88,12 +91,14 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         .rpo_throttle(alter.on_max_rpo.map(|action| action == RpoAction::Throttle));
     change.max_rpo = alter.max_rpo.map(|limit| limit.0);
     change.history = alter.history.map(|length| length.0);
+    change.end_restore = alter.end_restore;
     let named = families(&alter.set_family)?;
     if named.is_empty() && change == TableChange::default() {
         return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
     }
     let admin = context.admin().await?;
     let before = admin.get_table(&alter.table).await?;
+    change.restored_table_id = before.id;
     for (text, Family { name, .. }) in alter.set_family.iter().zip(&named) {
         let current = find(&before, name)?;
         let set = family::parse_change(text, current)?;
@@ -106,6 +111,9 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
     if let Some(length) = change.history.filter(|length| *length < before.history_window) {
         let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
         losses.push(format!("deletes{} can no longer be undone", age.unwrap_or_default()));
+    }
+    if change.end_restore && before.restore.is_some() {
+        losses.push("the restore cannot be continued, and the table stays incomplete".to_owned());
     }
     if !losses.is_empty() {
         confirm(&format!("altering {}", alter.table), &losses, alter.yes)?;
@@ -187,6 +195,7 @@ mod tests {
             peers: vec!["west".into(), "north".into()],
             ownership: None,
             history_window: None,
+            restore: None,
         };
         let loss = |text: &str| {
             let change =

@@ -228,6 +228,10 @@ async fn list(context: &Context, consistency: ConsistencyFlag) -> Result<()> {
 }
 
 fn describe(context: &Context, table: &TableInfo) -> Result<()> {
+    let state = match table.restore {
+        Some(_) => "restoring".to_owned(),
+        None => table.state.to_string(),
+    };
     let families: Vec<String> = table.families.iter().map(family::format).collect();
     let on_max_rpo = table
         .max_rpo
@@ -246,11 +250,23 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("peers", table.peers.clone().into()),
         ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
         ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
-        ("state", table.state.to_string().into()),
+        ("state", state.into()),
+        ("restore", table.restore.as_ref().map(restore_state).into()),
         ("history", table.history_window.map(format_duration).into()),
         ("history_id", table.history.as_str().into()),
     ];
     print_record(context.format, fields)
+}
+
+fn restore_state(restore: &tidemark_base::Restore) -> String {
+    match restore.loaded_from_micros {
+        None => "unfinished".to_owned(),
+        Some(i64::MIN) => "unfinished; all is loaded".to_owned(),
+        Some(from) => format!(
+            "unfinished; complete from {} on",
+            crate::syntax::time::format_time(from)
+        ),
+    }
 }
 
 fn split_points(format: OutputFormat, keys: &[Vec<u8>]) -> Vec<String> {

@@ -18,6 +18,7 @@ fn linked() -> Fixture {
         max_future_micros: None,
         precision: None,
         if_not_exists: false,
+        is_restore: false,
     };
     fixture.run(create).unwrap();
     fixture.link_west();

@@ -22,7 +22,7 @@ use crate::series::record_key::{
     family_of, parse_partition, partition_micros, partition_prefix, partition_start, push_block_prefix,
     row_family_prefix,
 };
-use crate::series::transfer::BlockReader;
+use crate::series::transfer::{BlockReader, Summary};
 use crate::series::{is_block, segments_as_blocks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -54,12 +54,23 @@ pub(super) struct PartitionRecord {
 pub(super) type PartitionRecords = BTreeMap<(FamilyId, i64), PartitionRecord>;
 
 impl PartitionRecord {
+    /// The record of one block.
+    pub(super) fn of(place: &Place<'_>, summary: Summary) -> PartitionRecord {
+        PartitionRecord {
+            greatest_hlc: summary.greatest_hlc,
+            timely_hlc: if place.is_late { Hlc::MIN } else { summary.greatest_hlc },
+            newest_start: place.start,
+            may_repeat: place.may_be_shared || !summary.increases,
+            greatest_epoch: summary.greatest_commit_ts.epoch,
+        }
+    }
+
     /// True if the row with this directory entry may have a commit at or after `hlc` in the partition at `start`.
     pub(super) fn has_changed(&self, (entry, start): (&DirectoryEntry, i64), hlc: Hlc) -> bool {
         self.timely_hlc >= hlc || (self.greatest_hlc >= hlc && entry.has_late(start, hlc))
     }
 
-    fn union(self, other: PartitionRecord) -> PartitionRecord {
+    pub(super) fn union(self, other: PartitionRecord) -> PartitionRecord {
         PartitionRecord {
             greatest_hlc: self.greatest_hlc.max(other.greatest_hlc),
             timely_hlc: self.timely_hlc.max(other.timely_hlc),
@@ -69,7 +80,7 @@ impl PartitionRecord {
         }
     }
 
-    fn encode(self) -> Vec<u8> {
+    pub(super) fn encode(self) -> Vec<u8> {
         let words = [
             self.greatest_hlc.0,
             self.timely_hlc.0,
@@ -80,7 +91,7 @@ impl PartitionRecord {
         [words.as_flattened(), &[u8::from(self.may_repeat)], &epoch].concat()
     }
 
-    fn decode(bytes: &[u8]) -> Result<PartitionRecord, Malformed> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<PartitionRecord, Malformed> {
         let mut r = Reader::new(bytes);
         Ok(PartitionRecord {
             greatest_hlc: Hlc(r.u64()?),
@@ -181,17 +192,8 @@ impl<'a> BlockWriter<'a> {
         if place.is_late {
             self.entry.add_late(place.start, summary.greatest_hlc);
         }
-        let added = PartitionRecord {
-            greatest_hlc: summary.greatest_hlc,
-            timely_hlc: if place.is_late { Hlc::MIN } else { summary.greatest_hlc },
-            newest_start: place.start,
-            may_repeat: place.may_be_shared || !summary.increases,
-            greatest_epoch: summary.greatest_commit_ts.epoch,
-        };
-        let record = self.records.entry((family_of(place.row_family), place.partition()));
-        record
-            .and_modify(|record| *record = record.union(added))
-            .or_insert(added);
+        let partition = (family_of(place.row_family), place.partition());
+        self.add_record(partition, PartitionRecord::of(&place, summary));
         let key = &mut self.buffer;
         place.push_prefix(key);
         key.extend_from_slice(&place.cycle.to_be_bytes());
@@ -207,6 +209,12 @@ impl<'a> BlockWriter<'a> {
         let parts = segments_as_blocks(value)?;
         (first_part..).zip(&parts).for_each(|(n, part)| put(n, part));
         Ok(first_part + parts.len() as u32)
+    }
+
+    /// Extends the record of a partition.
+    pub(super) fn add_record(&mut self, partition: (FamilyId, i64), added: PartitionRecord) {
+        let record = self.records.entry(partition).or_insert(added);
+        *record = record.union(added);
     }
 
     /// Completes a batch. Returns true if it starts a partition.
@@ -254,6 +262,17 @@ impl RocksEngine {
         };
         let records = records.iter().map(parse).collect::<Result<_, Malformed>>();
         records.map_err(|e| self.corruption(format!("{e}: a partition record")))
+    }
+
+    /// The start and size of each partition that may have a commit after `hlc`, newest first.
+    pub(in crate::rocks) fn changed_partitions(&self, hlc: Hlc) -> Result<Vec<(i64, u64)>, EngineError> {
+        let mut sizes: BTreeMap<i64, u64> = BTreeMap::new();
+        for ((family, start), record) in self.partition_records()? {
+            if record.timely_hlc > hlc {
+                *sizes.entry(start).or_default() += self.partition_bytes(family, start);
+            }
+        }
+        Ok(sizes.into_iter().rev().collect())
     }
 
     /// Adds imported blocks to `batch` as sealed parts. One whose time block has a sealed part goes to `head` instead,

@@ -378,6 +378,7 @@ fn the_backlog_of_one_device_does_not_make_a_copy_read_the_others() {
         through_hlc: Hlc::MAX,
         bytes_target: 1 << 20,
         bytes_max: 1 << 20,
+        blocks_bytes: 0,
     };
     let (page, bytes) = with_bytes_read(|| engine.read_entries(&spec, &[], &|| true).unwrap());
     assert!(bytes * 10 < block_bytes(&engine), "{bytes} of {}", block_bytes(&engine));

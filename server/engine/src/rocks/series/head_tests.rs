@@ -199,6 +199,7 @@ fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: Hlc) {
         through_hlc: Hlc::MAX,
         bytes_target: 1 << 20,
         bytes_max: 1 << 20,
+        blocks_bytes: 0,
     };
     let mut batch = to.write_batch();
     batch.import(&from.read_entries(&spec, &[], &|| true).unwrap().entry_batch);

@@ -16,6 +16,7 @@
 //! edits            rewrites parts for a GC sweep               sparse            keeps tiny partitions in few files
 //! expiry           drops and examines whole partitions         options           merge operators, compaction filters
 //! state            the cycles, heads and locks in memory       latest            skips slices for latest values
+//! files/           builds and ingests files of imported blocks
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
@@ -24,6 +25,7 @@ mod blocks;
 mod cost_tests;
 mod edits;
 mod expiry;
+mod files;
 mod head;
 mod keys;
 mod latest;
@@ -85,6 +87,7 @@ impl RocksEngine {
         let oldest = mutant!(UnfinishedSealForgotten => open, else oldest);
         self.series.oldest.store(oldest, Ordering::Release);
         self.series.open.store(open, Ordering::Release);
+        self.remove_incoming_files()?;
         self.load_sparse()?;
         self.load_slices()?;
         self.replay_journal()?;

@@ -1,8 +1,8 @@
 //! Merges the small files of blocks that a restore or a copy leaves behind.
 //!
-//! Those write row by row, so each flush has a little of every partition, and compaction cuts it into a file for each.
-//! The files overlap no others, so RocksDB moves them down and never merges them: 128 MiB of 180 partitions stay 180
-//! files of 700 KiB.
+//! A slow link brings small files. An old backup is loaded row by row, so each flush has a little of every partition,
+//! and compaction cuts it into a file for each. The files overlap no others, so RocksDB moves them down and never
+//! merges them: 128 MiB of 180 partitions stay 180 files of 700 KiB.
 //!
 //! ```text
 //! sizes in one partition   32  1  1  1  1  1  1  1  1  32      the eight small files are a run, and are merged
@@ -17,8 +17,8 @@ use crate::series::record_key::PARTITION_PREFIX_BYTES;
 use rocksdb::LiveFile;
 use rocksdb::properties::CURRENT_SUPER_VERSION_NUMBER;
 
-/// A quarter of the size at which compaction ends a file.
-const SMALL_FILE_BYTES: usize = 8 << 20;
+/// An eighth of the size at which compaction ends a file, and less than a full batch of an import gives.
+const SMALL_FILE_BYTES: usize = 4 << 20;
 const RUN_FILES_MIN: usize = 8;
 
 /// A file whose keys all belong to one partition.

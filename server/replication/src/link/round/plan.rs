@@ -39,6 +39,8 @@ impl Survey {
 
     /// Rejects a round that cannot work, or that was requested with the wrong command or in the wrong region.
     pub(crate) fn check(&self) -> Result<()> {
+        let mut tables = self.members.iter().filter_map(|member| member.table.as_ref());
+        tables.try_for_each(TableRecord::check_not_restoring)?;
         self.pairs()
             .try_for_each(|(at, other)| self.check_remembers_rebuild(at, other))?;
         self.pairs()

@@ -501,6 +501,7 @@ impl Region {
             max_future_micros: None,
             precision: None,
             if_not_exists: false,
+            is_restore: false,
         };
         self.catalog.execute(create).await.unwrap();
         self.table_ready(table).await;
@@ -549,6 +550,7 @@ impl Region {
             precision: None,
             max_rpo: Default::default(),
             history_micros: None,
+            restore: None,
         }
     }
 

@@ -19,6 +19,7 @@ pub fn create(name: &str, split_at: &[&str]) -> v1::CreateTableRequest {
         families: vec![family("m")],
         split_at: split_at.iter().map(|row| (*row).to_owned().into()).collect(),
         max_future_ms: 0,
+        is_restore: false,
         precision: None,
         if_not_exists: false,
     }

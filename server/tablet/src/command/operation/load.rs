@@ -3,10 +3,12 @@
 //! ```text
 //! load := 0x14 | commit_ts(14) | entry batch slice
 //! ```
-//! The cells are below the purge horizon. R12 still holds in effect while the tablet has never had a tombstone or a
+//! The purge horizon of a table that was created for a restore does not move until that ends. In any other table, the
+//! cells are below the horizon. R12 still holds in effect while the tablet has never had a tombstone or a
 //! peer: garbage collection has then dropped only overwritten and evicted cells, which no cell can make visible again.
 
 use crate::apply::context::ApplyContext;
+use crate::apply::state::TabletState;
 use crate::command::codec::{get_commit_ts, get_entry_batch, put_commit_ts};
 use crate::command::response;
 use bytes::Bytes;
@@ -39,17 +41,23 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Load, Malforme
     })
 }
 
+/// Rejects cells that a purged tombstone could have covered, or that a peer would never get.
+pub(crate) fn admit(state: &TabletState) -> Result<(), Error> {
+    let was_linked = state.has_peers() || !state.sync.peers.is_empty() || state.epoch() > 0;
+    let keeps_tombstones = state.schema.as_ref().is_some_and(|schema| schema.restore.is_some());
+    if !was_linked && (keeps_tombstones || state.recent_deletes.has_only_first_limits()) {
+        return Ok(());
+    }
+    let message = "a backup can only be loaded into a table that has had no peer, delete or change of retention";
+    let error = Error::new(ErrorKind::FailedPrecondition, Reason::RequestInvalid, message);
+    Err(error.action("restore into a new table"))
+}
+
 pub(crate) fn apply(command: Load, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.record_local_commit_ts(command.commit_ts, 1)?;
-    let state = &ctx.state;
-    let was_linked = state.has_peers() || !state.sync.peers.is_empty() || state.epoch() > 0;
-    if was_linked || !state.recent_deletes.has_only_first_limits() {
+    if let Err(error) = admit(ctx.state) {
         ctx.feed_closed_timestamp(command.commit_ts);
-        let message = "a backup can only be loaded into a table that has had no peer, delete or change of retention";
-        let error = Error::new(ErrorKind::FailedPrecondition, Reason::RequestInvalid, message);
-        return Ok(response::failed(
-            &error.action("drop the table, and restore into a new one"),
-        ));
+        return Ok(response::failed(&error));
     }
     ctx.import(&command.cells)?;
     ctx.state.apply_state.forget_before(command.commit_ts.hlc);

@@ -13,6 +13,7 @@ pub(crate) mod compare;
 pub(crate) mod conditional;
 pub(crate) mod discard;
 pub(crate) mod import;
+pub(crate) mod ingest;
 pub(crate) mod load;
 pub(crate) mod pin;
 pub(crate) mod record_backup;

@@ -108,6 +108,7 @@ async fn an_interrupted_restore_continues_with_the_same_command() {
             rows: RowRange::all(),
             timestamps: TimestampRange::ALL,
             without_ttl: false,
+            newest_first: false,
             tablets_max: None,
             parallel: 1,
         };

@@ -124,6 +124,7 @@ impl World {
             through_hlc: Hlc::MAX,
             bytes_target: 1 << 20,
             bytes_max: 1 << 20,
+            blocks_bytes: 0,
         };
         let mut batch = self.engine().write_batch();
         batch.import(&other.engine().read_entries(&spec, &[], &|| true).unwrap().entry_batch);
