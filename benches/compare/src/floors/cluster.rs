@@ -138,14 +138,14 @@ fn node_path(dir: &Path, index: usize) -> PathBuf {
     dir.join(format!("node-{}", index + 1))
 }
 
-fn table_files(dir: &Path) -> Result<u64> {
-    let mut files = 0;
+fn table_files(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            files += table_files(&path)?;
+            files.extend(table_files(&path)?);
         } else if path.extension().is_some_and(|extension| extension == "sst") {
-            files += 1;
+            files.push(path);
         }
     }
     Ok(files)
@@ -201,7 +201,13 @@ impl Cluster {
 
     /// The number of RocksDB's table files on all nodes.
     pub(crate) fn table_files(&self) -> Result<u64> {
-        table_files(self.dir.path())
+        Ok(table_files(self.dir.path())?.len() as u64)
+    }
+
+    /// Their size now. The nodes' own figure is measured from time to time.
+    pub(crate) fn table_file_bytes(&self) -> Result<u64> {
+        let files = table_files(self.dir.path())?;
+        Ok(files.iter().flat_map(std::fs::metadata).map(|file| file.len()).sum())
     }
 
     /// Connects a client whose options `configure` may change.
@@ -216,7 +222,12 @@ impl Cluster {
 
     /// Creates a directory that [`Cluster::run`] can name, and that is removed with the cluster.
     pub(crate) fn create_dir(&self, name: &str) -> Result<()> {
-        Ok(std::fs::create_dir(self.dir.path().join(name))?)
+        Ok(std::fs::create_dir(self.path(name))?)
+    }
+
+    /// The path of such a directory, for the commands of another cluster.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
     }
 
     /// Runs `tidemark` with the words of `line`, in the cluster's directory.

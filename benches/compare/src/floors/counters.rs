@@ -14,6 +14,8 @@ pub(crate) struct Counters {
     pub(crate) read: f64,
     /// Bytes written by all threads.
     pub(crate) written: f64,
+    /// The same without sockets, and in whole pages. It stays 0 on a file system in memory.
+    pub(crate) written_to_disk: f64,
     pub(crate) cpu_seconds: f64,
 }
 
@@ -24,6 +26,7 @@ impl Counters {
             let process = Path::new("/proc").join(pid.to_string());
             sum.read += io_counter(&process, "rchar")? - background_read(&process)?;
             sum.written += io_counter(&process, "wchar")?;
+            sum.written_to_disk += io_counter(&process, "write_bytes")?;
             sum.cpu_seconds += usage(pid)?.cpu.as_secs_f64();
         }
         Ok(sum)
@@ -37,6 +40,7 @@ impl Counters {
         Ok(Counters {
             read: (after.read - before.read).max(0.0),
             written: after.written - before.written,
+            written_to_disk: after.written_to_disk - before.written_to_disk,
             cpu_seconds: after.cpu_seconds - before.cpu_seconds,
         })
     }

@@ -8,6 +8,7 @@
 //! | `measurements` | the list of floors, and those that `tidemark bench` measures |
 //! | `fleet`, `fleet_table` | the floors of a fleet with default settings, and its table |
 //! | `full_table` | the floors of writes to many tablets |
+//! | `files` | the floors of a restore and a copy |
 //! | `unusual` | the floors of a fast, a wide, a sparse and a late device |
 //! | `counters` | what the nodes have read, written and counted |
 //! | `whole_table`, `reads`, `writes` | the floors on a live table |
@@ -17,6 +18,7 @@
 mod cluster;
 mod cost;
 mod counters;
+mod files;
 mod fleet;
 mod fleet_table;
 mod full_table;

@@ -60,6 +60,8 @@ pub(crate) enum Floor {
     Replication,
     /// Blocks read by an incremental backup, CPU of a full one, and bytes written by a restore
     Backup,
+    /// Raft log bytes, bytes written and CPU of a restore and of a copy to a peer
+    Files,
     /// Blocks read by a second verify and by a resync of equal regions, against a full backup
     Verify,
     /// Write p99 during a backup, a verify and a resync of 128 tablets
@@ -105,6 +107,7 @@ impl Floor {
             Floor::SmallOperations => run.small_operations(),
             Floor::Replication => run.replication(),
             Floor::Backup => run.backup(),
+            Floor::Files => run.files(),
             Floor::Verify => run.verify(),
             Floor::Maintenance => run.maintenance(),
             Floor::OlderHour => run.older_hour(),
