@@ -4,7 +4,8 @@
 //! hash := the sum of XXH3-128(cell) over the cells, modulo 2^128
 //! cell := family name slice | qualifier slice | timestamp i64 | type u8 | XXH3-128(value) u128      little endian
 //! ```
-//! The type and the value are those that a read returns, because a client never sees the stored form.
+//! The type and the value are those that a read returns. A client that has decoded a cell of an encoded column itself
+//! hashes the stored bytes instead, because different bytes can decode alike.
 
 use crate::codec::put_slice;
 use crate::value::ValueType;

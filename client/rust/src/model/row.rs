@@ -211,7 +211,8 @@ pub(crate) fn unpack(packed: &Bytes, families: &[FamilyView]) -> Result<Vec<Row>
                     packed.slice_ref(value)
                 },
                 value_type,
-                encoded: (is_converted && column.is_encoded()).then(|| Box::new(packed.slice_ref(cell.value))),
+                encoded: (column.is_encoded() && !std::ptr::eq(value, cell.value))
+                    .then(|| Box::new(packed.slice_ref(cell.value))),
             });
         }
     });

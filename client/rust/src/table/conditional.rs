@@ -11,7 +11,7 @@ use crate::rpc::target::Target;
 use crate::table::Table;
 use crate::table::scan::Consistency;
 use bytes::Bytes;
-use tidemark_base::{CellsHash, ErrorKind, Reason, ReplicationMode};
+use tidemark_base::{CellsHash, ErrorKind, Reason, ReplicationMode, ValueType};
 use tidemark_proto::v1;
 
 /// One operation of [`Table::read_modify_write`].
@@ -157,7 +157,11 @@ impl Table {
         let mut hash = CellsHash::default();
         for cell in read.iter().flat_map(|read| &read.cells) {
             let timestamp = cell.timestamp.as_micros();
-            hash.include(&cell.family, &cell.qualifier, timestamp, cell.value_type, &cell.value);
+            let (value_type, value) = match &cell.encoded {
+                Some(stored) => (ValueType::Bytes, &**stored),
+                None => (cell.value_type, &cell.value),
+            };
+            hash.include(&cell.family, &cell.qualifier, timestamp, value_type, value);
         }
         let request = v1::CheckAndMutateRequest {
             table: self.name.to_string(),

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::codec::put_slice;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
-use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, TableSchema};
+use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, TableSchema, ValueType};
 use tidemark_engine::{CancelCheck, Engine, EngineError};
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
@@ -254,7 +254,7 @@ impl<'a> Round<'a> {
                 cells_hash,
                 mutation,
             } => {
-                if self.hash_cells(&stored, filter, attempt)? != *cells_hash {
+                if !self.hash_cells(&stored, filter, attempt)?.contains(cells_hash) {
                     return Ok(None);
                 }
                 let row = self.place(&stored, mutation.as_ref(), attempt)?;
@@ -294,21 +294,36 @@ impl<'a> Round<'a> {
 
     /// Hashes the cells as a read would return them now. At a later time, a cell that has yet to expire for reads
     /// would look like a change, however often the client reads again.
-    fn hash_cells(&self, stored: &StoredRow<'_>, filter: &ReadFilter, attempt: &Attempt) -> Result<CellsHash> {
+    ///
+    /// The second hash is for clients that see the bytes of encoded columns, where 1.5 and 1.50 differ.
+    fn hash_cells(&self, stored: &StoredRow<'_>, filter: &ReadFilter, attempt: &Attempt) -> Result<[CellsHash; 2]> {
         let as_read = StoredRow {
             read_micros: attempt.clock_micros,
             ..*stored
         };
         let mut cursor = as_read.read(filter.clone())?;
-        let (mut hash, mut buffer) = (CellsHash::default(), Vec::new());
+        let [mut decoded, mut exact] = [CellsHash::default(); 2];
+        let mut buffer = Vec::new();
         while cursor.advance().map_err(read_error)? {
             let cell = cursor.cell();
             if let Some(family) = self.schema.family(cell.family) {
-                let (value_type, value) = family.types.column(cell.qualifier).read(cell.value, &mut buffer);
-                hash.include(&family.name, cell.qualifier, cell.timestamp, value_type, value);
+                let column = family.types.column(cell.qualifier);
+                let (value_type, value) = column.read(cell.value, &mut buffer);
+                decoded.include(&family.name, cell.qualifier, cell.timestamp, value_type, value);
+                if column.is_encoded() && !std::ptr::eq(value, cell.value) {
+                    exact.include(
+                        &family.name,
+                        cell.qualifier,
+                        cell.timestamp,
+                        ValueType::Bytes,
+                        cell.value,
+                    );
+                } else {
+                    exact.include(&family.name, cell.qualifier, cell.timestamp, value_type, value);
+                }
             }
         }
-        Ok(hash)
+        Ok([decoded, exact])
     }
 
     fn add(&mut self, attempt: &Attempt, decided: Decided, cells: Option<NewCells>) -> Decision {

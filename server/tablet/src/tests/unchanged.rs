@@ -154,6 +154,37 @@ fn the_filters_cells_are_compared_in_their_current_type() {
     }
 }
 
+#[test]
+fn an_overwrite_that_decodes_alike_is_a_change_for_a_client_that_has_read_the_bytes() {
+    let mut typed = schema(1, &[], &["f"]);
+    typed.families[0].types.added.insert("q".into(), ValueType::Bool.into());
+    let mut replica = Replica::new();
+    replica.set_schema(typed);
+    let put = |value| MutationRef::Put {
+        family: family("f"),
+        qualifier: b"q",
+        timestamp: NOW,
+        value,
+    };
+    replica.write(1, row(&[put(&[1])]));
+    replica.write(2, row(&[put(&[0xff])]));
+    for (n, value_type, value, expected) in [
+        (3, ValueType::Bytes, 1, Unchanged::Changed),
+        (4, ValueType::Bytes, 0xff, Unchanged::Confirmed),
+        (5, ValueType::Bool, 1, Unchanged::Confirmed),
+    ] {
+        let mut cells_hash = CellsHash::default();
+        cells_hash.include("f", b"q", NOW, value_type, &[value]);
+        let mut attempt = if_unchanged(u64::from(n), n, &[], None);
+        attempt.operation = Arc::new(Operation::MutateIfUnchanged {
+            filter: Box::default(),
+            cells_hash,
+            mutation: None,
+        });
+        assert_eq!(run(&mut replica, attempt), expected);
+    }
+}
+
 /// INV-111.
 #[test]
 fn a_delete_through_the_servers_time_reaches_the_peer_resolved() {
