@@ -61,6 +61,18 @@ pub fn push_escaped(out: &mut Vec<u8>, mut bytes: &[u8]) {
     out.extend_from_slice(&[0, END]);
 }
 
+/// The last 8 bytes of the escaped string at the start of `key`, as a big-endian number.
+pub(crate) fn last_word(key: &[u8]) -> u64 {
+    let (mut word, mut bytes) = (0, key.iter());
+    while let Some(&byte) = bytes.next() {
+        if byte == 0 && bytes.next() != Some(&ESCAPED) {
+            break;
+        }
+        word = word << 8 | u64::from(byte);
+    }
+    word
+}
+
 /// Length of the escaped string at the start of `key`, including its terminator.
 pub fn escaped_len(key: &[u8]) -> Result<usize, Malformed> {
     let mut at = 0;

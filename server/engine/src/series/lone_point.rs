@@ -2,14 +2,19 @@
 //!
 //! ```text
 //! lone := 0x04 | shape slice | digits u8 | form u8 per value of 8 bytes | epoch varint | region varint
-//!         | time unit u8 | time >> 24 zz | (number >> 8 zz)*
-//!         | low 3 bytes of time | commit ms, less the timestamp's, zz | logical varint | low byte of each number
-//!         | the other values
-//! form := 0 other | 1 a float, which is number / 10^digits | 2 an integer          big endian
+//!         | flags u8 | [time >> 24 zz, without an origin] | [commit ms >> 16 varint, if backfilled] | (number >> 8 zz)*
+//!         | (time, less its origin, zz | low 3 bytes of time)
+//!         | (low 2 bytes of commit ms, if backfilled | commit ms, less the timestamp's, zz)
+//!         | logical varint | low byte of each number | the other values
+//! flags := time unit (0 microseconds, 1 milliseconds) | origin << 1 (0 none, else see `origins`) | backfilled << 4
+//! form  := 0 other | 1 a float, which is number / 10^digits | 2 an integer          big endian
 //! ```
 //! A block of one point has nothing to compress, but its neighbours in the file resemble it. So the bytes that rarely
 //! differ between readings come first, where zstd finds them as one match, and those that always differ come last. For
 //! example, 21.5 and 21.7 are the numbers 215 and 217, and differ only in their low byte.
+//!
+//! The time is stored only once where possible. A row key often ends with it, and then serves as its origin. A commit
+//! is close to its timestamp, unless the point was backfilled; then it is close to the commits of its neighbours.
 //!
 //! Only RocksDB holds this form. Readers get a raw [point](super::point).
 
@@ -18,7 +23,9 @@ use super::encoding::bits::{unzigzag, zigzag};
 use super::joined::is_points;
 use super::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
 use super::point::{POINT, Point, PointBuilder, Points};
+use super::record_key::PARTITION_PREFIX_BYTES;
 use super::transfer::BlockReader;
+use crate::key::last_word;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, Hlc, RegionId};
 
@@ -28,6 +35,11 @@ const POWERS: [f64; 7] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6];
 const NUMBER_MAX: u64 = 1 << 48;
 const TIME_UNITS_MICROS: [i64; 2] = [1, 1_000];
 const LOW_TIME_BYTES: usize = 3;
+const LOW_COMMIT_BYTES: usize = 2;
+/// A distance below this takes at most as many bytes as the low bytes of a time.
+const NEAR_MAX: u64 = 1 << 20;
+const ORIGIN_BITS: u8 = 0b1110;
+const BACKFILLED: u8 = 0b1_0000;
 
 const OTHER: u8 = 0;
 const DECIMAL: u8 = 1;
@@ -49,12 +61,13 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// The stored form of a block or of raw points: itself, unless it has only one point.
-    pub(crate) fn pack<'a>(&'a mut self, part: &'a [u8]) -> Result<&'a [u8], Malformed> {
+    /// The stored form of a block or of raw points: itself, unless it has only one point. `key` is its block key, at
+    /// least up to the end of the row.
+    pub(crate) fn pack<'a>(&'a mut self, key: &[u8], part: &'a [u8]) -> Result<&'a [u8], Malformed> {
         if is_points(part) {
             let points = Points::parse(part)?;
             if points.len() == 1 {
-                return self.pack_point(points);
+                return self.pack_point(key, points);
             }
         } else if is_block(part) && has_one_point(part)? {
             let mut builder = None;
@@ -63,17 +76,21 @@ impl Packer {
                 builder.get_or_insert_with(new).push(qualifier, value);
             })?;
             if let Some(builder) = builder {
-                return self.pack_point(Points::parse(&builder.finish())?);
+                return self.pack_point(key, Points::parse(&builder.finish())?);
             }
         }
         Ok(part)
     }
 
-    fn pack_point(&mut self, points: Points<'_>) -> Result<&[u8], Malformed> {
+    fn pack_point(&mut self, key: &[u8], points: Points<'_>) -> Result<&[u8], Malformed> {
         let digits = self.split_values(points)?;
         let Point { timestamp, commit_ts } = points.iter().next().ok_or(Malformed("no point"))?.point();
         let unit = usize::from(timestamp % TIME_UNITS_MICROS[1] == 0);
         let time = timestamp / TIME_UNITS_MICROS[unit];
+        let origins = origins(key);
+        let origin = origins.iter().position(|origin| origin.abs_diff(time) < NEAR_MAX);
+        let delay_ms = commit_ts.ms() as i64 - timestamp / 1_000;
+        let is_backfilled = delay_ms.unsigned_abs() >= NEAR_MAX;
         let out = &mut self.out;
         out.clear();
         out.push(LONE);
@@ -82,13 +99,25 @@ impl Packer {
         out.extend_from_slice(&self.forms);
         put_varint(out, commit_ts.epoch.into());
         put_varint(out, commit_ts.region.0.into());
-        out.push(unit as u8);
-        put_varint(out, zigzag(time >> (8 * LOW_TIME_BYTES)));
+        out.push(unit as u8 | origin.map_or(0, |at| at as u8 + 1) << 1 | if is_backfilled { BACKFILLED } else { 0 });
+        if origin.is_none() {
+            put_varint(out, zigzag(time >> (8 * LOW_TIME_BYTES)));
+        }
+        if is_backfilled {
+            put_varint(out, commit_ts.ms() >> (8 * LOW_COMMIT_BYTES));
+        }
         for number in &self.numbers {
             put_varint(out, zigzag(number >> 8));
         }
-        out.extend_from_slice(&time.to_be_bytes()[8 - LOW_TIME_BYTES..]);
-        put_varint(out, zigzag(commit_ts.ms() as i64 - timestamp / 1_000));
+        match origin {
+            Some(at) => put_varint(out, zigzag(time - origins[at])),
+            None => out.extend_from_slice(&time.to_be_bytes()[8 - LOW_TIME_BYTES..]),
+        }
+        if is_backfilled {
+            out.extend_from_slice(&commit_ts.ms().to_be_bytes()[8 - LOW_COMMIT_BYTES..]);
+        } else {
+            put_varint(out, zigzag(delay_ms));
+        }
         put_varint(out, commit_ts.hlc.logical().into());
         out.extend(self.numbers.iter().map(|number| *number as u8));
         out.extend_from_slice(&self.others);
@@ -135,6 +164,19 @@ impl Packer {
     }
 }
 
+/// The times that the row of a block key may end with: a `long` in the unit of the time, `Long.MAX_VALUE` less that, an
+/// `int` in seconds, and `Integer.MAX_VALUE` less that.
+fn origins(key: &[u8]) -> [i64; 4] {
+    let long = last_word(key.get(PARTITION_PREFIX_BYTES..).unwrap_or_default()).cast_signed();
+    let int = i64::from(long as u32);
+    [
+        long,
+        i64::MAX.wrapping_sub(long),
+        int * 1_000,
+        (i64::from(i32::MAX) - int) * 1_000,
+    ]
+}
+
 fn has_one_point(block: &[u8]) -> Result<bool, Malformed> {
     // The count of the first segment rules out most blocks, without computing their checksum.
     let mut r = Reader::new(&block[1..]);
@@ -160,7 +202,7 @@ fn float(number: i64, power: f64) -> [u8; 8] {
 }
 
 /// Replaces `out` with the raw point of a part that [is lone](is_lone).
-pub(crate) fn unpack(part: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+pub(crate) fn unpack(key: &[u8], part: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     const MALFORMED: Malformed = Malformed("malformed lone point");
     let mut r = Reader::new(part);
     r.u8()?;
@@ -175,14 +217,29 @@ pub(crate) fn unpack(part: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     let forms = r.take(words)?;
     let epoch = u32::try_from(r.varint()?).map_err(|_| MALFORMED)?;
     let region = RegionId(u16::try_from(r.varint()?).map_err(|_| MALFORMED)?);
-    let unit = *TIME_UNITS_MICROS.get(usize::from(r.u8()?)).ok_or(MALFORMED)?;
-    let high_time = unzigzag(r.varint()?);
+    let flags = r.u8()?;
+    let unit = *TIME_UNITS_MICROS
+        .get(usize::from(flags & !(ORIGIN_BITS | BACKFILLED)))
+        .ok_or(MALFORMED)?;
+    let origin = usize::from((flags & ORIGIN_BITS) >> 1).checked_sub(1);
+    let high_time = if origin.is_none() { unzigzag(r.varint()?) } else { 0 };
+    let high_commit = if flags & BACKFILLED == 0 {
+        None
+    } else {
+        Some(r.varint()?.cast_signed())
+    };
     let numbers = forms.iter().filter(|form| **form != OTHER).count();
     let mut highs = Reader::new(&part[r.position()..]);
     (0..numbers).try_for_each(|_| r.varint().map(drop))?;
-    let time = (r.take(LOW_TIME_BYTES)?.iter()).fold(high_time, |time, byte| time << 8 | i64::from(*byte));
+    let time = match origin {
+        Some(at) => unzigzag(r.varint()?).wrapping_add(*origins(key).get(at).ok_or(MALFORMED)?),
+        None => with_low_bytes(high_time, r.take(LOW_TIME_BYTES)?),
+    };
     let timestamp = time.wrapping_mul(unit);
-    let ms = unzigzag(r.varint()?).wrapping_add(timestamp / 1_000);
+    let ms = match high_commit {
+        Some(high) => with_low_bytes(high, r.take(LOW_COMMIT_BYTES)?),
+        None => unzigzag(r.varint()?).wrapping_add(timestamp / 1_000),
+    };
     let hlc = Hlc(ms.cast_unsigned() << u16::BITS | r.varint()?);
     let mut lows = Reader::new(r.take(numbers)?);
 
@@ -205,6 +262,10 @@ pub(crate) fn unpack(part: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         Ok(())
     })?;
     if r.is_empty() { Ok(()) } else { Err(MALFORMED) }
+}
+
+fn with_low_bytes(high: i64, low: &[u8]) -> i64 {
+    low.iter().fold(high, |number, byte| number << 8 | i64::from(*byte))
 }
 
 /// Calls `each` with the length of every value of a shape.
@@ -232,13 +293,35 @@ mod tests {
         point.finish()
     }
 
+    fn key(row: &[u8]) -> Vec<u8> {
+        [&[0; PARTITION_PREFIX_BYTES][..], &crate::key::row_prefix(row), &[9; 20]].concat()
+    }
+
+    #[test]
+    fn a_time_that_ends_the_row_key_takes_one_byte() {
+        let (seconds, ms) = (1_700_000_000, 1_700_000_000_000);
+        let point = raw(ms * 1_000, (ms as u64) << 16, &[vec![7]]);
+        let stored_bytes = |end: &[u8]| {
+            Packer::default()
+                .pack(&key(&[b"pump", end].concat()), &point)
+                .unwrap()
+                .len()
+        };
+        let (longs, ints) = ([ms, i64::MAX - ms], [seconds, i32::MAX - seconds]);
+        assert_eq!(stored_bytes(b""), 18);
+        assert_eq!(longs.map(|end| stored_bytes(&end.to_be_bytes())), [13; 2]);
+        assert_eq!(ints.map(|end| stored_bytes(&end.to_be_bytes())), [13; 2]);
+    }
+
     #[test]
     fn golden() {
         let values = [21.5f64.to_be_bytes().into(), 300i64.to_be_bytes().into(), b"on".into()];
         let leading = [4, 9, 1, b'a', 8, 1, b'b', 8, 1, b'c', 2, 1, 1, 2, 0, 1, 1, 0, 0, 2];
         let expected = [&leading[..], &[0, 0, 5, 4, 3, 215, 44], b"on"].concat();
         assert_eq!(
-            Packer::default().pack(&raw(5_000, 7 << 16 | 3, &values)).unwrap(),
+            Packer::default()
+                .pack(&key(b"pump"), &raw(5_000, 7 << 16 | 3, &values))
+                .unwrap(),
             expected
         );
     }
@@ -256,18 +339,22 @@ mod tests {
         #[test]
         fn a_point_is_restored_bit_for_bit(
             timestamp in prop_oneof![any::<i64>(), any::<i32>().prop_map(|ms| i64::from(ms) * 1_000)],
-            hlc: u64,
+            hlc in prop_oneof![any::<u64>(), 0..1u64 << 38],
+            (origin, distance) in (0..4usize, -2_000_000..2_000_000i64),
             values in prop::collection::vec(values(), 1..12),
             damage: (prop::sample::Index, u8),
         ) {
             let (point, mut out) = (raw(timestamp, hlc, &values), Vec::new());
+            let (ms, seconds) = (timestamp / 1_000 + distance, timestamp / 1_000_000);
+            let ends = [timestamp.wrapping_add(distance), i64::MAX.wrapping_sub(ms), seconds, distance];
+            let key = key(&ends[origin].to_be_bytes());
             for part in [Merger::new().merge([&point[..]]).unwrap(), point.clone()] {
-                let mut lone = Packer::default().pack(&part).unwrap().to_vec();
+                let mut lone = Packer::default().pack(&key, &part).unwrap().to_vec();
                 prop_assert!(is_lone(&lone));
-                unpack(&lone, &mut out).unwrap();
+                unpack(&key, &lone, &mut out).unwrap();
                 prop_assert_eq!(&out, &point);
                 *damage.0.get_mut(&mut lone) = damage.1;
-                let _must_not_panic = unpack(&lone, &mut out);
+                let _must_not_panic = unpack(&key, &lone, &mut out);
             }
         }
     }

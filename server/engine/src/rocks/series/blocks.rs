@@ -200,13 +200,14 @@ impl<'a> BlockWriter<'a> {
         let key = &mut self.buffer;
         place.push_prefix(key);
         key.extend_from_slice(&place.cycle.to_be_bytes());
+        let packed = self.packer.pack(key, value)?;
         let mut put = |number: u32, part: &[u8]| {
             key.extend_from_slice(&number.to_be_bytes());
             batch.put_cf(self.engine.blocks_cf(), &key, part);
             key.truncate(key.len() - size_of::<u32>());
         };
         if value.len() <= BLOCK_BYTES_TARGET || !is_block(value) {
-            put(first_part, self.packer.pack(value)?);
+            put(first_part, packed);
             return Ok(first_part + 1);
         }
         let parts = segments_as_blocks(value)?;

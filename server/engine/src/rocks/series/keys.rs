@@ -114,7 +114,7 @@ impl<'a> Keys<'a> {
         point.clear();
         match self.iterator.item() {
             Some((key, value)) if is_lone(value) => {
-                unpack(value, point).map_err(|e| self.engine.corruption(format!("{e}: series block {key:02x?}")))
+                unpack(key, value, point).map_err(|e| self.engine.corruption(format!("{e}: series block {key:02x?}")))
             }
             _ => Ok(()),
         }

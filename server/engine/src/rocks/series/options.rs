@@ -16,8 +16,15 @@ use std::sync::atomic::Ordering;
 use tidemark_base::schema::Compression;
 use tidemark_base::{TableSchema, limits};
 
-/// A latest-value read fetches one SST block from each slice of the head, and each sorted run of the directory.
+/// A latest-value read fetches one SST block from each slice of the head.
 const POINT_READ_BLOCK_BYTES: usize = 4 << 10;
+
+/// With a row per reading, the directory has an entry for every point. They are nearly alike, but zstd spells out the
+/// first of each SST block.
+const DIRECTORY_BLOCK_BYTES: usize = 8 << 10;
+
+/// How many keys follow each other before one is stored in full. RocksDB's default costs a lone point half a byte.
+const RESTART_INTERVAL: i32 = 64;
 
 /// Late data makes a new file span old partitions. A small first level limits what merging that file rewrites.
 const BLOCKS_OPTIONS: &str = "max_bytes_for_level_base=33554432;target_file_size_base=33554432";
@@ -41,7 +48,7 @@ pub(in crate::rocks) fn column_families(
     head.set_prefix_extractor(SliceTransform::create(c"tidemark.row", row, Some(has_row)));
 
     // Blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
-    let sparse = base(Compression::Zstd, |_| {}).get_options_from_string(BLOCKS_OPTIONS)?;
+    let sparse = base(Compression::Zstd, for_small_entries).get_options_from_string(BLOCKS_OPTIONS)?;
     // Files end at a partition, so that it can be dropped without a compaction.
     let cut =
         format!("sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={PARTITION_PREFIX_BYTES}}}");
@@ -50,8 +57,7 @@ pub(in crate::rocks) fn column_families(
     let mut runs = base(Compression::Zstd, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
     runs.set_merge_operator_associative("tidemark.runs", super::runs::merge);
 
-    // With a row per reading, the directory has an entry for every point, and they are nearly alike.
-    let mut directory = base(Compression::Zstd, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
+    let mut directory = base(Compression::Zstd, for_directory).get_options_from_string(DIRECTORY_OPTIONS)?;
     directory.set_merge_operator_associative("tidemark.directory", merge_directory);
 
     let journal = base(Compression::Lz4, |_| {}).get_options_from_string(APPENDED_OPTIONS)?;
@@ -65,6 +71,15 @@ pub(in crate::rocks) fn column_families(
         .into_iter()
         .chain([(JOURNAL, journal), (RUNS, runs)].map(|(name, options)| ColumnFamilyDescriptor::new(name, options)))
         .collect())
+}
+
+fn for_small_entries(blocks: &mut BlockBasedOptions) {
+    blocks.set_block_restart_interval(RESTART_INTERVAL);
+}
+
+fn for_directory(blocks: &mut BlockBasedOptions) {
+    for_small_entries(blocks);
+    blocks.set_block_size(DIRECTORY_BLOCK_BYTES);
 }
 
 fn for_point_reads(blocks: &mut BlockBasedOptions) {
@@ -155,7 +170,7 @@ impl CompactionFilter for SeriesFilter {
         }
         if self.name != DIRECTORY {
             let mut point = Vec::new();
-            let is_unpacked = is_lone(value) && unpack(value, &mut point).is_ok();
+            let is_unpacked = is_lone(value) && unpack(key, value, &mut point).is_ok();
             let value = if is_unpacked { &point } else { value };
             let cells = self.merger.union([value]).map_or(0, |column_set| column_set.len());
             self.state.cells_dropped.fetch_add(cells as u64, Ordering::Relaxed);

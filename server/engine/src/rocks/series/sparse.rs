@@ -65,7 +65,7 @@ impl RocksEngine {
         blocks.seek(&[])?;
         while let Some((key, value)) = blocks.entry() {
             // Whoever decodes a malformed part reports it.
-            batch.put_cf(to, key, packer.pack(value).unwrap_or(value));
+            batch.put_cf(to, key, packer.pack(key, value).unwrap_or(value));
             if batch.size_in_bytes() >= self.shared.settings.batch_bytes {
                 self.check_running()?;
                 self.write_raw(std::mem::take(&mut batch))?;

@@ -250,15 +250,18 @@ impl RocksEngine {
             if at > 0 && blocks[at - 1].key() != block.key() {
                 number = 0;
             }
+            block.place().push_prefix(key);
+            let packed = packer.pack(key, &block.data).map_err(invalid)?;
+            let prefix_len = key.len();
             let mut put = |part: &[u8]| {
-                block.place().push_prefix(key);
+                key.truncate(prefix_len);
                 key.extend_from_slice(&id.to_be_bytes());
                 key.extend_from_slice(&number.to_be_bytes());
                 number += 1;
                 writer.put(&*key, part).map_err(failed)
             };
             if block.data.len() <= BLOCK_BYTES_TARGET {
-                put(packer.pack(&block.data).map_err(invalid)?)?;
+                put(packed)?;
             } else {
                 let parts = segments_as_blocks(&block.data).map_err(invalid)?;
                 parts.iter().try_for_each(|part| put(part))?;
