@@ -3,7 +3,7 @@
 
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::{CELL_COLUMNS, OutputFormat, Printer, json_value, push_row};
+use crate::output::{CELL_COLUMNS, OutputFormat, Printer, cell_value, push_row};
 use crate::syntax::bytes::escape;
 use crate::syntax::selection::CellSelection;
 use crate::syntax::time::format_time;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
-use tidemark_client::{Cell, Client, Layout, Row, ScanRequest, Table};
+use tidemark_client::{Cell, Client, Family, Layout, Row, ScanRequest, Table};
 
 /// A page of a series table ends after this many lines or bytes of cells.
 const PAGE_LINES: usize = 1_000;
@@ -125,7 +125,7 @@ impl WideColumns {
 
     /// The record for the cells of one row and timestamp, which are in column order, and the number of cells that have
     /// no column in it.
-    pub(crate) fn record(&self, key: &[u8], cells: &[Cell]) -> (Vec<Value>, usize) {
+    pub(crate) fn record(&self, key: &[u8], cells: &[Cell], families: &[Family]) -> (Vec<Value>, usize) {
         let time = cells.first().map(|cell| format_time(cell.timestamp.as_micros()));
         let mut record = vec![escape(key).into(), time.into()];
         let (mut rest, mut found) = (cells.iter().peekable(), 0);
@@ -134,7 +134,7 @@ impl WideColumns {
             while rest.next_if(|cell| order(cell).is_lt()).is_some() {}
             let cell = rest.next_if(|cell| order(cell).is_eq());
             found += usize::from(cell.is_some());
-            record.push(cell.map_or(Value::Null, |cell| json_value(&cell.typed())));
+            record.push(cell.map_or(Value::Null, |cell| cell_value(cell, families)));
         }
         (record, cells.len() - found)
     }
@@ -182,7 +182,7 @@ impl<W: Write> SeriesTable<W> {
         let mut printer = Printer::new(OutputFormat::Table, header, &mut self.out)?;
         for line in &lines {
             if is_wide {
-                printer.push(columns.record(&line.key, &line.cells).0)?
+                printer.push(columns.record(&line.key, &line.cells, &[]).0)?
             } else {
                 push_row(&mut printer, line)?
             }
@@ -218,7 +218,7 @@ mod tests {
             Value::Null,
             "3".into(),
         ];
-        assert_eq!(columns.record(b"r", &line), (expected, 1));
+        assert_eq!(columns.record(b"r", &line, &[]), (expected, 1));
     }
 
     #[test]

@@ -56,6 +56,14 @@ pub fn exported_name(qualifier: &str, is_escaped: bool) -> Result<Vec<u8>> {
     }
 }
 
+/// Whether an import could take this text for a number or a bool. It then begins with an ASCII character.
+pub fn spells_value(text: &str) -> bool {
+    text.parse::<f64>().is_ok()
+        || ["t", "f", "true", "false"]
+            .iter()
+            .any(|word| word.eq_ignore_ascii_case(text))
+}
+
 /// Unescapes a field of an export.
 pub fn unescape_field(text: &str) -> Result<Vec<u8>> {
     unescape(text).map_err(|error| error.hint("use --literal if the file does not use escapes"))

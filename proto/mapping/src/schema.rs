@@ -14,7 +14,8 @@ use tidemark_base::value::{ColumnTypes, Value, ValueType, retype_command};
 pub const DEFAULT_FAMILY: &str = "m";
 /// As the family of a reading: the default one, although the name has a colon.
 pub(crate) const DEFAULT_ONLY: &str = ":";
-/// These mean "no reading" in a column of numbers or booleans. In other columns and in exports they are text.
+/// These mean "no reading" in a column of numbers or booleans. In other columns and in exports they are text, and so
+/// are quoted ones where a column keeps odd values.
 const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
 
 /// A reading that is ready to be written.
@@ -210,7 +211,7 @@ fn own_type(reading: &Reading<'_>, numbers: &Numbers) -> ValueType {
         _ if text.parse::<f64>().is_ok() && !has_leading_zero(&text) => ValueType::Float64,
         _ if ValueType::Bool.parse(&text).is_ok() => ValueType::Bool,
         // A marker says nothing about the type, and is skipped as a number.
-        _ if is_not_available(&text) => ValueType::Float64,
+        _ if is_not_available(&text) && !matches!(reading.notation, Notation::Exported { .. }) => ValueType::Float64,
         _ => ValueType::String,
     }
 }
@@ -220,9 +221,15 @@ fn own_type(reading: &Reading<'_>, numbers: &Numbers) -> ValueType {
 fn target_type(reading: &Reading<'_>, column: ColumnType, numbers: &Numbers) -> ValueType {
     let is_exported_text = matches!(reading.notation, Notation::Exported { is_string: true, .. });
     let has_type = is_exported_text || matches!(reading.notation, Notation::Plain | Notation::Declared(_));
+    if column.takes_any && reading.notation == Notation::Declared(ValueType::String) {
+        return ValueType::String;
+    }
     if column.is_encoded() {
-        // An export has the bytes that do not fit the encoding as such, or as a string.
-        let may_be_bytes = is_exported_text || reading.notation == Notation::Declared(ValueType::Bytes);
+        // An export has the bytes that do not fit the encoding as such, or as text.
+        let may_be_bytes = matches!(
+            reading.notation,
+            Notation::Exported { .. } | Notation::Declared(ValueType::Bytes)
+        );
         let is_bytes = may_be_bytes && own_type(reading, numbers).is_bytewise();
         return if is_bytes { ValueType::Bytes } else { column.current };
     }

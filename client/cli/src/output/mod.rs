@@ -13,7 +13,9 @@ use crate::syntax::time::format_time;
 use clap::ValueEnum;
 use serde_json::Value;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
-use tidemark_client::Row;
+use tidemark_base::column_types::ColumnType;
+use tidemark_client::{Cell, Family, Row};
+use tidemark_mapping::export::spells_value;
 
 pub(crate) use report::Record;
 pub(crate) use tidemark_mapping::export::{CELL_COLUMNS, SALVAGE_COLUMNS};
@@ -163,8 +165,32 @@ pub(crate) fn json_value(value: &tidemark_client::Value) -> Value {
     }
 }
 
+/// Like [`json_value`], for a column of this type. Where it can hold both numbers and text, a text that spells a number or
+/// a bool has its first character escaped, so that an import can tell them apart: the text 12 is `\x312`.
+pub(crate) fn exported_value(value: &tidemark_client::Value, column: ColumnType) -> Value {
+    let is_mixed = column.takes_any || !column.current.is_bytewise();
+    match json_value(value) {
+        Value::String(text) if is_mixed && value.value_type().is_bytewise() && spells_value(&text) => {
+            format!("\\x{:02x}{}", text.as_bytes()[0], &text[1..]).into()
+        }
+        other => other,
+    }
+}
+
+/// A cell's value in an export of a table with these families. Listings pass none.
+pub(crate) fn cell_value(cell: &Cell, families: &[Family]) -> Value {
+    match families.iter().find(|family| *family.name == *cell.family) {
+        Some(family) => exported_value(&cell.typed(), family.types.column(&cell.qualifier)),
+        None => json_value(&cell.typed()),
+    }
+}
+
 /// Prints one record per cell.
 pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<()> {
+    push_exported_row(printer, row, &[])
+}
+
+pub(crate) fn push_exported_row<W: Write>(printer: &mut Printer<W>, row: &Row, families: &[Family]) -> Result<()> {
     let key = escape(&row.key);
     for cell in &row.cells {
         printer.push(vec![
@@ -172,7 +198,7 @@ pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<
             (*cell.family).into(),
             escape(&cell.qualifier).into(),
             format_time(cell.timestamp.as_micros()).into(),
-            json_value(&cell.typed()),
+            cell_value(cell, families),
         ])?;
     }
     Ok(())

@@ -6,7 +6,7 @@ use super::import::with_suffix;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
-use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_row};
+use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_exported_row};
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
@@ -18,7 +18,7 @@ use std::fs::File;
 use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
 use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
-use tidemark_client::{Cell, Table};
+use tidemark_client::{Cell, Family, Table};
 use tidemark_parquet::layout::COLUMNS_MAX as WIDE_COLUMNS_MAX;
 
 /// The value of `--format`.
@@ -127,7 +127,7 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
     };
     let request = resumed(export.selection.request()?, export.resume.as_deref())?;
     let client = context.client().await?;
-    client.admin().get_table(&export.table).await?;
+    let families = client.admin().get_table(&export.table).await?.families;
     let table = client
         .table(&export.table)
         .with_consistency(export.consistency.announce());
@@ -135,11 +135,14 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
     let write = async |out: &mut dyn Write| {
         let out = BufWriter::new(out);
         if export.wide {
-            progress.rows = wide(&table, &export.selection, format, out).await?;
+            progress.rows = wide((&table, &families), &export.selection, format, out).await?;
             return Ok(());
         }
         let mut printer = Printer::new(format, CELL_COLUMNS.map(str::to_owned).to_vec(), out)?;
-        for_each_chunk(&table, request, &mut progress, |row| push_row(&mut printer, row)).await?;
+        for_each_chunk(&table, request, &mut progress, |row| {
+            push_exported_row(&mut printer, row, &families)
+        })
+        .await?;
         printer.finish()
     };
     match &export.to {
@@ -259,7 +262,12 @@ impl Drop for OutputFile {
 }
 
 /// Writes one record per row and timestamp. Returns the number of rows.
-async fn wide<W: Write>(table: &Table, selection: &Selection, format: OutputFormat, out: W) -> Result<u64> {
+async fn wide<W: Write>(
+    (table, families): (&Table, &[Family]),
+    selection: &Selection,
+    format: OutputFormat,
+    out: W,
+) -> Result<u64> {
     let scan = selection.wide_scan()?;
     let columns = find_columns(table, selection, &scan).await?;
     let mut printer = Printer::new(format, columns.header(), out)?;
@@ -268,7 +276,7 @@ async fn wide<W: Write>(table: &Table, selection: &Selection, format: OutputForm
         if format == OutputFormat::Csv {
             check_wide(key, cells)?;
         }
-        let (record, unknown) = columns.record(key, cells);
+        let (record, unknown) = columns.record(key, cells, families);
         omitted += unknown;
         printer.push(record)
     };

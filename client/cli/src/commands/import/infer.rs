@@ -12,7 +12,7 @@ use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, TYPE_OVERRIDES_MAX};
 use tidemark_client::{ColumnTypes, Family, Layout, Value, ValueType};
-use tidemark_mapping::export::unescape_field;
+use tidemark_mapping::export::{spells_value, unescape_field};
 use tidemark_mapping::number::{Numbers, has_leading_zero};
 use tidemark_mapping::record::{Notation, Reading, Record};
 use tidemark_mapping::schema::{DEFAULT_FAMILY, is_not_available, needs_int64, plain_text, split_column};
@@ -57,6 +57,8 @@ struct Evidence {
     is_exported: bool,
     has_exported_integers: bool,
     has_binary: bool,
+    /// Whether an export has a text such as `1.10`, which only a column of text leaves unescaped.
+    has_spelled_values: bool,
     /// The first different words, up to one more than [`MARKERS_MAX`].
     examples: Vec<String>,
 }
@@ -128,6 +130,7 @@ impl Evidence {
             _ => {
                 self.words += 1;
                 self.has_declared_strings |= is_string;
+                self.has_spelled_values |= spells_value(text);
                 let is_binary = || unescape_field(text).is_ok_and(|bytes| String::from_utf8(bytes).is_err());
                 self.has_binary |= reading.notation.is_escaped() && text.contains('\\') && is_binary();
             }
@@ -147,6 +150,10 @@ impl Evidence {
             .count();
         let is_stated = match self.words {
             0 => self.has_declared_bools_or_bytes || (self.is_exported && !self.has_exported_integers),
+            // CSV does not state types, so the majority decides.
+            words if self.is_exported && !self.has_declared_strings => {
+                !self.has_spelled_values && self.numbers + self.booleans >= words
+            }
             _ => self.has_declared_strings || (self.has_declared_bools_or_bytes && self.has_binary),
         };
         (self.given.is_none() && kinds > 1 && is_stated).then_some(match self.numbers {

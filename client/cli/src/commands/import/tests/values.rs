@@ -1,7 +1,10 @@
 //! Numbers, markers of missing readings, and types.
 
 use super::*;
-use tidemark_client::{ColumnTypes, ValueType};
+use crate::output::{CELL_COLUMNS, OutputFormat, Printer, exported_value};
+use tidemark_client::{ColumnTypes, Value, ValueType};
+use tidemark_mapping::record::Record;
+use tidemark_mapping::schema::Schema;
 
 /// A file with these values in the column `v`.
 fn file(values: &[&str]) -> String {
@@ -95,7 +98,9 @@ fn an_export_keeps_its_text() {
     for (text, expected) in [
         (csv(&["1.10"]), ValueType::String),
         (csv(&["00501"]), ValueType::String),
-        (csv(&["1.5", "NA"]), ValueType::String),
+        (csv(&["1.5", "NA"]), ValueType::Float64),
+        (csv(&["1.5", "NA", "on"]), ValueType::String),
+        (csv(&["1.5", "1.10"]), ValueType::String),
         (csv(&["TRUE"]), ValueType::String),
         (csv(&["1.5", "2.0", "NaN"]), ValueType::Float64),
         (csv(&["3"]), ValueType::Int64),
@@ -134,4 +139,66 @@ fn several_declared_types_are_all_kept() {
     let text = ["23i", "2.5", "\"7\""].map(|value| format!("m v={value} 1714557600000000000\n"));
     let types = inferred(text.concat(), &[]).unwrap().remove(0).types;
     assert!(types.is_automatic && types.column(b"v").is_inferred && types.of(b"v") == ValueType::Float64);
+}
+
+#[test]
+fn odd_values_that_spell_numbers_or_markers_survive_an_export() {
+    let automatic = ColumnTypes {
+        is_automatic: true,
+        added: [("v".into(), ValueType::Float64.into())].into(),
+        ..ColumnTypes::all(ValueType::Float64)
+    };
+    let encoded = ColumnTypes {
+        added: [("v".into(), ValueType::Float64.into())].into(),
+        ..ColumnTypes::default()
+    };
+    let texts = [
+        "12",
+        "1.10",
+        "1e3",
+        "Infinity",
+        "NaN",
+        "true",
+        "t",
+        "N/A",
+        "null",
+        "12345678901234567890123",
+        "\u{1}",
+    ];
+    let as_text: fn(&str) -> Value = |text| Value::String(text.into());
+    for (types, odd) in [
+        (automatic, as_text),
+        (encoded, |text| Value::Bytes(text.to_owned().into())),
+    ] {
+        for (value, format) in texts
+            .map(odd)
+            .iter()
+            .flat_map(|it| [(it, OutputFormat::Csv), (it, OutputFormat::Jsonl)])
+        {
+            let mut out = Vec::new();
+            let mut printer = Printer::new(format, CELL_COLUMNS.map(str::to_owned).into(), &mut out).unwrap();
+            let place = ["r", "m", "v", "2024-01-05T00:00:00Z"].map(Into::into);
+            printer
+                .push([&place[..], &[exported_value(value, types.column(b"v"))]].concat())
+                .unwrap();
+            printer.finish().unwrap();
+            let (_, mut source) = open(&out, &[]).unwrap();
+            let mut record = Record::default();
+            assert!(source.next(&mut record).unwrap());
+            let schema = Schema::new(vec![("m".to_owned(), types.clone())], None, false);
+            let cell = schema
+                .cell(&record.readings().next().unwrap(), source.numbers())
+                .unwrap();
+            assert_eq!(cell.map(|cell| cell.value).as_ref(), Some(value), "{format:?}");
+        }
+    }
+}
+
+#[test]
+fn a_quoted_marker_is_kept_where_odd_values_are() {
+    let text = ["2.5", "\"N/A\""]
+        .map(|value| format!("m v={value} 1714557600000000000\n"))
+        .concat();
+    let family = inferred(&text, &[]).unwrap().remove(0);
+    assert_lines(&read_into(family, &text, &[]), &["v=2.5", "v=N/A"]);
 }
