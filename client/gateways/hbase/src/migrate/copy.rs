@@ -97,6 +97,14 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
             saved = Sweep::saved(pair, COMMAND).await?;
         }
         if let Some(since_ms) = options.since {
+            if options.offline {
+                pair.set_record(OFFLINE, Some(Bytes::new())).await?;
+            }
+            ensure!(
+                pair.record(OFFLINE).await?.is_some(),
+                "{name} has been verified, or was not copied offline; after the cut-over, copying would bring back deleted \
+                 cells\nnext: if the applications still write only to HBase, add --offline"
+            );
             return catching_up(pair, since_ms, saved).await;
         }
         let Some(saved) = saved else {

@@ -123,7 +123,7 @@ pub(crate) async fn run(clusters: &Arc<Clusters>, tables: &[TableName], options:
     let failure = if options.repair {
         "change or delete the rejected cells in HBase, check that the peer is not lagging, and verify again"
     } else {
-        "if the peer is enabled and has caught up, verify again with --repair"
+        "let the peer catch up, or without one run `tidemark-hbase copy --since`; then verify again with --repair"
     };
     Ok(conclude(is_equal, success, failure))
 }

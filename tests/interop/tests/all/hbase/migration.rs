@@ -59,6 +59,8 @@ async fn a_table_that_only_grows_is_caught_up_without_a_peer() -> Result<()> {
     let caught_up = [": complete-since cells=1 ", "instead"];
     migration.run("copy --since now", 0, &caught_up).await?;
     migration.run("verify --all", 0, &[": equal "]).await?;
+    migration.run("copy --since -1h", 1, &["after the cut-over"]).await?;
+    migration.run("copy --since -1h --offline", 0, &[]).await?;
     migration.tell(&["compare"]).await?;
     migration.driver.finish().await.map(drop)
 }
