@@ -34,8 +34,8 @@ const PLAUSIBLE_SECONDS: std::ops::Range<i64> = 946_684_800..4_102_444_800;
 
 /// The fixed costs on disk, in bytes.
 const CELL_COST: f64 = 10.5;
-const LONE_ROW_COST: f64 = 15.0;
-const LONE_VALUE_COST: f64 = 2.2;
+const LONE_ROW_COST: f64 = 12.5;
+const LONE_VALUE_COST: f64 = 1.3;
 const BLOCK_COST: f64 = 30.0;
 const BLOCK_COLUMN_COST: f64 = 7.0;
 const POINT_COST: f64 = 1.5;
