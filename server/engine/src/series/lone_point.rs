@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! lone := 0x04 | shape slice | digits u8 | form u8 per value of 8 bytes | epoch varint | region varint
-//!         | flags u8 | [time >> 24 zz, without an origin] | [commit ms >> 16 varint, if backfilled] | (number >> 8 zz)*
-//!         | (time, less its origin, zz | low 3 bytes of time)
+//!         | flags u8 | [time >> 24 zz, without an origin] | [commit ms >> 16 varint, if backfilled]
+//!         | (number >> 8 zz)* | (time, less its origin, zz | low 3 bytes of time)
 //!         | (low 2 bytes of commit ms, if backfilled | commit ms, less the timestamp's, zz)
 //!         | logical varint | low byte of each number | the other values
 //! flags := time unit (0 microseconds, 1 milliseconds) | origin << 1 (0 none, else see `origins`) | backfilled << 4
