@@ -165,8 +165,8 @@ pub(crate) fn json_value(value: &tidemark_client::Value) -> Value {
     }
 }
 
-/// Like [`json_value`], for a column of this type. Where it can hold both numbers and text, a text that spells a number or
-/// a bool has its first character escaped, so that an import can tell them apart: the text 12 is `\x312`.
+/// Like [`json_value`], for a column of this type. Where it can hold both numbers and text, a text that spells a number
+/// or a bool has its first character escaped, so that an import can tell them apart: the text 12 is `\x312`.
 pub(crate) fn exported_value(value: &tidemark_client::Value, column: ColumnType) -> Value {
     let is_mixed = column.takes_any || !column.current.is_bytewise();
     match json_value(value) {

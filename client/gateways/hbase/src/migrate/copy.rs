@@ -102,8 +102,8 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
             }
             ensure!(
                 pair.record(OFFLINE).await?.is_some(),
-                "{name} has been verified, or was not copied offline; after the cut-over, copying would bring back deleted \
-                 cells\nnext: if the applications still write only to HBase, add --offline"
+                "{name} has been verified, or was not copied offline; after the cut-over, copying would bring back \
+                 deleted cells\nnext: if the applications still write only to HBase, add --offline"
             );
             return catching_up(pair, since_ms, saved).await;
         }
