@@ -48,7 +48,8 @@ INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 systemd python spark 
 # tidemark-sql is a workspace of its own.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
 SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
-JDBC_VERSION=42.7.8
+JDBC_VERSION=42.7.15
+NODE_PG_VERSION=8.23.1
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -630,11 +631,14 @@ install_jars() {
     cp "$pom" "$dir/pom.xml"
 }
 
-install_jdbc_driver() {
+install_sql_drivers() {
     install_java
     export TIDEMARK_TEST_JDBC="$CACHE/jdbc/postgresql-$JDBC_VERSION.jar"
     [[ -e $TIDEMARK_TEST_JDBC ]] || mvn --batch-mode --quiet dependency:copy -DoutputDirectory="$CACHE/jdbc" \
         -Dartifact="org.postgresql:postgresql:$JDBC_VERSION" >&2 || die "Maven could not download the JDBC driver"
+    command -v npm >/dev/null || install_packages npm
+    export TIDEMARK_TEST_NODE_MODULES="$CACHE/node/node_modules"
+    npm install --silent --prefix "$CACHE/node" "pg@$NODE_PG_VERSION" >&2 || die "npm could not download node-postgres"
 }
 
 # Each test downloads the jars that it needs.
@@ -717,7 +721,7 @@ run_interop() {
                     command -v go >/dev/null || packages+=(golang-go)
                 fi
                 ;;
-            sql) needs_python=1 && packages+=(postgresql-client) && install_jdbc_driver ;;
+            sql) needs_python=1 && packages+=(postgresql odbc-postgresql unixodbc) && install_sql_drivers ;;
             upgrade) ;;
             dist) ((EUID == 0)) && packages+=(debootstrap util-linux) || die "the check 'dist' needs root" ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;

@@ -42,12 +42,18 @@ pub struct Arguments {
     /// Memory for the sorts, joins and groups of one connection; its process may use twice this and 256MiB
     #[arg(long, value_name = "SIZE", default_value = "512MiB")]
     pub query_memory: ByteSize,
+    /// Memory of all connections together; beyond it, the largest of the token that uses the most is closed
+    #[arg(long, value_name = "SIZE", default_value = "3GiB")]
+    pub memory: ByteSize,
     /// The longest time that a statement may take
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     pub query_timeout: Duration,
     /// The most connections; each is a process
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     pub max_connections: u16,
+    /// The most connections with one token [default: half of --max-connections]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    max_connections_per_token: Option<u16>,
     /// Address (host:port) at which to serve /metrics, /healthz and /readyz, without TLS or authentication
     #[arg(long, value_name = "ADDRESS")]
     pub metrics_listen: Option<String>,
@@ -62,6 +68,12 @@ impl Arguments {
     /// Tidemark controls access exactly if it uses TLS.
     pub fn needs_password(&self) -> bool {
         !self.endpoints.resolve().is_ok_and(|all| all.ca.is_none())
+    }
+
+    pub fn token_connections_max(&self) -> usize {
+        self.max_connections_per_token
+            .unwrap_or(self.max_connections.div_ceil(2))
+            .into()
     }
 
     /// The options of a client with the caller's token.

@@ -1,22 +1,26 @@
 //! Errors as PostgreSQL's clients see them: an SQLSTATE, a message, and the next step as the hint.
 
 use datafusion::arrow::error::ArrowError;
-use datafusion::common::SchemaError;
 use datafusion::error::DataFusionError;
 use datafusion::sql::sqlparser::parser::ParserError;
 use pgwire::error::{ErrorInfo, PgWireError};
 use pgwire::messages::PgWireBackendMessage;
+use std::fmt;
 use tidemark_client::{ClientError, ErrorKind, Reason};
 
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The SQLSTATEs, by their names in PostgreSQL.
 pub mod code {
     pub const PROTOCOL_VIOLATION: &str = "08P01";
     pub const FEATURE_NOT_SUPPORTED: &str = "0A000";
+    pub const CARDINALITY_VIOLATION: &str = "21000";
     pub const DATA_EXCEPTION: &str = "22000";
+    pub const OUT_OF_RANGE: &str = "22003";
+    pub const DATETIME_OVERFLOW: &str = "22008";
     pub const DIVISION_BY_ZERO: &str = "22012";
     pub const INVALID_PARAMETER_VALUE: &str = "22023";
+    pub const INVALID_TEXT: &str = "22P02";
     pub const READ_ONLY_SQL_TRANSACTION: &str = "25006";
     pub const INVALID_SQL_STATEMENT_NAME: &str = "26000";
     pub const INVALID_AUTHORIZATION: &str = "28000";
@@ -24,11 +28,16 @@ pub mod code {
     pub const INVALID_CURSOR_NAME: &str = "34000";
     pub const INSUFFICIENT_PRIVILEGE: &str = "42501";
     pub const SYNTAX_ERROR: &str = "42601";
+    pub const AMBIGUOUS_COLUMN: &str = "42702";
     pub const UNDEFINED_COLUMN: &str = "42703";
     pub const UNDEFINED_OBJECT: &str = "42704";
+    pub const GROUPING_ERROR: &str = "42803";
+    pub const DATATYPE_MISMATCH: &str = "42804";
+    pub const UNDEFINED_FUNCTION: &str = "42883";
     pub const UNDEFINED_TABLE: &str = "42P01";
     pub const OUT_OF_MEMORY: &str = "53200";
     pub const TOO_MANY_CONNECTIONS: &str = "53300";
+    pub const PROGRAM_LIMIT_EXCEEDED: &str = "54000";
     pub const TOO_MANY_COLUMNS: &str = "54011";
     pub const QUERY_CANCELED: &str = "57014";
     pub const ADMIN_SHUTDOWN: &str = "57P01";
@@ -39,39 +48,62 @@ pub mod code {
 pub const LESS_MEMORY: &str = "select fewer rows or a shorter time, add a LIMIT, or raise --query-memory";
 pub const LIST_RELATIONS: &str = "a relation is TABLE.FAMILY, as in telemetry.m; in psql, \\dt lists them";
 
-#[derive(Debug)]
-pub struct Error(Box<ErrorInfo>);
+#[derive(Clone, Debug)]
+pub struct Error {
+    pub code: String,
+    pub message: String,
+    hint: String,
+}
 
 impl Error {
     pub fn new(code: &str, message: impl ToString) -> Error {
-        Error(Box::new(ErrorInfo::new(
-            "ERROR".to_owned(),
-            code.to_owned(),
-            message.to_string(),
-        )))
+        Error {
+            code: code.to_owned(),
+            message: message.to_string(),
+            hint: String::new(),
+        }
+    }
+
+    /// For what PostgreSQL would answer, and we have not compared with it.
+    pub fn unsupported(what: impl fmt::Display) -> Error {
+        Error::new(code::FEATURE_NOT_SUPPORTED, format!("{what} is not supported"))
     }
 
     pub fn hint(mut self, hint: &str) -> Error {
-        self.0.hint = (!hint.is_empty()).then(|| hint.to_owned());
+        hint.clone_into(&mut self.hint);
         self
     }
 
     /// The last message of a connection.
-    pub fn fatal(mut self) -> PgWireBackendMessage {
-        self.0.severity = "FATAL".to_owned();
-        PgWireBackendMessage::ErrorResponse((*self.0).into())
+    pub fn fatal(self) -> PgWireBackendMessage {
+        PgWireBackendMessage::ErrorResponse(self.into_info("FATAL").into())
+    }
+
+    fn into_info(self, severity: &str) -> ErrorInfo {
+        let mut info = ErrorInfo::new(severity.to_owned(), self.code, self.message);
+        info.hint = Some(self.hint).filter(|hint| !hint.is_empty());
+        info
     }
 }
 
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
 impl From<Error> for PgWireError {
     fn from(error: Error) -> PgWireError {
-        PgWireError::UserError(error.0)
+        PgWireError::UserError(error.into_info("ERROR").into())
     }
 }
 
 impl From<PgWireError> for Error {
     fn from(error: PgWireError) -> Error {
-        Error(Box::new(error.into()))
+        let info = ErrorInfo::from(error);
+        Error::new(&info.code, info.message)
     }
 }
 
@@ -105,44 +137,38 @@ impl From<ClientError> for Error {
     }
 }
 
+impl From<ArrowError> for Error {
+    fn from(error: ArrowError) -> Error {
+        DataFusionError::from(error).into()
+    }
+}
+
 impl From<DataFusionError> for Error {
     fn from(error: DataFusionError) -> Error {
         let root = error.find_root();
         let code = match root {
-            DataFusionError::External(cause) => match cause.downcast_ref::<ClientError>() {
-                Some(cause) => return cause.clone().into(),
+            DataFusionError::External(cause) => match cause.downcast_ref::<Error>() {
+                Some(cause) => return cause.clone(),
                 None => code::DATA_EXCEPTION,
             },
             DataFusionError::ResourcesExhausted(_) => {
                 return Error::new(code::OUT_OF_MEMORY, "the query needs too much memory").hint(LESS_MEMORY);
             }
-            _ if unknown_column(root).is_some() => code::UNDEFINED_COLUMN,
-            DataFusionError::ArrowError(cause, _) if matches!(**cause, ArrowError::DivideByZero) => {
-                code::DIVISION_BY_ZERO
-            }
-            DataFusionError::SQL(..) | DataFusionError::Plan(_) | DataFusionError::SchemaError(..) => {
-                code::SYNTAX_ERROR
-            }
-            DataFusionError::NotImplemented(_) => code::FEATURE_NOT_SUPPORTED,
-            DataFusionError::Internal(_) => code::INTERNAL_ERROR,
+            DataFusionError::NotImplemented(_) | DataFusionError::Plan(_) => code::FEATURE_NOT_SUPPORTED,
+            DataFusionError::Internal(_) | DataFusionError::SchemaError(..) => code::INTERNAL_ERROR,
             _ => code::DATA_EXCEPTION,
         };
         Error::new(code, root.message())
     }
 }
 
-/// The name of the column that a statement could not be planned for.
-pub fn unknown_column(error: &DataFusionError) -> Option<&str> {
-    match error.find_root() {
-        DataFusionError::SchemaError(cause, _) => match &**cause {
-            SchemaError::FieldNotFound { field, .. } => Some(&field.name),
-            _ => None,
-        },
-        _ => None,
+impl From<Error> for DataFusionError {
+    fn from(error: Error) -> DataFusionError {
+        DataFusionError::External(Box::new(error))
     }
 }
 
 /// Carries an error of Tidemark through DataFusion.
 pub fn external(error: ClientError) -> DataFusionError {
-    DataFusionError::External(Box::new(error))
+    Error::from(error).into()
 }

@@ -12,6 +12,16 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3_600);
 /// The interval at which Tidemark is probed and the certificate is read again.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// The refused logins that get a line of their own in the log, in each of those intervals.
+pub const REFUSALS_LOGGED_MAX: usize = 10;
+/// How soon the connections of a revoked token end.
+pub const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval at which the memory of all backends is added up.
+pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A client that has vanished is noticed after two minutes. Azure's load balancers forget a connection after four.
+pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+pub const KEEPALIVE_PROBES: u32 = 6;
 /// How long a request to Tidemark is retried.
 pub const RETRY_DEADLINE: Duration = Duration::from_secs(15);
 

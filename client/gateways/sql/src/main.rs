@@ -1,7 +1,7 @@
 //! `tidemark-sql`: read-only SQL over the PostgreSQL protocol (ADR 74). docs/guides/sql.md describes its use.
 //!
 //! ```text
-//! client ─▶ frontend: TLS, login ─▶ a backend process per connection ─▶ query ─▶ rules ─▶ scan ─▶ tidemark-client
+//! client ─▶ frontend: TLS, login ─▶ a backend process per connection ─▶ binder ─▶ rules ─▶ scan ─▶ tidemark-client
 //! ```
 //! **Must not depend on:** server crates. It has no credentials of its own, and decides no access.
 //!
@@ -9,8 +9,9 @@
 //! |---|---|
 //! | `frontend` | The listener; starts, cancels and ends backends, and relays their bytes |
 //! | `backend` | One connection: statements, portals, parameters, settings and limits |
-//! | `query` | From SQL to a plan: the relations that it names, their columns, and functions |
-//! | `dialect` | Corrections where DataFusion differs from PostgreSQL |
+//! | `query` | Looks up the relations and columns that a statement names, and runs it |
+//! | `binder` | From SQL to a plan, by PostgreSQL's rules for names and types |
+//! | `functions`, `types` | PostgreSQL's functions and types |
 //! | `rules` | Optimizer rules that move work to the nodes |
 //! | `scan` | Relations, and the requests that read them |
 //!
@@ -18,13 +19,16 @@
 
 mod arguments;
 mod backend;
-mod dialect;
+mod binder;
 mod error;
 mod frontend;
+mod functions;
 mod limits;
 mod query;
 mod rules;
 mod scan;
+mod types;
+mod watchdog;
 
 use arguments::Arguments;
 use clap::Parser;

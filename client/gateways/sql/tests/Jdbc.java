@@ -19,6 +19,15 @@ final class Jdbc {
         for (ResultSet found = catalog.getColumns(null, "telemetry", "m", "%"); found.next(); ) {
             System.out.println("column " + found.getString("COLUMN_NAME") + " " + found.getString("TYPE_NAME"));
         }
+        ResultSet[] none = {
+            catalog.getPrimaryKeys(null, "telemetry", "m"),
+            catalog.getIndexInfo(null, "telemetry", "m", false, true),
+            catalog.getImportedKeys(null, "telemetry", "m"),
+        };
+        for (ResultSet found : none) {
+            System.out.println("has keys " + found.next());
+        }
+        System.out.println("has types " + catalog.getTypeInfo().next() + ", catalogs " + catalog.getCatalogs().next());
         connection.setAutoCommit(false);
         connection.setReadOnly(true);
         PreparedStatement query = connection.prepareStatement(

@@ -1,15 +1,19 @@
-"""Starts gateways, and loads the same sparse readings into Tidemark and DuckDB."""
+"""Starts gateways, and loads the same sparse readings into Tidemark and PostgreSQL, which is the oracle."""
 
 import math
+import os
 import random
 import runpy
+import shutil
+import signal
 import subprocess
+import tempfile
 import urllib.request
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 
-import duckdb
 import psycopg
 import pyarrow as pa
 import pytest
@@ -126,46 +130,91 @@ def connection(gateway):
 
 
 @pytest.fixture(scope="session")
-def duck():
-    """The relations as the guide defines them."""
-    duck = duckdb.connect()
-    duck.execute("SET TimeZone = 'UTC'; SET default_null_order = 'nulls_last_on_asc_first_on_desc'")
-    duck.execute("CREATE SCHEMA telemetry; CREATE MACRO measurement(key) AS split_part(key, ',', 1)")
-    duck.execute("CREATE MACRO tag(key, name) AS nullif(regexp_extract(key, ',' || name || '=([^,]*)', 1), '')")
-    duck.execute("CREATE MACRO date_bin(stride, moment, origin) AS time_bucket(stride, moment, origin)")
-    for family, records in [("m", make_readings()), ("meta", make_metadata())]:
-        duck.register("records", records)
-        names = records.column_names[2:]
-
-        def fields(value):
-            no_nan = {name: "nullif({}, 'nan') + 0" for name, kind in COLUMNS.items() if kind == "float64"}
-            return ", ".join(no_nan.get(name, "{}").format(value.format(name)) + f" AS {name}" for name in names)
-
-        duck.execute(f"CREATE TABLE telemetry.{family} AS SELECT row, timestamp, {fields('{}')} FROM records")
-        latest = f"row, max(records.timestamp) AS timestamp, {fields('arg_max({}, records.timestamp)')}"
-        duck.execute(f"CREATE TABLE telemetry.{family}_latest AS SELECT {latest} FROM records GROUP BY row")
-        cells = [
-            f"SELECT row, '{name}' AS qualifier, timestamp, kept.{name} AS value_{COLUMNS.get(name, 'string')} "
-            f"FROM records JOIN telemetry.{family} kept USING (row, timestamp) WHERE records.{name} IS NOT NULL"
-            for name in names
-        ]
-        duck.execute(f"CREATE TABLE telemetry.{family}_cells AS " + " UNION ALL BY NAME ".join(cells))
-    return duck
+def postgres_options():
+    """A PostgreSQL with the relations as the guide defines them."""
+    programs = Path(shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"))).resolve().parent
+    host, port = free_address().split(":")
+    options = {"host": host, "port": port, "user": "ana", "dbname": "postgres", "autocommit": True}
+    with ExitStack() as stack:
+        home = stack.enter_context(tempfile.TemporaryDirectory())
+        # It refuses to run as root.
+        owner = {"user": "nobody"} if os.geteuid() == 0 else {}
+        shutil.chown(home, owner.get("user", os.geteuid()))
+        create = [programs / "initdb", "-N", "-Atrust", "-Uana", "-EUTF8", "--lc-collate=C", "--lc-ctype=C.UTF-8", home]
+        subprocess.run(create, check=True, cwd=home, timeout=LIMIT, **owner)
+        address = ["-h", host, "-p", port]
+        flags = ["-D", home, "-k", home, *address, "--jit=off", "--timezone=UTC", "--log_min_messages=fatal"]
+        server = subprocess.Popen([programs / "postgres", *flags], cwd=home, **owner)
+        stack.callback(server.wait, LIMIT)
+        stack.callback(server.send_signal, signal.SIGINT)
+        wait_for("PostgreSQL", lambda: subprocess.run([programs / "pg_isready", "-q", *address]).returncode == 0)
+        with psycopg.connect(**options) as postgres:
+            postgres.execute((Path(__file__).parent / "oracle.sql").read_text())
+            for family, records in [("m", make_readings()), ("meta", make_metadata())]:
+                load(postgres, f"telemetry.{family}", records)
+        yield options
 
 
-def ask_duck(duck, query):
-    return list(zip(*(column.to_pylist() for column in duck.sql(query).to_arrow_table().columns)))
+def load(postgres, relation, records):
+    types = {"float64": "float8", "int64": "int8", "string": "text", "bool": "bool"}
+    kinds = {name: COLUMNS.get(name, "string") for name in sorted(records.column_names[2:])}
+    columns = ", ".join(f"{name} {types[kind]}" for name, kind in kinds.items())
+    postgres.execute(f"CREATE TABLE sent (row text, timestamp timestamptz, {columns})")
+    with postgres.cursor().copy("COPY sent FROM STDIN") as copy:
+        for record in records.to_pylist():
+            copy.write_row([record[name] for name in ["row", "timestamp", *kinds]])
+
+    def shown(name, value):
+        return f"nullif({value}, 'NaN') + 0" if kinds[name] == "float64" else value
+
+    def newest(name):
+        return f"first({name} ORDER BY timestamp DESC) FILTER (WHERE {name} IS NOT NULL)"
+
+    def cell(name):
+        values = [f"{shown(name, name) if it == kinds[name] else 'NULL'}::{types[it]} AS value_{it}" for it in types]
+        return f"SELECT row, '{name}' AS qualifier, timestamp, {', '.join(values)} FROM sent WHERE {name} IS NOT NULL"
+
+    readings = ", ".join(f"{shown(name, name)} AS {name}" for name in kinds)
+    latest = ", ".join(f"{shown(name, newest(name))} AS {name}" for name in kinds)
+    postgres.execute(f"""
+        CREATE TABLE {relation} AS SELECT row, timestamp, {readings} FROM sent ORDER BY 1, 2;
+        CREATE TABLE {relation}_latest AS SELECT row, max(timestamp) AS timestamp, {latest} FROM sent GROUP BY row;
+        CREATE TABLE {relation}_cells AS {" UNION ALL ".join(map(cell, kinds))};
+        DROP TABLE sent""")
 
 
-def comparable(records, digits=10):
-    """Sorted, with numbers rounded and times as instants."""
+@pytest.fixture
+def postgres(postgres_options):
+    with psycopg.connect(**postgres_options) as connection:
+        yield connection
 
-    def value(it):
-        if it is None or isinstance(it, str):
-            return repr(it)
-        return it.astimezone(UTC).isoformat() if isinstance(it, datetime) else f"{float(it) + 0.0:.{digits}g}"
 
-    return sorted(tuple(map(value, record)) for record in records)
+def same(a, b):
+    """Equal, apart from the rounding of sums."""
+    if isinstance(a, list | tuple) and isinstance(b, list | tuple):
+        return len(a) == len(b) and all(map(same, a, b))
+    if isinstance(a, float | Decimal) and isinstance(b, float | Decimal):
+        return math.isclose(a, b, rel_tol=1e-12, abs_tol=1e-9) or (a != a and b != b)
+    if isinstance(a, datetime) and isinstance(b, datetime) and a.tzinfo and b.tzinfo:
+        return a.timestamp() == b.timestamp()
+    return a == b
+
+
+def difference(ours, postgres, query, parameters=None, *, theirs=None, is_ordered=False, binary=False):
+    """Describes how the names, types or records of the answers differ, if they do. Errors are raised."""
+
+    def order(value):
+        if isinstance(value, float | Decimal):
+            return f"{round(float(value), 5) + 0.0:.12g}"
+        return str(value.timestamp() if isinstance(value, datetime) else value)
+
+    answers = []
+    for store, text in (postgres, theirs or query), (ours, query):
+        cursor = store.execute(text, parameters, binary=binary, prepare=False)
+        records = cursor.fetchall() if is_ordered else sorted(cursor, key=lambda record: list(map(order, record)))
+        answers.append([[(it.name, it.type_code) for it in cursor.description], *records, "no more"])
+    pairs = (f"{query}\n  PostgreSQL: {a}\n  Tidemark:   {b}" for a, b in zip(*answers) if not same(a, b))
+    return next(pairs, None)
 
 
 def scans(connection, query):

@@ -1,6 +1,7 @@
 """psql, psycopg, SQLAlchemy and JDBC over TLS, each with a token as its password."""
 
 import os
+import select
 import subprocess
 from contextlib import ExitStack
 from datetime import timedelta
@@ -10,10 +11,11 @@ import pandas
 import psycopg
 import pytest
 import sqlalchemy
-from conftest import BIN_DIR, LIMIT, NOW, Gateway, Node, cli, create_table, free_address, make_readings
+from conftest import BIN_DIR, LIMIT, NOW, Gateway, Node, cli, create_table, free_address, make_readings, wait_for
 from psycopg import errors
 
 COUNT = make_readings().num_rows
+CONNECTIONS_MAX = 12
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +34,8 @@ def secure(tmp_path_factory):
         node.start()
         create_table(node, ca=ca, cert=admin).write(make_readings(), family="m")
         cli(node, "table", "create", "secret", "--family", "m")
-        gateway = stack.enter_context(Gateway(node, "--ca", ca, "--tls-cert", home / "sql/node.crt", address=address))
+        flags = ["--ca", ca, "--tls-cert", home / "sql/node.crt", "--max-connections", CONNECTIONS_MAX]
+        gateway = stack.enter_context(Gateway(node, *flags, address=address))
         token = cli(node, "token", "create", "ana", "--grant", "read:telemetry").strip()
         gateway.options.update(password=token, sslmode="verify-full", sslrootcert=str(home / "sql/ca.crt"))
         gateway.node = node
@@ -51,6 +54,10 @@ def run(*command):
         (r"\dt", "telemetry|m_latest|table"),
         (r"\dt telemetry.*", "telemetry|meta|table"),
         (r"\d", "telemetry|m_cells|table"),
+        (r"\d+ telemetry.m", "energy|bigint"),
+        (r"\dt+", "telemetry|m|table"),
+        (r"\df time_bucket", "interval, timestamp with time zone"),
+        (r"\l", "tidemark|"),
         (r"\dn", "telemetry|"),
         (r"\d telemetry.m", "temperature|double precision"),
         (r"\d telemetry.meta_latest", "timestamp|timestamp with time zone"),
@@ -65,7 +72,7 @@ def test_psql(secure, command, shown):
 @pytest.mark.parametrize("mark", ["%s", "%t", "%b"])
 def test_psycopg_parameters_equal_literals(secure, mark):
     query = (
-        "SELECT row, date_bin({}, timestamp), avg(temperature), count(*) FROM telemetry.m WHERE row = ANY({}) "
+        "SELECT row, time_bucket({}, timestamp), avg(temperature), count(*) FROM telemetry.m WHERE row = ANY({}) "
         "AND row <> {} AND timestamp < {} AND temperature > {} AND ok = {} GROUP BY 1, 2 ORDER BY 1, 2 LIMIT {}"
     )
     values = [timedelta(hours=25), ["device-17", "a,'b"], "x'; --", NOW, 9.5, True, 2]
@@ -117,6 +124,25 @@ def test_a_caller_has_only_its_own_grants_and_settings(secure):
         cli(secure.node, "token", "revoke", "bo", "--yes")
         with pytest.raises(errors.InvalidPassword):
             bo.execute("SELECT count(*) FROM secret.m")
+
+
+def test_one_token_cannot_take_the_gateway_from_the_others(secure):
+    def token(name, grant):
+        return cli(secure.node, "token", "create", name, "--grant", grant).strip()
+
+    with pytest.raises(psycopg.OperationalError, match="may not read"):
+        secure.connect(password=token("device", "write:telemetry"))
+    greedy = token("greedy", "read:telemetry")
+    with ExitStack() as stack:
+        held = [stack.enter_context(secure.connect(password=greedy)) for _ in range(CONNECTIONS_MAX // 2)]
+        with pytest.raises(psycopg.OperationalError, match="this token has"):
+            secure.connect(password=greedy)
+        secure.connect().close()
+        cli(secure.node, "token", "revoke", "greedy", "--yes")
+        for connection in held:
+            wait_for("the gateway to end it", lambda: select.select([connection], [], [], 0)[0])
+            with pytest.raises(psycopg.OperationalError):
+                connection.execute("SELECT 1")
 
 
 def test_other_machines_need_tls_and_passwords():

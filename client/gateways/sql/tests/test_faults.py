@@ -8,7 +8,7 @@ from psycopg import errors
 
 import tidemark
 
-ENDLESS = "SELECT max(value % 7) FROM generate_series(1, 1000000000000)"
+ENDLESS = "SELECT max(a % b + c) FROM " + ", ".join(f"generate_series(1, 2000) {name}" for name in "abc")
 #: More than the buffers between a node and the client hold.
 NOTES = 1500
 
@@ -38,13 +38,27 @@ def test_only_queries_run(connection, tmp_path, statement):
 def test_a_costly_statement_fails_alone(node):
     with Gateway(node, "--query-memory", "16MiB") as gateway, gateway.connect() as bystander:
         with pytest.raises(errors.OutOfMemory):
-            bystander.execute("SELECT value FROM generate_series(1, 100000000) ORDER BY value % 1000")
+            bystander.execute("SELECT * FROM generate_series(1, 10000) a, generate_series(1, 10000) b ORDER BY b, a")
         with pytest.raises(errors.OutOfMemory, match="process ended"):
-            gateway.connect().execute("SELECT length(repeat('x', 2000000000))")
+            gateway.connect().execute("SELECT length(repeat('x', 1000000000))")
         with pytest.raises(errors.QueryCanceled, match="closing its connection"):
             hasty = gateway.connect(options="-c statement_timeout=2s")
-            hasty.execute("SELECT levenshtein(repeat('a', 1000000), repeat('b', 1000000))")
+            hasty.execute("SELECT translate(repeat('a', 1000000), repeat('b', 1000000), '')")
         assert bystander.execute("SELECT count(*) > 0 FROM telemetry.m").fetchone() == (True,)
+
+
+def test_all_connections_share_one_budget_of_memory(node):
+    with Gateway(node, "--memory", "200MiB") as gateway, gateway.connect() as bystander:
+        with pytest.raises(errors.OutOfMemory, match="--memory"):
+            gateway.connect().execute("SELECT repeat('x', 10000) || a FROM generate_series(1, 40000) a ORDER BY 1")
+        assert bystander.execute("SELECT 1").fetchone() == (1,)
+
+
+def test_a_subquery_times_out_without_ending_its_connection(gateway):
+    with gateway.connect(options="-c statement_timeout=1s") as connection:
+        with pytest.raises(errors.QueryCanceled, match="after 1s"):
+            connection.execute(f"SELECT ({ENDLESS})")
+        assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
 def test_a_client_cannot_raise_the_limits(node):

@@ -5,21 +5,18 @@ import re
 from datetime import timedelta
 
 import pytest
-from conftest import NOW, REPOSITORY, ask_duck, cli, comparable, scans
+from conftest import NOW, REPOSITORY, cli, difference, scans
 from psycopg import errors
 
 
-def test_the_questions_of_the_guide_agree_with_duckdb(connection, duck):
+def test_the_questions_of_the_guide_agree_with_postgresql(connection, postgres):
     block = (REPOSITORY / "docs/guides/sql.md").read_text().split("```sql\n")[1].split("```")[0]
     questions = block.split("\n\n")
     assert len(questions) == 9
     for question in questions:
         assert connection.execute(question).fetchall(), question
         fixed = question.replace("now()", f"'{NOW}'::timestamptz")
-        theirs = fixed.replace("last_value(temp", "last(temp").replace(") IGNORE NULLS", " IGNORE NULLS)")
-        # DataFusion interpolates a percentile with a weight of six digits.
-        digits = 7 if "percentile" in question else 10
-        assert comparable(connection.execute(fixed), digits) == comparable(ask_duck(duck, theirs), digits), question
+        assert not difference(connection, postgres, fixed)
 
 
 def expand(query):
@@ -32,11 +29,11 @@ def expand(query):
     return re.sub(r"\$__timeFilter\((.*?)\)", rf"\1 BETWEEN {times}", query).replace("now()", f"'{NOW}'::timestamptz")
 
 
-def test_the_dashboard_agrees_with_duckdb_and_its_charts_transfer_groups(connection, duck):
+def test_the_dashboard_agrees_with_postgresql_and_its_charts_transfer_groups(connection, postgres):
     dashboard = json.loads((REPOSITORY / "server/deploy/grafana/fleet.json").read_text())
     queries = [it["query"] for it in dashboard["templating"]["list"] if it["type"] == "query"]
     for query in map(expand, queries + [panel["targets"][0]["rawSql"] for panel in dashboard["panels"]]):
-        assert comparable(connection.execute(query)) == comparable(ask_duck(duck, query)) != [], query
+        assert connection.execute(query).rowcount and not difference(connection, postgres, query), query
         if "floor" in query:
             assert re.search(r"(rows=1, since|since.*rows_from).*aggregate=.*every=10m", scans(connection, query))
     assert connection.execute("SELECT current_setting('server_version_num')::int/100").fetchone() == (1600,)
@@ -46,11 +43,16 @@ def test_the_dashboard_agrees_with_duckdb_and_its_charts_transfer_groups(connect
 @pytest.mark.parametrize(
     "query, shown",
     [
-        ("SELECT date_bin('1 hour', timestamp), avg(temperature) FROM m GROUP BY 1", "every=1h"),
+        ("SELECT time_bucket('1 hour', timestamp), avg(temperature) FROM m GROUP BY 1", "every=1h"),
         ("SELECT row, count(*), max(timestamp) FROM m WHERE energy > 5 GROUP BY 1", "where=energy > 5, by_row"),
         ("SELECT humidity FROM m WHERE row = 'device-17'", "rows=1, columns=[humidity]"),
         ("SELECT humidity FROM m WHERE row LIKE 'pump%' AND humidity > 50", "start='pump', end='pumq'"),
         ("SELECT energy FROM m WHERE timestamp > now() - interval '3 hours'", "since="),
+        ("SELECT timestamp::date, avg(energy) FROM m GROUP BY 1", "every=1day"),
+        ("SELECT avg(energy) FROM m WHERE timestamp::date = current_date - 1 GROUP BY timestamp::date", "until="),
+        ("SELECT h, max(e) FROM (SELECT date_trunc('hour', timestamp) h, energy e FROM m) x GROUP BY 1", "every=1h"),
+        ("SELECT ok FROM m WHERE row IN (SELECT row FROM m_latest ORDER BY energy, row LIMIT 2)", "rows=2"),
+        ("SELECT ok FROM m WHERE timestamp > (SELECT max(timestamp) FROM m) - interval '1 hour'", "since="),
         ("SELECT row FROM m_latest LIMIT 3", "latest=1, limit=3"),
     ],
 )
@@ -58,6 +60,19 @@ def test_the_nodes_send_only_the_answer(connection, query, shown):
     connection.execute("SET search_path = telemetry")
     plan, count = scans(connection, query), connection.execute(query).rowcount
     assert shown in plan and re.search(rf"output_rows={count}\b", plan), (count, plan)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT max(timestamp) FROM m",
+        "SELECT DISTINCT ON (row) row, energy FROM m ORDER BY row, timestamp DESC",
+        "SELECT * FROM (SELECT row_number() OVER (PARTITION BY row ORDER BY timestamp DESC) n FROM m) x WHERE n = 1",
+    ],
+)
+def test_the_last_reading_needs_only_the_newest_versions(connection, query):
+    connection.execute("SET search_path = telemetry")
+    assert "latest=1" in scans(connection, query)
 
 
 def test_new_columns_and_families_appear_at_once(node, connection):
@@ -77,9 +92,9 @@ def test_new_columns_and_families_appear_at_once(node, connection):
     for pushdown in "on", "off":
         connection.execute(f"SET tidemark.pushdown = {pushdown}")
         assert connection.execute("SELECT max(large) FROM grown.n").fetchone() == (2**63 - 1,)
-        for overflow in "sum(large)", "sum(large) OVER (ORDER BY row)", "large + 1", "large * 2":
+        for overflow in "sum(large)::int8", "(sum(large) OVER ())::int8", "large + 1", "large * 2":
             connection.execute(f"SELECT {overflow.replace('large', 'large / 4')} FROM grown.n")
-            with pytest.raises(errors.DataException):
+            with pytest.raises(errors.NumericValueOutOfRange):
                 connection.execute(f"SELECT {overflow} FROM grown.n")
 
 

@@ -1,11 +1,12 @@
-"""Random queries on sparse data have the same answer with pushdown, without it, and in DuckDB."""
+"""Random queries on sparse data have the same answer with pushdown, without it, and in PostgreSQL."""
 
 import os
 import random
 from collections import Counter
 from datetime import timedelta
 
-from conftest import COLUMNS, NOW, ROWS, SITES, ask_duck, comparable, scans
+import psycopg
+from conftest import COLUMNS, NOW, ROWS, SITES, difference, scans
 
 NUMBERS = ["temperature", "humidity", "energy"]
 OPERATORS = ["=", "<>", "<", "<=", ">", ">="]
@@ -20,6 +21,7 @@ class Queries(random.Random):
     def key_filter(self):
         keys = [f"'{key}'" for key in self.sample([*ROWS, "", "device-1", "zz"], self.randint(1, 6))]
         pattern = self.choice(["device-1%", "%oslo", "pump%site%", "device-_", "%", "vifte_ø%", "%ø", "device-17"])
+        order, epoch = self.choice(OPERATORS[2:]), int(NOW.timestamp()) - self.randrange(99999)
         return self.choice(
             [
                 f"m.row {self.choice(OPERATORS)} {keys[0]}",
@@ -30,6 +32,11 @@ class Queries(random.Random):
                 f"m.timestamp {self.choice(OPERATORS[1:])} {self.time()}",
                 f"{self.time()} {self.choice(OPERATORS)} m.timestamp",
                 f"m.timestamp BETWEEN {self.time()} AND {self.time()}",
+                f"m.timestamp::date {self.choice(OPERATORS)} {self.time()}::date",
+                f"date_trunc('hour', m.timestamp) {order} {self.time()}",
+                f"(m.timestamp AT TIME ZONE 'America/St_Johns') + interval '1 day' {order} {self.time()}",
+                f"extract(epoch FROM m.timestamp) {order} {epoch}",
+                f"extract(hour FROM m.timestamp) {self.choice(OPERATORS)} 12",
             ]
         )
 
@@ -62,6 +69,9 @@ class Queries(random.Random):
                 f"date_trunc('{self.choice(['minute', 'hour', 'day', 'week', 'month'])}', m.timestamp)",
                 f"floor(extract(epoch from m.timestamp) / {seconds}) * {seconds}",
                 "extract(hour from m.timestamp)",
+                "date(m.timestamp AT TIME ZONE 'Asia/Kolkata' - interval '6 hours 10 minutes')",
+                f"time_bucket('{seconds} seconds', m.timestamp)",
+                "to_char(m.timestamp, 'Dy HH24')",
             ]
         )
 
@@ -89,7 +99,9 @@ class Queries(random.Random):
             return query
         order = self.choice(["m.timestamp DESC, m.row", "m.timestamp, m.row", "m.row, m.timestamp"])
         ordered = f"{query} ORDER BY {order} {limit} OFFSET {self.choice([0, 2])}"
-        return self.choice([ordered, ordered, f"SELECT count(*) FROM ({query} {limit})"])
+        newest = f"SELECT DISTINCT ON (m.row) {', '.join(fields)} {source} ORDER BY m.row, m.timestamp DESC"
+        newest = self.choice([newest, f"SELECT m.row, max(m.timestamp) {source} GROUP BY 1"])
+        return self.choice([ordered, ordered, f"SELECT count(*) FROM ({query} {limit}) x", newest])
 
     def cells(self):
         filters = ["qualifier = 'energy'", "qualifier IN ('ok', 'humidity', 'none')", "value_float64 > 50"]
@@ -97,23 +109,26 @@ class Queries(random.Random):
         return f"SELECT {fields} {self.source('m_cells', None, filters=self.sample(filters, self.randint(0, 2)))}"
 
 
-def test_random_queries_agree(gateway, duck):
+def test_random_queries_agree(gateway, postgres):
     seed, seen, wrong = int(os.environ.get("TIDEMARK_TEST_SEED", "1")), Counter(), []
-    with gateway.connect() as on, gateway.connect(options="-c tidemark.pushdown=off") as off, duck.cursor() as duck:
+    with gateway.connect() as on, gateway.connect(options="-c tidemark.pushdown=off") as off:
         for number in range(1000):
             rng = Queries(seed * 1000 + number)
             query = rng.choice([rng.aggregate] * 6 + [rng.records] * 4 + [rng.cells])()
             zone = rng.choice(["UTC", "UTC", "Asia/Kathmandu"])
-            for store in on, off, duck:
+            for store in on, off, postgres:
                 store.execute(f"SET TimeZone = '{zone}'")
-            expected = comparable(ask_duck(duck, query.replace("_value(", "(")))
+            theirs = query.replace("_value(", "(")
             for name, store in ("on", on), ("off", off):
                 try:
-                    assert comparable(store.execute(query)) == expected
-                except Exception as error:
-                    wrong.append(f"pushdown {name}, {zone}: {query}\n  {str(error)[:300]}")
+                    problem = difference(store, postgres, query, theirs=theirs)
+                except psycopg.Error as error:
+                    problem = f"{query}\n  {error}"
+                if problem:
+                    wrong.append(f"pushdown {name}, {zone}: {problem}")
             plan = scans(on, query) if number % 4 == 0 and not wrong else ""
-            seen.update([name for name in PUSHDOWNS if name in plan] + ["answers"] * bool(expected))
+            seen.update([name for name in PUSHDOWNS if name in plan])
+            seen["answers"] += bool(postgres.execute(theirs).rowcount)
             if len(wrong) >= 20:
                 break
     assert not wrong, "\n".join(wrong)

@@ -3,19 +3,21 @@
 //! pgwire's own handlers collect a portal's whole result in memory, and cannot cancel a result that is being sent. So
 //! this loop dispatches the messages itself. A statement is planned at each `Bind`, with the parameters as literals.
 
-use super::parameters;
-use super::statements::{Command, Portal, Prepared};
-use super::{Login, Watchdog};
+use super::Login;
+use super::command::{Command, parse};
+use super::rows::Field;
+use super::statements::{Portal, Prepared, is_binary};
 use crate::arguments::Arguments;
+use crate::binder::Parameter;
 use crate::error::{Error, Result, code};
 use crate::limits::IDLE_TIMEOUT;
-use crate::query::{Planner, Settings, syntax};
+use crate::query::{Planner, Settings};
+use crate::types::Type;
+use crate::watchdog::WATCHDOG;
 use futures::{SinkExt, TryStreamExt};
 use pgwire::api::auth::finish_authentication;
-use pgwire::api::portal::Format;
 use pgwire::api::query::send_ready_for_query;
-use pgwire::api::results::FieldInfo;
-use pgwire::api::{ClientInfo, DefaultClient, PgWireConnectionState as State, Type};
+use pgwire::api::{ClientInfo, DefaultClient, PgWireConnectionState as State};
 use pgwire::messages::data::{NoData, ParameterDescription, RowDescription};
 use pgwire::messages::extendedquery::{
     Bind, BindComplete, CloseComplete, Parse, ParseComplete, TARGET_TYPE_BYTE_STATEMENT as STATEMENT,
@@ -25,7 +27,6 @@ use pgwire::messages::startup::SecretKey;
 use pgwire::messages::{PgWireBackendMessage as Response, PgWireFrontendMessage as Request};
 use pgwire::tokio::server::{PgWireMessageServerCodec, process_error};
 use std::collections::HashMap;
-use std::sync::Arc;
 use tidemark_client::Client;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -45,11 +46,7 @@ pub(super) struct Connection {
     pub(super) portals: HashMap<Name, Portal>,
 }
 
-pub(super) async fn serve(
-    socket: std::os::unix::net::UnixStream,
-    arguments: Arguments,
-    watchdog: Arc<Watchdog>,
-) -> Result<()> {
+pub(super) async fn serve(socket: std::os::unix::net::UnixStream, arguments: Arguments) -> Result<()> {
     let mut socket = UnixStream::from_std(socket)?;
     let login = Login::read(&mut socket).await?;
     let client = DefaultClient::new(([0; 4], 0).into(), false);
@@ -69,7 +66,7 @@ pub(super) async fn serve(
         statements,
         portals,
     }
-    .run(&watchdog)
+    .run()
     .await
 }
 
@@ -84,7 +81,7 @@ async fn start(login: &Login, arguments: &Arguments) -> Result<(Planner, Setting
 }
 
 impl Connection {
-    async fn run(mut self, watchdog: &Watchdog) -> Result<()> {
+    async fn run(mut self) -> Result<()> {
         while let Ok(request) = timeout(IDLE_TIMEOUT, self.socket.try_next()).await {
             let request = match (request?, self.socket.state()) {
                 (None | Some(Request::Terminate(_)), _) => return Ok(()),
@@ -93,7 +90,7 @@ impl Connection {
                 _ => continue,
             };
             let awaits_sync = !matches!(request, Request::Query(_) | Request::Sync(_));
-            if let Err(error) = watchdog.guard(self.settings.timeout(), self.handle(request)).await {
+            if let Err(error) = WATCHDOG.guard(self.settings.timeout(), self.handle(request)).await {
                 // A portal that has failed must not continue, or its result would seem complete.
                 self.portals.clear();
                 process_error(&mut self.socket, error.into(), awaits_sync).await?;
@@ -112,7 +109,15 @@ impl Connection {
             Request::Describe(it) => description(&self.portals.get(&it.name).ok_or_else(no_portal)?.fields),
             Request::Execute(execute) => {
                 let mut portal = self.portals.remove(&execute.name).ok_or_else(no_portal)?;
-                self.execute(&mut portal, execute.max_rows.max(0) as usize).await?;
+                self.execute(
+                    &mut portal,
+                    if execute.max_rows > 0 {
+                        execute.max_rows as usize
+                    } else {
+                        usize::MAX
+                    },
+                )
+                .await?;
                 self.portals.insert(execute.name, portal);
                 return Ok(());
             }
@@ -132,14 +137,16 @@ impl Connection {
     }
 
     async fn simple_query(&mut self, text: &str) -> Result<()> {
-        let statements = syntax::statements(text)?;
+        let statements = parse(text)?;
         let empty = statements.is_empty().then_some(None);
         for statement in statements.into_iter().map(Some).chain(empty) {
-            let mut portal = self.open(Command::of(statement)?, &Format::UnifiedText).await?;
+            let mut parameters = Vec::new();
+            let mut portal = self.open(Command::of(statement)?, &mut parameters, &[]).await?;
+            all_have_values(&parameters, 0)?;
             if !portal.fields.is_empty() {
                 self.socket.feed(description(&portal.fields)).await?;
             }
-            self.execute(&mut portal, 0).await?;
+            self.execute(&mut portal, usize::MAX).await?;
         }
         self.ready().await
     }
@@ -147,42 +154,41 @@ impl Connection {
     async fn ready(&mut self) -> Result<()> {
         let status = self.socket.transaction_status();
         if status == TransactionStatus::Idle {
-            self.portals.clear();
+            self.portals.retain(|_, portal| portal.is_held);
         }
         self.socket.set_state(State::ReadyForQuery);
         Ok(send_ready_for_query(&mut self.socket, status).await?)
     }
 
-    fn prepare(&mut self, parse: Parse) -> Result<Response> {
-        let mut statements = syntax::statements(&parse.query)?;
+    fn prepare(&mut self, request: Parse) -> Result<Response> {
+        let mut statements = parse(&request.query)?;
         if statements.len() > 1 {
             return Err(Error::new(
                 code::SYNTAX_ERROR,
                 "a prepared statement cannot have several commands",
             ));
         }
-        let types = parse
-            .type_oids
-            .iter()
-            .map(|oid| Type::from_oid(*oid).unwrap_or(Type::UNKNOWN));
         let prepared = Prepared {
             command: Command::of(statements.pop())?,
-            parameter_types: types.collect(),
+            parameter_oids: request.type_oids,
             columns: None,
         };
-        self.statements.insert(parse.name, prepared);
+        self.statements.insert(request.name, prepared);
         Ok(Response::ParseComplete(ParseComplete::new()))
     }
 
     async fn bind(&mut self, bind: Bind) -> Result<Response> {
         let prepared = self.prepared(&bind.statement_name)?;
-        let mut command = prepared.command.clone();
-        if let Command::Query(statement) = &mut command {
-            parameters::bind(statement, &prepared.parameter_types, &bind)?;
+        let (command, mut parameters) = (prepared.command.clone(), declared(&prepared.parameter_oids));
+        parameters.resize(bind.parameters.len(), Parameter::unbound(Type::Unknown));
+        for (at, (parameter, bytes)) in parameters.iter_mut().zip(&bind.parameters).enumerate() {
+            parameter.bytes = bytes.clone();
+            parameter.is_binary = is_binary(&bind.parameter_format_codes, at);
         }
         let portal = self
-            .open(command, &parameters::format(&bind.result_column_format_codes))
+            .open(command, &mut parameters, &bind.result_column_format_codes)
             .await?;
+        all_have_values(&parameters, bind.parameters.len())?;
         self.prepared(&bind.statement_name)?.pin_columns(&portal.fields)?;
         self.portals.insert(bind.portal_name, portal);
         Ok(Response::BindComplete(BindComplete::new()))
@@ -190,17 +196,16 @@ impl Connection {
 
     async fn describe(&mut self, name: &Name) -> Result<Response> {
         let prepared = self.prepared(name)?;
-        let (mut command, mut types) = (prepared.command.clone(), prepared.parameter_types.clone());
-        if let Command::Query(statement) = &mut command {
-            parameters::declare(statement, &types)?;
-        }
-        let portal = self.open(command, &Format::UnifiedText).await?;
-        if let Some(plan) = portal.plan() {
-            parameters::infer(plan, &mut types)?;
-        }
-        let parameters = ParameterDescription::new(types.iter().map(Type::oid).collect());
+        let (command, mut parameters) = (prepared.command.clone(), declared(&prepared.parameter_oids));
+        let portal = self.open(command, &mut parameters, &[]).await?;
         let prepared = self.prepared(name)?;
-        prepared.parameter_types = types;
+        prepared.parameter_oids.resize(parameters.len(), 0);
+        for (oid, parameter) in prepared.parameter_oids.iter_mut().zip(parameters) {
+            if Type::with_oid(*oid).is_none() {
+                *oid = parameter.of.oid();
+            }
+        }
+        let parameters = ParameterDescription::new(prepared.parameter_oids.clone());
         prepared.pin_columns(&portal.fields)?;
         self.socket.feed(Response::ParameterDescription(parameters)).await?;
         Ok(description(&portal.fields))
@@ -217,13 +222,29 @@ impl Connection {
     }
 }
 
-fn description(fields: &[FieldInfo]) -> Response {
+fn declared(oids: &[u32]) -> Vec<Parameter> {
+    oids.iter()
+        .map(|oid| Parameter::unbound(Type::with_oid(*oid).unwrap_or(Type::Unknown)))
+        .collect()
+}
+
+fn all_have_values(parameters: &[Parameter], values: usize) -> Result<()> {
+    if parameters.len() > values {
+        return Err(Error::new(
+            code::PROTOCOL_VIOLATION,
+            format!("parameter ${} has no value", parameters.len()),
+        ));
+    }
+    Ok(())
+}
+
+fn description(fields: &[Field]) -> Response {
     if fields.is_empty() {
         return Response::NoData(NoData::new());
     }
-    Response::RowDescription(RowDescription::new(fields.iter().map(Into::into).collect()))
+    Response::RowDescription(RowDescription::new(fields.iter().map(Field::description).collect()))
 }
 
-fn no_portal() -> Error {
-    Error::new(code::INVALID_CURSOR_NAME, "the portal does not exist")
+pub(super) fn no_portal() -> Error {
+    Error::new(code::INVALID_CURSOR_NAME, "the cursor or portal does not exist")
 }

@@ -1,116 +1,52 @@
-//! The statements that are allowed, and their execution. Only queries reach DataFusion.
+//! Prepared statements, portals, and their execution.
 
-use super::protocol::Connection;
-use super::rows;
+use super::command::{Command, Delivery};
+use super::protocol::{Connection, no_portal};
+use super::rows::{CopyFormat, Field, Rows, data_row};
+use crate::binder::Parameter;
 use crate::error::{Error, Result, code};
-use crate::query::{Query, syntax};
-use arrow_pg::datatypes::arrow_schema_to_pg_fields;
+use crate::query::explain;
+use bytes::BytesMut;
 use datafusion::logical_expr::LogicalPlan;
-use datafusion::sql::sqlparser::ast::{
-    ContextModifier, Expr, Reset, Set, Statement, TransactionIsolationLevel as Isolation, TransactionMode,
-};
-use futures::{SinkExt, StreamExt, TryStreamExt, stream};
-use pgwire::api::portal::Format;
-use pgwire::api::query::{send_execution_response, send_partial_query_response};
-use pgwire::api::results::{FieldInfo, QueryResponse, Tag};
-use pgwire::api::{ClientInfo, Type};
-use pgwire::error::PgWireError;
+use futures::SinkExt;
+use pgwire::api::ClientInfo;
+use pgwire::api::query::send_execution_response;
+use pgwire::api::results::Tag;
 use pgwire::messages::PgWireBackendMessage as Response;
-use pgwire::messages::response::{EmptyQueryResponse, TransactionStatus};
+use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
+use pgwire::messages::extendedquery::PortalSuspended;
+use pgwire::messages::response::EmptyQueryResponse;
 use pgwire::messages::startup::ParameterStatus;
-use std::sync::Arc;
-
-#[derive(Clone)]
-pub(super) enum Command {
-    Empty,
-    Query(Box<Statement>),
-    /// A setting and its value. `None` is the value at login.
-    Set(String, Option<String>),
-    ResetAll,
-    /// Has a tag, and may change the status. Drivers expect transactions, and nothing is written or locked.
-    Transaction(&'static str, Option<TransactionStatus>),
-    Deallocate(String),
-}
 
 pub(super) struct Prepared {
     pub(super) command: Command,
-    pub(super) parameter_types: Vec<Type>,
+    /// As the client has declared them, or as a description has inferred them. 0 is unknown.
+    pub(super) parameter_oids: Vec<u32>,
     /// The names and types of the first result.
-    pub(super) columns: Option<Vec<(String, Type)>>,
+    pub(super) columns: Option<Vec<(String, u32)>>,
 }
 
 /// A statement with its parameters.
 pub(super) struct Portal {
-    pub(super) fields: Arc<Vec<FieldInfo>>,
+    /// Those of the rows that it returns.
+    pub(super) fields: Vec<Field>,
+    /// It is a cursor that outlives its transaction.
+    pub(super) is_held: bool,
     stage: Stage,
 }
 
 enum Stage {
     Command(Command),
-    Planned(Box<Query>),
-    Running(QueryResponse),
-}
-
-impl Command {
-    pub(super) fn of(statement: Option<Statement>) -> Result<Command> {
-        use TransactionStatus::{Idle, Transaction};
-        let Some(statement) = statement else {
-            return Ok(Command::Empty);
-        };
-        Ok(match statement {
-            Statement::Query(_) => Command::Query(statement.into()),
-            Statement::Explain {
-                statement: ref inner, ..
-            } if matches!(**inner, Statement::Query(_)) => Command::Query(statement.into()),
-            Statement::ShowVariable { variable } => return Command::of(syntax::show(&variable)?),
-            Statement::Set(Set::SingleAssignment {
-                scope,
-                variable,
-                values,
-                ..
-            }) if scope != Some(ContextModifier::Local) => Command::set(variable.to_string(), &values),
-            Statement::Set(Set::SetTimeZone { local: false, value }) => Command::set("timezone".to_owned(), &[value]),
-            Statement::Set(Set::SetTransaction {
-                modes, snapshot: None, ..
-            }) => transaction("SET", None, &modes)?,
-            Statement::Reset(reset) => match reset.reset {
-                Reset::ConfigurationParameter(name) => Command::Set(name.to_string(), None),
-                Reset::ALL => Command::ResetAll,
-            },
-            Statement::Discard { .. } => Command::ResetAll,
-            Statement::StartTransaction { modes, .. } => transaction("BEGIN", Some(Transaction), &modes)?,
-            Statement::Commit { .. } => Command::Transaction("COMMIT", Some(Idle)),
-            Statement::Rollback { savepoint: None, .. } => Command::Transaction("ROLLBACK", Some(Idle)),
-            Statement::Rollback { .. } => Command::Transaction("ROLLBACK", Some(Transaction)),
-            Statement::Savepoint { .. } => Command::Transaction("SAVEPOINT", None),
-            Statement::ReleaseSavepoint { .. } => Command::Transaction("RELEASE", None),
-            Statement::Deallocate { name, .. } => Command::Deallocate(name.value),
-            Statement::Set(_) | Statement::Declare { .. } | Statement::Prepare { .. } => {
-                let error = Error::new(code::FEATURE_NOT_SUPPORTED, "this statement is not supported");
-                return Err(error.hint("use a plain SET, and the driver's parameters and fetch size"));
-            }
-            _ => {
-                let error = Error::new(code::READ_ONLY_SQL_TRANSACTION, "tidemark-sql runs only queries");
-                return Err(error.hint("change tables and cells with `tidemark`; save a result with `psql --csv`"));
-            }
-        })
-    }
-
-    fn set(name: String, values: &[Expr]) -> Command {
-        let text = |value: &Expr| value.to_string().trim_matches(['\'', '"']).to_owned();
-        let value = values.iter().map(text).collect::<Vec<_>>().join(", ");
-        Command::Set(name, Some(value).filter(|value| !value.eq_ignore_ascii_case("default")))
-    }
+    Planned(Box<LogicalPlan>),
+    Running(Rows),
+    Copy(Box<Portal>, CopyFormat),
+    Declare(Box<Portal>, String),
 }
 
 impl Prepared {
     /// Drivers remember the columns of a prepared statement, and would decode any others wrongly.
-    pub(super) fn pin_columns(&mut self, fields: &[FieldInfo]) -> Result<()> {
-        let columns = Vec::from_iter(
-            fields
-                .iter()
-                .map(|field| (field.name().to_owned(), field.datatype().clone())),
-        );
+    pub(super) fn pin_columns(&mut self, fields: &[Field]) -> Result<()> {
+        let columns = Vec::from_iter(fields.iter().map(|field| (field.name.clone(), field.of.oid())));
         if *self.columns.get_or_insert_with(|| columns.clone()) != columns {
             let error = Error::new(
                 code::FEATURE_NOT_SUPPORTED,
@@ -123,67 +59,169 @@ impl Prepared {
 }
 
 impl Portal {
-    pub(super) fn plan(&self) -> Option<&LogicalPlan> {
-        match &self.stage {
-            Stage::Planned(query) => Some(&query.plan),
-            _ => None,
+    fn new(fields: Vec<Field>, stage: Stage) -> Portal {
+        Portal {
+            fields,
+            is_held: false,
+            stage,
         }
     }
 }
 
+/// Whether a parameter or a column is binary. One code stands for all, and none for text.
+pub(super) fn is_binary(codes: &[i16], at: usize) -> bool {
+    codes.get(at).or(codes.last()).is_some_and(|code| *code == 1)
+}
+
 impl Connection {
-    pub(super) async fn open(&mut self, command: Command, format: &Format) -> Result<Portal> {
-        let Command::Query(statement) = command else {
-            let (fields, stage) = (Arc::default(), Stage::Command(command));
-            return Ok(Portal { fields, stage });
-        };
-        let query = self.planner.plan(*statement, &self.settings).await?;
-        let fields = Arc::new(arrow_schema_to_pg_fields(&query.schema, format, None)?);
-        let stage = Stage::Planned(query.into());
-        Ok(Portal { fields, stage })
-    }
-
-    /// Sends up to `rows_max` further rows; 0 means all.
-    pub(super) async fn execute(&mut self, portal: &mut Portal, rows_max: usize) -> Result<()> {
-        let mut rows = match std::mem::replace(&mut portal.stage, Stage::Command(Command::Empty)) {
-            Stage::Command(command) => return self.apply(command).await,
-            Stage::Running(rows) => rows,
-            Stage::Planned(query) => {
-                let (schema, fields) = (query.schema.clone(), portal.fields.clone());
-                let rows = query
-                    .execute()
-                    .await?
-                    .map(move |batch| rows::encode(&batch?, &schema, fields.clone()));
-                let rows = rows
-                    .map_ok(stream::iter)
-                    .map_err(|error| PgWireError::from(Error::from(error)));
-                QueryResponse::new(portal.fields.clone(), rows.try_flatten())
+    /// `formats` are the codes of the result's columns.
+    pub(super) async fn open(
+        &mut self,
+        command: Command,
+        parameters: &mut Vec<Parameter>,
+        formats: &[i16],
+    ) -> Result<Portal> {
+        let (query, delivery) = match command {
+            Command::Query(query, delivery) => (query, delivery),
+            Command::Fetch(ref cursor, _) => {
+                let mut fields = self
+                    .portals
+                    .get(&Some(cursor.clone()))
+                    .ok_or_else(no_portal)?
+                    .fields
+                    .clone();
+                for (at, field) in fields.iter_mut().enumerate() {
+                    field.is_binary |= is_binary(formats, at);
+                }
+                return Ok(Portal::new(fields, Stage::Command(command)));
             }
+            _ => return Ok(Portal::new(Vec::new(), Stage::Command(command))),
         };
-        if !send_partial_query_response(&mut self.socket, &mut rows, rows_max).await? {
-            rows = QueryResponse::new(portal.fields.clone(), stream::empty());
+        let mut bound = self.planner.plan(&query, &self.settings, parameters).await?;
+        if let Delivery::Explain { verbose, analyze } = delivery {
+            bound = explain(bound, verbose, analyze)?;
         }
-        portal.stage = Stage::Running(rows);
-        Ok(())
+        let fields = bound.columns.into_iter().enumerate().map(|(at, (name, of))| Field {
+            name,
+            of,
+            is_binary: is_binary(formats, at),
+        });
+        let mut portal = Portal::new(fields.collect(), Stage::Planned(bound.plan.into()));
+        Ok(match delivery {
+            Delivery::Rows | Delivery::Explain { .. } => portal,
+            Delivery::Copy(format) => Portal::new(Vec::new(), Stage::Copy(portal.into(), format)),
+            Delivery::Cursor {
+                name,
+                is_held,
+                is_binary,
+            } => {
+                portal.is_held = is_held;
+                portal.fields.iter_mut().for_each(|field| field.is_binary = is_binary);
+                Portal::new(Vec::new(), Stage::Declare(portal.into(), name))
+            }
+        })
     }
 
-    async fn apply(&mut self, command: Command) -> Result<()> {
-        let zone = self.settings.zone().to_owned();
-        let tag = match command {
-            Command::Empty | Command::Query(_) => {
+    /// Sends up to `rows_max` further rows.
+    pub(super) async fn execute(&mut self, portal: &mut Portal, rows_max: usize) -> Result<()> {
+        let tag = match std::mem::replace(&mut portal.stage, Stage::Command(Command::Empty)) {
+            Stage::Command(Command::Empty) => {
                 return Ok(self
                     .socket
                     .feed(Response::EmptyQueryResponse(EmptyQueryResponse::new()))
                     .await?);
             }
+            Stage::Command(Command::Fetch(name, count)) => {
+                let mut cursor = self.portals.remove(&Some(name.clone())).ok_or_else(no_portal)?;
+                let sent = self.send_rows(&mut cursor.stage, &portal.fields, count).await?;
+                self.portals.insert(Some(name), cursor);
+                Tag::new("FETCH").with_rows(sent)
+            }
+            Stage::Command(command) => Tag::new(self.apply(command).await?),
+            Stage::Copy(query, format) => Tag::new("COPY").with_rows(self.copy(*query, format).await?),
+            Stage::Declare(cursor, name) => {
+                self.portals.insert(Some(name), *cursor);
+                Tag::new("DECLARE CURSOR")
+            }
+            query => {
+                portal.stage = query;
+                let sent = self.send_rows(&mut portal.stage, &portal.fields, rows_max).await?;
+                if sent == rows_max {
+                    return Ok(self
+                        .socket
+                        .send(Response::PortalSuspended(PortalSuspended::new()))
+                        .await?);
+                }
+                Tag::new("SELECT").with_rows(sent)
+            }
+        };
+        Ok(send_execution_response(&mut self.socket, tag).await?)
+    }
+
+    async fn rows<'a>(&mut self, stage: &'a mut Stage) -> Result<&'a mut Rows> {
+        if let Stage::Planned(plan) = stage {
+            *stage = Stage::Running(Rows::new(self.planner.execute(plan).await?));
+        }
+        match stage {
+            Stage::Running(rows) => Ok(rows),
+            _ => Err(no_portal()),
+        }
+    }
+
+    async fn send_rows(&mut self, stage: &mut Stage, fields: &[Field], count: usize) -> Result<usize> {
+        let (rows, mut sent) = (self.rows(stage).await?, 0);
+        while sent < count
+            && let Some(values) = rows.next(fields).await?
+        {
+            self.socket
+                .feed(Response::DataRow(data_row(&values, fields, self.settings.zone())?))
+                .await?;
+            sent += 1;
+        }
+        Ok(sent)
+    }
+
+    /// Drivers expect one record in each message, and the header in the first.
+    async fn copy(&mut self, Portal { fields, mut stage, .. }: Portal, format: CopyFormat) -> Result<usize> {
+        let (rows, mut sent, mut out) = (self.rows(&mut stage).await?, 0, BytesMut::new());
+        let code = i8::from(format == CopyFormat::Binary);
+        let start = CopyOutResponse::new(code, fields.len() as i16, vec![code.into(); fields.len()]);
+        self.socket.feed(Response::CopyOutResponse(start)).await?;
+        format.start(&fields, &mut out);
+        while let Some(values) = rows.next(&fields).await? {
+            format.record(&values, &fields, self.settings.zone(), &mut out)?;
+            self.socket
+                .feed(Response::CopyData(CopyData::new(out.split().freeze())))
+                .await?;
+            sent += 1;
+        }
+        format.end(&mut out);
+        if !out.is_empty() {
+            self.socket
+                .feed(Response::CopyData(CopyData::new(out.freeze())))
+                .await?;
+        }
+        self.socket.feed(Response::CopyDone(CopyDone::new())).await?;
+        Ok(sent)
+    }
+
+    /// Returns the tag.
+    async fn apply(&mut self, command: Command) -> Result<&'static str> {
+        let zone = self.settings.zone();
+        let tag = match command {
+            Command::Empty | Command::Query(..) | Command::Fetch(..) => unreachable!("they are executed, not applied"),
             Command::Set(name, value) => self.settings.set(&name, value).map(|()| "SET")?,
             Command::ResetAll => {
                 self.settings.reset();
                 "RESET"
             }
-            Command::Transaction(tag, status) => {
+            Command::Acknowledge(tag, status) => {
                 status.inspect(|status| self.socket.set_transaction_status(*status));
                 tag
+            }
+            Command::Close(name) => {
+                self.portals.retain(|kept, _| name.is_some() && *kept != name);
+                "CLOSE CURSOR"
             }
             Command::Deallocate(name) => {
                 let is_all = name.eq_ignore_ascii_case("all");
@@ -193,23 +231,9 @@ impl Connection {
             }
         };
         if self.settings.zone() != zone {
-            let status = ParameterStatus::new("TimeZone".to_owned(), self.settings.zone().to_owned());
+            let status = ParameterStatus::new("TimeZone".to_owned(), self.settings.zone().name().to_owned());
             self.socket.feed(Response::ParameterStatus(status)).await?;
         }
-        Ok(send_execution_response(&mut self.socket, Tag::new(tag)).await?)
+        Ok(tag)
     }
-}
-
-fn transaction(tag: &'static str, status: Option<TransactionStatus>, modes: &[TransactionMode]) -> Result<Command> {
-    let needs_snapshot = |mode: &TransactionMode| match mode {
-        TransactionMode::IsolationLevel(level) => {
-            !matches!(level, Isolation::ReadCommitted | Isolation::ReadUncommitted)
-        }
-        TransactionMode::AccessMode(_) => false,
-    };
-    if modes.iter().any(needs_snapshot) {
-        let error = Error::new(code::FEATURE_NOT_SUPPORTED, "Tidemark has no snapshots across rows");
-        return Err(error.hint("use the isolation level READ COMMITTED"));
-    }
-    Ok(Command::Transaction(tag, status))
 }

@@ -1,30 +1,32 @@
 //! The process that listens. It parses no SQL, so no statement can take it down.
 
+mod backends;
 mod login;
 mod relay;
 
 use crate::arguments::Arguments;
-use crate::limits::{LOGINS_MAX, UPKEEP_INTERVAL};
+use crate::limits::{LOGINS_MAX, MEMORY_CHECK_INTERVAL, REFUSALS_LOGGED_MAX, UPKEEP_INTERVAL};
 use anyhow::{Context, Result, ensure};
+use backends::Backends;
 use parking_lot::Mutex;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use prometheus_client::registry::Registry;
-use std::collections::HashMap;
 use std::process::ExitCode;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tidemark_client::{Client, ClientOptions, ErrorKind, TlsFiles};
 use tidemark_serving::{HTTP_CONNECTIONS_MAX, Listener, Pages, ensure_paths, stop_on_signal};
 use tidemark_tls::{Acceptor, Protocol, Tls};
 use tokio::net::TcpListener;
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// What the connections share.
 struct Frontend {
     arguments: Arguments,
     tls: Option<Acceptor>,
-    /// What cancels the statement of each backend, by the random key that only its client knows.
-    backends: Mutex<HashMap<[i32; 2], Weak<Notify>>>,
+    backends: Backends,
+    /// The logins that were refused since the last upkeep.
+    refusals: AtomicUsize,
     /// Why Tidemark cannot be used.
     problem: Mutex<Option<String>>,
     connections: Gauge,
@@ -47,7 +49,8 @@ pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     let frontend = Arc::new(Frontend {
         arguments,
         tls: tls.as_ref().map(|tls| tls.acceptor(Protocol::Postgres)).transpose()?,
-        backends: Mutex::default(),
+        backends: Backends::default(),
+        refusals: AtomicUsize::new(0),
         problem: Mutex::new(Some("the first attempt to connect has not ended".to_owned())),
         connections: Gauge::default(),
         refused_connections: Counter::default(),
@@ -58,6 +61,7 @@ pub async fn run(arguments: Arguments) -> Result<ExitCode> {
         tokio::spawn(frontend.clone().serve_pages(socket, stop.clone()));
     }
     tokio::spawn(frontend.clone().upkeep(anonymous, tls));
+    tokio::spawn(frontend.clone().limit_memory());
     tracing::info!(%address, "listening");
     let listener = Listener {
         name: "sql",
@@ -98,6 +102,13 @@ impl Frontend {
             .await;
     }
 
+    async fn limit_memory(self: Arc<Self>) {
+        loop {
+            self.backends.limit_memory(self.arguments.memory);
+            tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Probes Tidemark, and picks up a renewed certificate. Without a token, a denial is the best possible response.
     async fn upkeep(self: Arc<Self>, anonymous: ClientOptions, tls: Option<Tls>) {
         loop {
@@ -112,6 +123,13 @@ impl Frontend {
             }
             if let Some(Err(error)) = tls.as_ref().map(Tls::reload) {
                 tracing::warn!(%error, "keeping the previous certificate");
+            }
+            if let count @ 1.. = self
+                .refusals
+                .swap(0, Ordering::Relaxed)
+                .saturating_sub(REFUSALS_LOGGED_MAX)
+            {
+                tracing::warn!(count, "refused further logins");
             }
             tokio::time::sleep(UPKEEP_INTERVAL).await;
         }

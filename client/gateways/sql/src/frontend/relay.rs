@@ -1,6 +1,7 @@
 //! Starts a connection's backend, and copies bytes in both directions. If either side ends, so does the other.
 
 use super::Frontend;
+use super::backends::Backend;
 use crate::backend::{Login, UNINTERRUPTIBLE};
 use crate::error::{Error, LESS_MEMORY, code};
 use crate::limits::CANCEL_GRACE;
@@ -13,7 +14,6 @@ use tidemark_serving::Accepted;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
-use tokio::sync::Notify;
 use tokio::time::timeout;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -31,11 +31,12 @@ impl Frontend {
         &self,
         login: &Login,
         (mut reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
-        cancel: &Notify,
+        place: &Backend,
         accepted: &Accepted,
     ) -> io::Result<()> {
         let started = start_backend().inspect_err(|error| tracing::error!(%error, "cannot start a backend"));
         let (mut backend, mut socket) = started?;
+        place.pid.get_or_init(|| backend.id().unwrap_or_default());
         login.write(&mut socket).await?;
         let (responses, mut requests) = socket.split();
         let pid = backend.id().and_then(|id| Pid::from_raw(id.cast_signed()));
@@ -45,24 +46,32 @@ impl Frontend {
         };
         let cancelling = async {
             loop {
-                cancel.notified().await;
+                place.cancel.notified().await;
                 signal(Signal::INT).await;
             }
         };
         let stopping = async {
-            accepted.stop.run_until_cancelled(cancelling).await;
+            tokio::select! {
+                _ = accepted.stop.run_until_cancelled(cancelling) => {}
+                error = place.eviction.wait() => {
+                    tracing::warn!(remote = %accepted.remote, token = place.caller, %error, "ending a connection");
+                }
+            }
             signal(Signal::KILL).await;
-            std::future::pending().await
+            // A client that does not read cannot keep its place.
+            tokio::time::sleep(CANCEL_GRACE).await;
         };
         let is_between_messages = tokio::select! {
             biased;
             ended = self.respond(responses, &mut writer) => ended?,
             // Killing the backend closes its streams, which stops the nodes' work.
             () = forwarding => return Ok(()),
-            never = stopping => never,
+            () = stopping => return Ok(()),
         };
         let (status, mut last) = (timeout(CANCEL_GRACE, backend.wait()).await??, BytesMut::new());
-        if let Some(error) = self.explain(status, accepted).filter(|_| is_between_messages) {
+        if let Some(error) = self.explain(status, place, accepted)
+            && is_between_messages
+        {
             error.fatal().encode(&mut last)?;
         }
         timeout(CANCEL_GRACE, writer.write_all(&last)).await??;
@@ -83,12 +92,16 @@ impl Frontend {
         Ok(framing.header.is_empty() && framing.body_left == 0)
     }
 
-    fn explain(&self, status: ExitStatus, accepted: &Accepted) -> Option<Error> {
+    fn explain(&self, status: ExitStatus, place: &Backend, accepted: &Accepted) -> Option<Error> {
         if status.success() {
             return None;
         }
         if accepted.stop.is_cancelled() {
             return Some(Error::new(code::ADMIN_SHUTDOWN, "the gateway is stopping").hint("connect again"));
+        }
+        if let Some(error) = place.eviction.get() {
+            self.refused_connections.inc();
+            return Some(error.clone());
         }
         self.failed_backends.inc();
         tracing::warn!(remote = %accepted.remote, %status, "a backend failed");

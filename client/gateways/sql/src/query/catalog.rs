@@ -94,13 +94,7 @@ impl Catalog {
             .into_iter()
             .flat_map(|qualifier| Column::new(&source, qualifier.clone()).with_others())
             .collect();
-        Ok(Relation::new(
-            Arc::new(source),
-            form,
-            columns,
-            settings.zone(),
-            settings.pushes_down(),
-        ))
+        Ok(Relation::new(Arc::new(source), form, columns, settings.pushes_down()))
     }
 
     /// Looks for a column in these families, and returns whether one of them has gained it.

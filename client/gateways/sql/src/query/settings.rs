@@ -1,13 +1,13 @@
 //! The settings of a connection. A value that would have no effect is refused, unless it only labels or pads output.
 
 use crate::error::{Error, Result, code};
-use datafusion::arrow::array::timezone::Tz;
+use crate::types::Zone;
 use pgwire::api::ClientInfo;
 use pgwire::api::auth::ServerParameterProvider;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-const DEFAULTS: [(&str, &str); 20] = [
+const DEFAULTS: [(&str, &str); 22] = [
     ("TimeZone", "UTC"),
     ("statement_timeout", "0"),
     ("search_path", "public"),
@@ -23,6 +23,8 @@ const DEFAULTS: [(&str, &str); 20] = [
     // Clients choose their catalog queries by it.
     ("server_version", "16.6"),
     ("server_version_num", "160006"),
+    ("default_table_access_method", "heap"),
+    ("max_index_keys", "32"),
     ("integer_datetimes", "on"),
     ("max_identifier_length", "63"),
     ("standard_conforming_strings", "on"),
@@ -32,6 +34,8 @@ const DEFAULTS: [(&str, &str); 20] = [
 ];
 
 pub struct Settings {
+    /// Whichever the client has named.
+    pub user: String,
     values: BTreeMap<&'static str, String>,
     at_login: BTreeMap<&'static str, String>,
     timeout_max: Duration,
@@ -42,6 +46,7 @@ impl Settings {
     pub fn new(parameters: &BTreeMap<String, String>, timeout_max: Duration) -> Result<Settings> {
         let values = DEFAULTS.map(|(name, value)| (name, value.to_owned())).into();
         let mut settings = Settings {
+            user: parameters.get("user").cloned().unwrap_or_default(),
             values,
             at_login: BTreeMap::new(),
             timeout_max,
@@ -77,14 +82,8 @@ impl Settings {
         let mut value = value.unwrap_or_else(|| self.at_login[name].clone());
         let (is_valid, expected) = match name {
             "TimeZone" => {
-                if value.eq_ignore_ascii_case("utc") {
-                    value.make_ascii_uppercase();
-                }
-                // PostgreSQL and ISO 8601 give the sign of an offset opposite meanings.
-                (
-                    !value.starts_with(['+', '-']) && value.parse::<Tz>().is_ok(),
-                    "a name such as Europe/Oslo",
-                )
+                value = Zone::named(&value)?.name().to_owned();
+                (true, "")
             }
             "statement_timeout" => (duration(&value).is_some(), "milliseconds, or a time such as '30s'"),
             "tidemark.pushdown" => (value == "on" || value == "off", "on or off"),
@@ -114,8 +113,12 @@ impl Settings {
         (row_type != "auto").then_some(row_type == "bytea")
     }
 
-    pub fn zone(&self) -> &str {
-        &self.values["TimeZone"]
+    pub fn zone(&self) -> Zone {
+        Zone::named(&self.values["TimeZone"]).unwrap_or(Zone::UTC)
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.values.iter().map(|(name, value)| (*name, &**value))
     }
 
     /// The table of the relations that name none.
@@ -140,9 +143,8 @@ impl Settings {
 impl ServerParameterProvider for Settings {
     fn server_parameters<C: ClientInfo>(&self, _: &C) -> Option<HashMap<String, String>> {
         Some(
-            self.values
-                .iter()
-                .map(|(name, value)| (name.to_string(), value.clone()))
+            self.all()
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect(),
         )
     }

@@ -10,17 +10,15 @@
 //! That is exact if the plan cannot tell apart the readings of one group. So it may use `row` freely, `timestamp` only
 //! through a bucket, and values only as the arguments of aggregates that can be merged.
 
-use super::{Leaf, buckets, in_place_of};
+use super::{Leaf, in_place_of, times};
 use crate::scan::{Column, Form, Groups, ROW, Selection, Statistic, TIMESTAMP};
-use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
-use datafusion::common::{Column as Reference, DFSchema};
+use datafusion::common::Column as Reference;
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::error::Result;
 use datafusion::functions_aggregate::expr_fn::sum;
 use datafusion::logical_expr::expr::AggregateFunction;
-use datafusion::logical_expr::{
-    Aggregate, Expr, JoinType, LogicalPlan, TableProviderFilterPushDown, cast, ident, lit, when,
-};
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::{Aggregate, Expr, JoinType, LogicalPlan, TableProviderFilterPushDown, ident, lit, when};
 use std::sync::Arc;
 
 /// The rewrite for one relation below the aggregate. A method returns `None` if it would not be exact.
@@ -69,15 +67,32 @@ pub(super) fn push_down(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
     Ok(None)
 }
 
-/// Whether the value of an expression depends only on the columns that it names.
-pub(super) fn is_plain(expr: &Expr) -> bool {
-    let is_nested = |expr: &Expr| {
-        Ok(matches!(
-            expr,
-            Expr::Exists(_) | Expr::InSubquery(_) | Expr::ScalarSubquery(_) | Expr::SetComparison(_)
-        ))
+/// Computes a projection within the aggregate above it, so that a subquery does not hide its readings.
+pub(super) fn inline_projection(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
+    let LogicalPlan::Aggregate(aggregate) = plan else {
+        return Ok(None);
     };
-    !expr.is_volatile() && !expr.contains_outer() && matches!(expr.exists(is_nested), Ok(false))
+    let LogicalPlan::Projection(projection) = &*aggregate.input else {
+        return Ok(None);
+    };
+    if projection.expr.iter().any(Expr::is_volatile) || leaves(&projection.input, Vec::new()).is_empty() {
+        return Ok(None);
+    }
+    let (mut inlined, names) = (Vec::new(), NamePreserver::new_for_projection());
+    for expr in plan.expressions() {
+        let name = names.save(&expr);
+        let replaced = expr.transform_up(|expr| match expr.try_as_col() {
+            Some(column) => Ok(Transformed::yes(
+                projection.expr[projection.schema.index_of_column(column)?]
+                    .clone()
+                    .unalias(),
+            )),
+            None => Ok(Transformed::no(expr)),
+        });
+        inlined.push(name.restore(replaced?.data));
+    }
+    plan.with_new_exprs(inlined, vec![(*projection.input).clone()])
+        .map(Some)
 }
 
 /// The readings that reach the top through filters and joins, and are never padded with NULLs.
@@ -106,7 +121,7 @@ impl Rewrite {
     fn plan(aggregate: &Aggregate, mut leaf: Leaf, path: &Path) -> Option<(Rewrite, Vec<Expr>)> {
         let values = take_value_filters(&mut leaf)?;
         let groups = Groups {
-            by_row: !leaf.filters.is_empty(),
+            by_row: false,
             bucket_micros: None,
             statistics: Vec::new(),
             needs_family: values.required.is_empty() && !aggregate.group_expr.is_empty(),
@@ -118,8 +133,11 @@ impl Rewrite {
             merges: Vec::new(),
         };
         let others = path.iter().flat_map(|(node, _)| node.expressions());
-        for expr in others.chain(aggregate.group_expr.clone()) {
-            rewrite.group_for(&expr, aggregate.input.schema())?;
+        for expr in others
+            .chain(aggregate.group_expr.clone())
+            .chain(rewrite.leaf.filters.clone())
+        {
+            rewrite.group_for(&expr)?;
         }
         let results = aggregate
             .aggr_expr
@@ -133,16 +151,18 @@ impl Rewrite {
     }
 
     /// Makes the groups so fine that the expression is constant in each.
-    fn group_for(&mut self, expr: &Expr, schema: &DFSchema) -> Option<()> {
-        let (Rewrite { leaf, groups, .. }, mut is_possible) = (self, is_plain(expr));
+    fn group_for(&mut self, expr: &Expr) -> Option<()> {
+        let (Rewrite { leaf, groups, .. }, mut is_possible) = (self, !expr.is_volatile());
         let visited = expr.apply(|expr| {
             let is_ours = || {
                 expr.column_refs()
                     .iter()
-                    .all(|column| column.relation.as_ref() == Some(&leaf.name))
+                    .all(|column| column.relation.as_ref() == Some(&leaf.scan.table_name))
             };
-            if let Some(length) = buckets::length(expr, schema).filter(|_| is_ours()) {
-                groups.bucket_micros = Some(buckets::gcd(length, groups.bucket_micros.unwrap_or(0)));
+            if let Some(length) = times::analyze(expr).and_then(times::Analysis::bucket)
+                && is_ours()
+            {
+                groups.bucket_micros = Some(times::gcd(length, groups.bucket_micros.unwrap_or(0)));
                 return Ok(TreeNodeRecursion::Jump);
             }
             match leaf.column(expr) {
@@ -166,7 +186,7 @@ impl Rewrite {
         let column = match (name, argument) {
             ("count", Expr::Literal(value, _)) if !value.is_null() => required.clone()?,
             ("min" | "max", _) if is_time => required.clone()?,
-            ("avg", Expr::Cast(cast)) if *cast.field.data_type() == DataType::Float64 => self.column(&cast.expr)?,
+            ("sum", Expr::Cast(cast)) if cast.field.data_type().is_decimal() => self.column(&cast.expr)?,
             _ => self.column(argument)?,
         };
         let statistic = match (name, &mut parameters.order_by[..]) {
@@ -174,10 +194,6 @@ impl Rewrite {
             ("count", []) => {
                 let count = self.total(&column, Statistic::Count);
                 return when(count.clone().is_not_null(), count).otherwise(lit(0_i64)).ok();
-            }
-            ("avg", []) => {
-                let [sum, count] = [Statistic::Sum, Statistic::Count].map(|it| self.total(&column, it));
-                return Some(cast(sum, DataType::Float64) / cast(count, DataType::Float64));
             }
             ("min", []) if is_time => Statistic::FirstTime,
             ("max", []) if is_time => Statistic::LastTime,
@@ -213,7 +229,10 @@ impl Rewrite {
         if !self.groups.statistics.contains(&(column.clone(), statistic)) {
             self.groups.statistics.push((column.clone(), statistic));
         }
-        Expr::Column(Reference::new(Some(self.leaf.name.clone()), statistic.of(column)))
+        Expr::Column(Reference::new(
+            Some(self.leaf.scan.table_name.clone()),
+            statistic.of(column),
+        ))
     }
 
     fn total(&mut self, column: &Column, statistic: Statistic) -> Expr {
@@ -230,12 +249,13 @@ impl Rewrite {
     }
 }
 
-/// Removes the filters on values, if the nodes can apply them exactly. Only filters on `row` remain above the scan.
+/// Removes the filters on values, if the nodes can apply them exactly. Filters on `row` and `timestamp` remain above
+/// the scan.
 fn take_value_filters(leaf: &mut Leaf) -> Option<Selection> {
     let uses_only = |filter: &Expr, names: &[&str]| filter.column_refs().iter().all(|it| names.contains(&it.name()));
     let mut values = Selection::all();
     for filter in std::mem::take(&mut leaf.filters) {
-        if uses_only(&filter, &[ROW]) && is_plain(&filter) {
+        if uses_only(&filter, &[ROW, TIMESTAMP]) {
             leaf.filters.push(filter);
         } else if values.add(&leaf.relation, &filter) != TableProviderFilterPushDown::Inexact {
             return None;

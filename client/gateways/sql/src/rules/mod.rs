@@ -3,35 +3,33 @@
 //! They run after filters have been pushed down, and before columns are pruned.
 
 mod aggregates;
-mod buckets;
 mod rows;
+pub mod times;
 
 use crate::scan::Relation;
-use datafusion::common::TableReference;
 use datafusion::common::tree_node::Transformed;
 use datafusion::datasource::provider_as_source;
 use datafusion::error::Result;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, Projection, TableScan};
 use datafusion::optimizer::{ApplyOrder, Optimizer, OptimizerConfig, OptimizerRule};
+use datafusion::physical_optimizer::{PhysicalOptimizerRule, optimizer::PhysicalOptimizer};
 use std::sync::Arc;
 
 /// A name, and a function that returns the replacement of a node, if it has one.
 #[derive(Debug)]
 struct Rule(&'static str, fn(&LogicalPlan) -> Result<Option<LogicalPlan>>);
 
-/// The scan of a relation, with the alias and the filters directly above it.
+/// The scan of a relation, with the filters directly above it.
 struct Leaf {
     scan: TableScan,
     relation: Relation,
-    /// What the nodes above call it.
-    name: TableReference,
     /// Those that DataFusion applies.
     filters: Vec<Expr>,
 }
 
 /// DataFusion's rules and ours.
-pub fn all() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
+pub fn logical() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let mut rules = Optimizer::new().rules;
     let at = 1 + rules
         .iter()
@@ -40,10 +38,29 @@ pub fn all() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let ours = [
         Rule("push_down_join_keys", rows::from_join),
         Rule("push_down_newest", rows::newest),
+        Rule("push_down_first_records", rows::first_records),
+        Rule("inline_projection", aggregates::inline_projection),
         Rule("push_down_aggregate", aggregates::push_down),
-        Rule("check_sums", crate::dialect::check_sums),
+        Rule("push_down_latest_time", rows::latest_time),
     ];
     rules.splice(at..at, ours.map(|rule| Arc::new(rule) as _));
+    rules
+}
+
+/// Only those of DataFusion's that a plan needs. Some others confuse columns of the same name, and then lose a filter.
+pub fn physical() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
+    const NEEDED: [&str; 8] = [
+        "OutputRequirements",
+        "join_selection",
+        "EnsureRequirements",
+        "CombinePartialFinalAggregate",
+        "OptimizeAggregateOrder",
+        "LimitPushdown",
+        "EnsureCooperative",
+        "SanityCheckPlan",
+    ];
+    let mut rules = PhysicalOptimizer::new().rules;
+    rules.retain(|rule| NEEDED.contains(&rule.name()));
     rules
 }
 
@@ -62,11 +79,7 @@ impl OptimizerRule for Rule {
 }
 
 impl Leaf {
-    fn of(plan: &LogicalPlan) -> Option<Leaf> {
-        let (alias, mut plan) = match plan {
-            LogicalPlan::SubqueryAlias(alias) => (Some(&alias.alias), &*alias.input),
-            _ => (None, plan),
-        };
+    fn of(mut plan: &LogicalPlan) -> Option<Leaf> {
         let mut filters = Vec::new();
         while let LogicalPlan::Filter(filter) = plan {
             filters.extend(split_conjunction(&filter.predicate).into_iter().cloned());
@@ -76,11 +89,9 @@ impl Leaf {
             return None;
         };
         let relation = Relation::of(scan).filter(|it| it.pushes_down && it.groups.is_none() && it.newest.is_none())?;
-        let (name, scan) = (alias.unwrap_or(&scan.table_name).clone(), scan.clone());
         scan.fetch.is_none().then_some(Leaf {
-            scan,
+            scan: scan.clone(),
             relation,
-            name,
             filters,
         })
     }
@@ -88,7 +99,7 @@ impl Leaf {
     /// The name of the column, if the expression is one of this relation's.
     fn column<'a>(&self, expr: &'a Expr) -> Option<&'a str> {
         let column = expr.try_as_col()?;
-        (column.relation.as_ref() == Some(&self.name)).then_some(column.name())
+        (column.relation.as_ref() == Some(&self.scan.table_name)).then_some(column.name())
     }
 
     fn build(self) -> Result<LogicalPlan> {
@@ -98,21 +109,17 @@ impl Leaf {
             filters,
             ..
         } = self.scan;
-        let (has_alias, source) = (self.name != table_name, provider_as_source(Arc::new(self.relation)));
+        let source = provider_as_source(Arc::new(self.relation));
         let mut plan = LogicalPlanBuilder::scan_with_filters(table_name, source, projection, filters)?;
         if let Some(predicate) = conjunction(self.filters) {
             plan = plan.filter(predicate)?;
         }
-        if has_alias {
-            plan.alias(self.name)?.build()
-        } else {
-            plan.build()
-        }
+        plan.build()
     }
 }
 
 /// Projects `columns` from a new node, with the names and types of the old one.
-pub fn in_place_of(old: &LogicalPlan, new: LogicalPlan, columns: Vec<Expr>) -> Result<LogicalPlan> {
+fn in_place_of(old: &LogicalPlan, new: LogicalPlan, columns: Vec<Expr>) -> Result<LogicalPlan> {
     let columns = columns
         .into_iter()
         .zip(old.schema().iter())

@@ -4,8 +4,12 @@ use super::Leaf;
 use crate::limits::NEWEST_MAX;
 use crate::scan::{Form, ROW, Relation, TIMESTAMP};
 use datafusion::arrow::datatypes::DataType;
+use datafusion::common::ScalarValue;
 use datafusion::error::Result;
-use datafusion::logical_expr::{Expr, JoinType, LogicalPlan, LogicalPlanBuilder, Sort, cast, col};
+use datafusion::logical_expr::utils::split_conjunction;
+use datafusion::logical_expr::{
+    BinaryExpr, Expr, JoinType, LogicalPlan, LogicalPlanBuilder, Operator, Sort, cast, col,
+};
 use std::sync::Arc;
 
 /// In `m JOIN meta_latest USING (row) WHERE site = 'oslo'`, finds the keys of the site first, and reads only those.
@@ -44,7 +48,7 @@ pub(super) fn from_join(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
 
 /// Whether a plan that reads latest values has a filter on them. `None` if it is not one that can be run twice.
 fn is_filtered_metadata(plan: &LogicalPlan) -> Option<bool> {
-    if !plan.expressions().iter().all(super::aggregates::is_plain) {
+    if plan.expressions().iter().any(Expr::is_volatile) {
         return None;
     }
     match plan {
@@ -52,7 +56,7 @@ fn is_filtered_metadata(plan: &LogicalPlan) -> Option<bool> {
             .filter(|it| it.form == Form::Latest && it.keys.is_none())
             .map(|_| false),
         LogicalPlan::Filter(filter) => is_filtered_metadata(&filter.input).map(|_| true),
-        LogicalPlan::Projection(_) | LogicalPlan::SubqueryAlias(_) => is_filtered_metadata(plan.inputs()[0]),
+        LogicalPlan::Projection(_) => is_filtered_metadata(plan.inputs()[0]),
         _ => None,
     }
 }
@@ -77,6 +81,83 @@ pub(super) fn newest(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
         .transpose()
 }
 
+/// The same for `DISTINCT ON (row) … ORDER BY row, timestamp DESC`, and for a filter that keeps the first records of
+/// such a window by their `row_number()`.
+pub(super) fn first_records(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
+    let LogicalPlan::Filter(filter) = plan else {
+        return Ok(None);
+    };
+    let LogicalPlan::Window(window) = &*filter.input else {
+        return Ok(None);
+    };
+    let [Expr::Alias(number)] = &window.window_expr[..] else {
+        return Ok(None);
+    };
+    let Expr::WindowFunction(call) = &*number.expr else {
+        return Ok(None);
+    };
+    let count = split_conjunction(&filter.predicate)
+        .into_iter()
+        .find_map(|term| match term {
+            Expr::BinaryExpr(BinaryExpr {
+                left,
+                op: Operator::Eq | Operator::Lt | Operator::LtEq,
+                right,
+            }) if left.try_as_col()?.name == number.name => {
+                let ScalarValue::UInt64(count) = right.as_literal()? else {
+                    return None;
+                };
+                count
+                    .map(|count| count as usize)
+                    .filter(|count| (1..=NEWEST_MAX).contains(count))
+            }
+            _ => None,
+        });
+    let is_by_row = matches!(&call.params.partition_by[..], [key] if key.try_as_col().is_some_and(|it| it.name == ROW));
+    let order = call
+        .params
+        .order_by
+        .first()
+        .filter(|first| !first.asc && is_by_row && call.fun.name() == "row_number");
+    let (Some(count), Some(order)) = (count, order) else {
+        return Ok(None);
+    };
+    let Some(input) = with_newest(&window.input, &order.expr, count)? else {
+        return Ok(None);
+    };
+    let window = filter.input.with_new_exprs(filter.input.expressions(), vec![input])?;
+    plan.with_new_exprs(plan.expressions(), vec![window]).map(Some)
+}
+
+/// The same for `max(timestamp)`, of all rows or by row.
+pub(super) fn latest_time(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
+    let LogicalPlan::Aggregate(aggregate) = plan else {
+        return Ok(None);
+    };
+    let [only] = &aggregate.aggr_expr[..] else {
+        return Ok(None);
+    };
+    let Expr::AggregateFunction(call) = only.clone().unalias() else {
+        return Ok(None);
+    };
+    let is_by_row = aggregate
+        .group_expr
+        .iter()
+        .flat_map(Expr::column_refs)
+        .all(|it| it.name == ROW);
+    if call.func.name() != "max"
+        || call.params.filter.is_some()
+        || !is_by_row
+        || plan.expressions().iter().any(Expr::is_volatile)
+    {
+        return Ok(None);
+    }
+    let input = with_newest(&aggregate.input, &call.params.args[0], 1)?;
+    input
+        .map(|input| plan.with_new_exprs(plan.expressions(), vec![input]))
+        .transpose()
+}
+
 fn with_newest(plan: &LogicalPlan, order: &Expr, count: usize) -> Result<Option<LogicalPlan>> {
     if let (LogicalPlan::Projection(projection), Some(column)) = (plan, order.try_as_col()) {
         let order = projection.expr[projection.schema.index_of_column(column)?]
@@ -88,7 +169,11 @@ fn with_newest(plan: &LogicalPlan, order: &Expr, count: usize) -> Result<Option<
             .transpose();
     }
     let fits = |leaf: &Leaf| {
-        leaf.relation.form != Form::Latest && leaf.filters.is_empty() && leaf.column(order) == Some(TIMESTAMP)
+        let keeps_whole_rows = leaf
+            .filters
+            .iter()
+            .all(|it| !it.is_volatile() && it.column_refs().iter().all(|column| column.name == ROW));
+        leaf.relation.form != Form::Latest && keeps_whole_rows && leaf.column(order) == Some(TIMESTAMP)
     };
     let Some(mut leaf) = Leaf::of(plan).filter(fits) else {
         return Ok(None);

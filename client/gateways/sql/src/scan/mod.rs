@@ -13,12 +13,13 @@ mod records;
 mod selection;
 
 pub use groups::{Groups, Statistic};
-pub use selection::{Selection, is_timestamp};
+pub use selection::Selection;
 
+use crate::types::Type;
 use async_trait::async_trait;
 use bytes::Bytes;
 use datafusion::arrow::array::{ArrayRef, BinaryArray, StringArray};
-use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::exec_err;
 use datafusion::datasource::source_as_provider;
@@ -140,8 +141,8 @@ impl Column {
 }
 
 impl Relation {
-    pub fn new(source: Arc<Source>, form: Form, mut columns: Vec<Column>, zone: &str, pushes_down: bool) -> Relation {
-        let mut fields = fields(form, &columns, zone, source.has_binary_keys);
+    pub fn new(source: Arc<Source>, form: Form, mut columns: Vec<Column>, pushes_down: bool) -> Relation {
+        let mut fields = fields(form, &columns, source.has_binary_keys);
         if form == Form::Cells {
             fields.retain(|field| field.name() != "family");
             columns.clear();
@@ -219,7 +220,7 @@ impl TableProvider for Relation {
 }
 
 /// The fields of Flight's wide or long form.
-fn fields(form: Form, columns: &[Column], zone: &str, has_binary_keys: bool) -> Vec<Field> {
+fn fields(form: Form, columns: &[Column], has_binary_keys: bool) -> Vec<Field> {
     let row = Field::new(
         ROW,
         if has_binary_keys {
@@ -230,11 +231,7 @@ fn fields(form: Form, columns: &[Column], zone: &str, has_binary_keys: bool) -> 
         false,
     );
     let text = |name| Field::new(name, DataType::Utf8, false);
-    let time = Field::new(
-        TIMESTAMP,
-        DataType::Timestamp(TimeUnit::Microsecond, Some(zone.into())),
-        false,
-    );
+    let time = Field::new(TIMESTAMP, Type::Timestamptz.data_type(), false);
     if form != Form::Cells {
         let values = columns
             .iter()

@@ -68,7 +68,7 @@ impl<'a> Records<'a> {
 
     pub(super) fn read(&self, part: &Selection) -> Batches {
         let (relation, projected) = (&self.read.relation, self.read.schema.clone());
-        let sent = Arc::new(Schema::new(fields(relation.form, &self.columns, "UTC", true)));
+        let sent = Arc::new(Schema::new(fields(relation.form, &self.columns, true)));
         let first_row = part.rows.as_ref().and_then(|rows| rows.first().cloned());
         let batches = relation
             .source

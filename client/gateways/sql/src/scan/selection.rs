@@ -2,10 +2,12 @@
 //!
 //! Keys and times are exact. Everything else selects too much at worst, and DataFusion checks it again.
 
-use super::{Column, Form, QUALIFIER, ROW, Relation, TIMESTAMP};
+use super::{Column, Form, QUALIFIER, ROW, Relation};
+use crate::functions::Call;
 use crate::limits::{CONDITIONS_MAX, OPERAND_BYTES_MAX, REQUEST_ROW_BYTES_MAX, REQUEST_ROWS_MAX};
+use crate::rules::times;
+use crate::types;
 use bytes::Bytes;
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::TableProviderFilterPushDown::{self as Pushdown, Exact, Inexact, Unsupported};
 use datafusion::logical_expr::{BinaryExpr, Expr, Like, Operator};
@@ -140,9 +142,9 @@ impl Selection {
     }
 
     fn compare(&mut self, relation: &Relation, left: &Expr, op: Operator, value: &ScalarValue) -> Option<Pushdown> {
-        if is_timestamp(left) {
+        if times::analyze(left).is_some() {
             // The latest values within a time are not the rows whose latest time is within it.
-            return (relation.form != Form::Latest).then(|| self.bound_time(op, value))?;
+            return (relation.form != Form::Latest).then(|| self.bound_time(left, op, value))?;
         }
         if let (Expr::ScalarFunction(function), Operator::Eq) = (left, op) {
             return self.match_series(function.name(), &function.args, value.try_as_str()??);
@@ -176,19 +178,30 @@ impl Selection {
         Inexact
     }
 
-    fn bound_time(&mut self, op: Operator, value: &ScalarValue) -> Option<Pushdown> {
+    fn bound_time(&mut self, left: &Expr, op: Operator, value: &ScalarValue) -> Option<Pushdown> {
         // The first microsecond that is not before the value, and the first that is after it.
-        let (from, after) = match *value {
-            ScalarValue::TimestampMicrosecond(Some(micros), _) => (micros, micros.checked_add(1)?),
-            ScalarValue::TimestampNanosecond(Some(nanos), _) => {
-                (nanos.checked_add(999)?.div_euclid(1_000), nanos.div_euclid(1_000) + 1)
+        let ([from, after], pushdown) = match (left, value) {
+            (Expr::Column(_), ScalarValue::TimestampMicrosecond(Some(micros), _)) => {
+                ([Some(*micros), Some(micros.checked_add(1)?)], Exact)
             }
-            _ => return None,
+            _ => {
+                let of = match value {
+                    ScalarValue::Decimal256(_, _, scale) => types::Type::Numeric(*scale),
+                    _ => Call::of(left)?.0.result,
+                };
+                (times::bounds(left, &types::Value::of_scalar(value, of).ok()?)?, Inexact)
+            }
+        };
+        // Where a clock was set back, a time can be above the value before the last one that is not.
+        let op = match op {
+            Operator::Gt if pushdown == Inexact => Operator::GtEq,
+            Operator::Lt if pushdown == Inexact => Operator::LtEq,
+            op => op,
         };
         let (since, until) = bounds(op, from, after)?;
-        self.since = self.since.max(since);
-        self.until = self.until.into_iter().chain(until).min();
-        Some(Exact)
+        self.since = self.since.max(since.flatten());
+        self.until = self.until.into_iter().chain(until.flatten()).min();
+        Some(pushdown)
     }
 
     fn bound_rows(&mut self, op: Operator, key: &[u8]) -> Option<Pushdown> {
@@ -258,20 +271,6 @@ impl fmt::Display for Selection {
         parts
             .into_iter()
             .try_for_each(|(name, value)| value.map_or(Ok(()), |value| write!(f, ", {name}={value}")))
-    }
-}
-
-/// Whether it is the column `timestamp`, perhaps in casts that keep the instant.
-pub fn is_timestamp(expr: &Expr) -> bool {
-    match expr {
-        Expr::Cast(cast) => {
-            let is_exact = matches!(
-                cast.field.data_type(),
-                DataType::Timestamp(TimeUnit::Microsecond | TimeUnit::Nanosecond, Some(_))
-            );
-            is_exact && is_timestamp(&cast.expr)
-        }
-        _ => name_of(expr) == Some(TIMESTAMP),
     }
 }
 
