@@ -2,7 +2,7 @@
 
 use crate::commands::{
     access, aggregate, backup, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get,
-    import, increment, node, peer, profile, put, replication, request, review, scan, table, token,
+    import, increment, node, peer, profile, put, replication, request, review, rollup, scan, table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -19,7 +19,7 @@ Usage: tidemark COMMAND [OPTIONS]
 Data      get, scan, count, aggregate        Read rows, or statistics of them
           put, delete, increment, check-put  Change rows
           import, export                     Load or save files: CSV, JSON, Parquet
-Tables    table, digest                      Create, alter and split tables; hash one
+Tables    table, rollup, digest              Manage tables, and their statistics by time; hash one
           backup, undo                       Back up and restore; undo deletes
 Regions   peer, replication                  Connect regions, and replicate tables
           dr                                 Switch over, fail over, run a drill
@@ -66,6 +66,15 @@ Examples:
     CheckPut(check_put::CheckPut),
     Import(Box<import::Import>),
     Export(export::Export),
+    /// Keep the count, sum, minimum and maximum of a table, by time and group, in another table
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark rollup create telemetry_by_site --from telemetry --every 1h --by meta:site
+  tidemark rollup status"
+    )]
+    Rollup(rollup::Command),
     /// Manage and monitor replication between regions
     #[command(
         subcommand,

@@ -195,6 +195,7 @@ pub(crate) mod tests {
             }),
             history_window: None,
             restore: None,
+            rollup: None,
         }
     }
 

@@ -158,6 +158,8 @@ pub use table::tracker::{Replicated, WriteTracker};
 pub use table::undo::{Undo, UndoPage};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
 pub use tidemark_base::column_types::{AddedType, Encoding};
+#[cfg(feature = "admin")]
+pub use tidemark_base::rollup::{Grouping, Rollup, Status as RollupStatus};
 pub use tidemark_base::schema::{CopyState, CopyUse, Precision, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};

@@ -29,6 +29,7 @@
 //! | [`cells`] | packed cells: the encoding of read results |
 //! | [`cells_hash`] | the hash of a read result, for writing only if it is unchanged |
 //! | [`aggregate`] | statistics by time bucket, computed in bounded passes; counts |
+//! | [`rollup`] | the definition and the status of a table of statistics |
 //!
 //! When you change the packed batch or packed cells, also update docs/internals/formats, the golden tests and the
 //! client. When you change an error kind or reason, regenerate docs/reference/errors.md with `./x docs`.
@@ -52,6 +53,7 @@ pub mod range;
 pub mod read;
 pub mod reason;
 pub mod resume;
+pub mod rollup;
 pub mod row_entry;
 pub mod schema;
 pub mod value;

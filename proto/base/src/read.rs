@@ -77,7 +77,9 @@ pub enum ValueFilter {
     Compare(CompareOp, Bytes),
     /// The same, compared numerically. A value of an untyped column must be decimal text, or the read fails.
     Number(CompareOp, Number),
-    /// The same for bool columns. String and untyped columns are compared with the text `true` or `false`.
+    /// Numbers for which both comparisons hold, such as those of a range.
+    Both([(CompareOp, Number); 2]),
+    /// A comparison for bool columns. String and untyped columns are compared with the text `true` or `false`.
     Bool(CompareOp, bool),
     /// Values that fully match the regular expression (on raw bytes).
     Regex(String),
@@ -89,7 +91,7 @@ impl ValueFilter {
         match self {
             ValueFilter::Any => true,
             ValueFilter::Compare(..) | ValueFilter::Regex(_) => column.is_bytewise(),
-            ValueFilter::Number(..) => column.is_numeric() || column == ValueType::Bytes,
+            ValueFilter::Number(..) | ValueFilter::Both(_) => column.is_numeric() || column == ValueType::Bytes,
             ValueFilter::Bool(..) => !column.is_numeric(),
         }
     }

@@ -298,7 +298,7 @@ pub struct QualifierRange {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ValueFilter {
-    #[prost(oneof = "value_filter::Filter", tags = "1, 2")]
+    #[prost(oneof = "value_filter::Filter", tags = "1, 2, 3")]
     pub filter: ::core::option::Option<value_filter::Filter>,
 }
 /// Nested message and enum types in `ValueFilter`.
@@ -310,7 +310,17 @@ pub mod value_filter {
         /// Must match the whole value. Only string and untyped columns can match.
         #[prost(string, tag = "2")]
         Regex(::prost::alloc::string::String),
+        #[prost(message, tag = "3")]
+        Both(super::Both),
     }
+}
+/// Selects numbers for which two comparisons are true, such as those of a range. Both operands must be numbers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Both {
+    #[prost(message, optional, tag = "1")]
+    pub first: ::core::option::Option<Compare>,
+    #[prost(message, optional, tag = "2")]
+    pub second: ::core::option::Option<Compare>,
 }
 /// Selects cells for which `value op operand` is true. The operand's type decides which columns can match:
 ///
@@ -445,6 +455,64 @@ pub struct ColumnType {
     /// The column's values have chosen the type, and may change it. Ignored in a `FamilyChange`.
     #[prost(bool, tag = "5")]
     pub is_inferred: bool,
+}
+/// The definition of a rollup. docs/guides/rollups.md describes its cells, its status and how to ask for a refresh.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rollup {
+    /// The table that is read.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    /// The family that is read. The rollup needs a float64 family of this name, and a string family "\_rollup".
+    #[prost(string, tag = "2")]
+    pub family: ::prost::alloc::string::String,
+    /// At most 256 qualifiers. Empty = all.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub columns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(string, tag = "8")]
+    pub timezone: ::prost::alloc::string::String,
+    /// How long after its end a bucket takes in writes and deletes. 0 = a day, or less if the source's TTL is short.
+    #[prost(uint64, tag = "11")]
+    pub window_ms: u64,
+    /// As in AggregateRequest; from a second to a year.
+    #[prost(oneof = "rollup::Interval", tags = "4, 5, 6, 7")]
+    pub interval: ::core::option::Option<rollup::Interval>,
+    /// Absent = one group of all rows.
+    #[prost(oneof = "rollup::Grouping", tags = "9, 10")]
+    pub grouping: ::core::option::Option<rollup::Grouping>,
+}
+/// Nested message and enum types in `Rollup`.
+pub mod rollup {
+    /// As in AggregateRequest; from a second to a year.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Interval {
+        #[prost(int64, tag = "4")]
+        BucketMicros(i64),
+        #[prost(uint32, tag = "5")]
+        BucketDays(u32),
+        #[prost(uint32, tag = "6")]
+        BucketWeeks(u32),
+        #[prost(uint32, tag = "7")]
+        BucketMonths(u32),
+    }
+    /// Absent = one group of all rows.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Grouping {
+        #[prost(message, tag = "9")]
+        ByPrefix(super::KeyPrefix),
+        /// Rows with the same newest value in this column.
+        #[prost(message, tag = "10")]
+        ByColumn(super::Column),
+    }
+}
+/// The start of a row key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyPrefix {
+    /// The number of bytes, or of parts if there is a separator.
+    #[prost(uint32, tag = "1")]
+    pub length: u32,
+    /// One byte, or empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub separator: ::prost::bytes::Bytes,
 }
 /// The consistency level of a read. All levels apply within one region; cross-region replication is asynchronous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -691,6 +759,9 @@ pub struct Table {
     /// Absent unless a restore is loading the table.
     #[prost(message, optional, tag = "16")]
     pub restore: ::core::option::Option<Restore>,
+    /// Absent unless the nodes fill the table with the statistics of another.
+    #[prost(message, optional, tag = "17")]
+    pub rollup: ::core::option::Option<Rollup>,
 }
 /// How far a restore has loaded a table. Until it ends, the table keeps all tombstones and cannot be replicated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -804,6 +875,12 @@ pub struct AlterTableRequest {
     /// The ID of the table whose restore the two fields above change. TABLE_NOT_FOUND if the name is another table's.
     #[prost(uint64, tag = "12")]
     pub restored_table_id: u64,
+    /// Makes the table a rollup, or replaces its definition. It needs the READ permission on the source.
+    #[prost(message, optional, tag = "13")]
+    pub rollup: ::core::option::Option<Rollup>,
+    /// Makes a rollup an ordinary table, with the cells that it has. Excludes `rollup`.
+    #[prost(bool, tag = "14")]
+    pub end_rollup: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubTableRequest {
@@ -3695,6 +3772,10 @@ pub struct AggregateRequest {
     /// Return packed groups instead of `AggregateGroup` messages.
     #[prost(bool, tag = "15")]
     pub packed: bool,
+    /// Count records instead: the timestamps at which a row has a selected cell in a family. Each family then has one
+    /// column, with an empty qualifier and only a `count`.
+    #[prost(bool, tag = "16")]
+    pub count_records: bool,
     /// The length of the time buckets, which must be positive. Absent = a single bucket.
     #[prost(oneof = "aggregate_request::Interval", tags = "5, 9, 10, 11")]
     pub interval: ::core::option::Option<aggregate_request::Interval>,

@@ -122,6 +122,7 @@ impl TablesService {
                 (true, _) => Some(restore_change(None)),
                 (false, from) => from.map(Some).map(restore_change),
             },
+            rollup: convert::rollup::change(request.rollup, request.end_rollup)?.map(Box::new),
             max_rpo: tidemark_catalog::MaxRpoChange {
                 ms: request.max_rpo_ms,
                 throttle: request.rpo_throttle,
@@ -279,8 +280,16 @@ tidemark_services::service!(
         }
 
         async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> RpcResult<v1::Table> {
+            let caller = Authorization::of(&request);
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { self.alter(&call, message).await };
+            let work = |call| async move {
+                if let Some(rollup) = &message.rollup {
+                    // The nodes will read the source for this caller.
+                    let reader = caller.for_method("/tidemark.v1.Data/Aggregate")?;
+                    reader.check_table(&rollup.source).await?;
+                }
+                self.alter(&call, message).await
+            };
             let timeout = full_scan_timeout(&metadata);
             handle(&self.context, "Tables.AlterTable", &metadata, timeout, work).await
         }

@@ -212,6 +212,9 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restore: Option<crate::RestoreChange>,
         /// `None` leaves it unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rollup: Option<Box<crate::RollupChange>>,
+        /// `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
         precision: Option<Precision>,
     },

@@ -59,6 +59,7 @@ mod record;
 mod recovery;
 mod request_id;
 mod restore;
+mod rollup;
 mod round;
 mod serde_adapter;
 mod signing_key;
@@ -94,6 +95,7 @@ pub use record::{LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, R
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
 pub use restore::{RestoreChange, RestoreRecord};
+pub use rollup::{EXPIRY_MARGIN_MICROS, RollupChange, RollupTables};
 pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use signing_key::SigningKey;
 pub use store::check_format;

@@ -129,6 +129,7 @@ fn command() -> impl Strategy<Value = Command> {
         precision: None,
         max_rpo: Default::default(),
         history_micros: None,
+        rollup: None,
         restore: None,
     });
     let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {

@@ -17,6 +17,7 @@ use crate::topology::{NodeLiveness, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use tidemark_base::rollup::Rollup;
 use tidemark_base::{
     CopyUse, Error, ErrorKind, FamilyId, NodeId, Precision, Reason, RegionId, ReplicationMode, Result, SyncRound,
     TableId, TableSchema, WriteKind,
@@ -248,6 +249,12 @@ pub struct TableRecord {
     /// When `history_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history_stamp: Stamp,
+    /// Set if the nodes fill the table with the statistics of another.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    pub rollup: Option<Rollup>,
+    /// When `rollup` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollup_stamp: Stamp,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,

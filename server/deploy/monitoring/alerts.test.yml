@@ -485,6 +485,17 @@ tests:
         expr: count by (region) (ALERTS{alertname="TidemarkPeerClockOffset",alertstate="firing"})
         exp_samples: [{labels: '{region="east"}', value: 1}]
 
+  - name: TidemarkRollupBehind
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_rollup_lag_seconds{region="east",instance="1",table="t"}', values: '0x4 3700+60x35'}
+      - {series: 'tidemark_rollup_lag_seconds{region="west",instance="1",table="t"}', values: '0x4 600x35'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkRollupBehind",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkRollupBehind",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
   - name: TidemarkCertificateExpiresSoon
     interval: 1m
     input_series:

@@ -339,6 +339,16 @@ groups:
             The clocks of {{ $labels.region }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart.
           runbook_url: docs/runbooks/clock-skew.md#between-regions
 
+  - name: tidemark-rollups
+    rules:
+      - alert: TidemarkRollupBehind
+        expr: max by (cluster, region, table) (tidemark_rollup_lag_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The next bucket of the rollup {{ $labels.table }} is over an hour overdue."
+          runbook_url: docs/guides/rollups.md#see-how-far-it-is-complete
+
   - name: tidemark-security
     rules:
       # Lower both thresholds if your certificates are renewed later than this.

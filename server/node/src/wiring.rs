@@ -64,6 +64,10 @@ pub(crate) fn spawn_tasks(
     crate::certificates::spawn(shared, layers, status);
     spawn_controllers(shared, layers, &context, console);
     spawn_memory_control(settings, shared, layers, &context);
+    tasks.spawn(
+        "rollups",
+        tidemark_rollup::run(context.clone(), &shared.metrics, stop()),
+    );
     let node = status.clone();
     let is_ready = move || node.ready().is_ok();
     let influx = Influx::new(

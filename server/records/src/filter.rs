@@ -1,7 +1,7 @@
 //! The encoding of the filter of a conditional write (read.proto). It is only hashed, so it has no decoder.
 
 use crate::generated::Predicate;
-use crate::generated::predicate::{Columns, Families, Operand, Qualifier, QualifierRange};
+use crate::generated::predicate::{Both, Columns, Families, Operand, Qualifier, QualifierRange};
 use tidemark_base::ReadFilter;
 use tidemark_base::read::{QualifierFilter, ValueFilter};
 use tidemark_base::value::Number;
@@ -16,6 +16,14 @@ pub fn encode(filter: &ReadFilter) -> Vec<u8> {
             Some(Operand::IntegerValue(value.to_le_bytes().to_vec().into())),
         ),
         ValueFilter::Number(op, Number::Float(value)) => (Some(op), Some(Operand::FloatValue(value))),
+        ValueFilter::Both(tests) => {
+            let part = |(op, operand)| ReadFilter {
+                value: ValueFilter::Number(op, operand),
+                ..ReadFilter::default()
+            };
+            let [first, second] = tests.map(|test| encode(&part(test)).into());
+            (None, Some(Operand::Both(Both { first, second })))
+        }
         ValueFilter::Bool(op, value) => (Some(op), Some(Operand::BoolValue(value))),
         ValueFilter::Regex(source) => (None, Some(Operand::ValueRegex(source))),
     };

@@ -119,6 +119,9 @@ fn wants_value(filter: &ValueFilter, column: ValueType, value: &[u8]) -> bool {
             Some(number) => (op, number.compare(*operand)),
             None => return false,
         },
+        ValueFilter::Both(tests) => {
+            return (tests.iter()).all(|(op, operand)| wants_value(&ValueFilter::Number(*op, *operand), column, value));
+        }
         ValueFilter::Compare(..) | ValueFilter::Bool(..) => return false,
     };
     match op {

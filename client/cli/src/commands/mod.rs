@@ -25,6 +25,7 @@ pub(crate) mod recover;
 pub(crate) mod replication;
 pub(crate) mod request;
 pub(crate) mod review;
+pub(crate) mod rollup;
 pub(crate) mod scan;
 pub(crate) mod table;
 pub(crate) mod token;
@@ -51,6 +52,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Import(command) => import::run(*command, &context).await,
         Command::Export(command) => export::run(command, &context).await,
         Command::Replication(command) => replication::run(command, &context).await,
+        Command::Rollup(command) => rollup::run(command, &context).await,
         Command::Dr(command) => dr::run(command, &context).await,
         Command::Review(command) => review::run(command, &context).await,
         Command::Backup(command) => backup::run(command, &context).await,

@@ -117,6 +117,8 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
         rpo_throttle: change.rpo_throttle,
         loaded_from_micros: change.loaded_from.map(crate::Timestamp::as_micros),
         end_restore: change.end_restore,
+        end_rollup: change.rollup == Some(None),
+        rollup: change.rollup.flatten().map(super::rollup::to_wire),
         restored_table_id: change.restored_table_id,
         history_ms: change
             .history
@@ -147,6 +149,7 @@ impl From<v1::Table> for TableInfo {
             revision: table.revision,
             peers: table.peers,
             ownership: table.ownership.map(Into::into),
+            rollup: table.rollup.and_then(super::rollup::from_wire),
             restore: table.restore.map(|restore| tidemark_base::Restore {
                 temporary_name: restore.temporary_name,
                 loaded_from_micros: restore.loaded_from_micros,

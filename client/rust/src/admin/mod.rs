@@ -21,6 +21,7 @@ mod procedure;
 mod recover;
 mod requests;
 pub(crate) mod review;
+mod rollup;
 mod schema;
 mod scrub;
 mod sync;
@@ -78,6 +79,8 @@ pub struct TableInfo {
     pub ownership: Option<Ownership>,
     /// Set while a restore is loading the table. A read of timestamps that it lacks fails with `COPY_INCOMPLETE`.
     pub restore: Option<tidemark_base::Restore>,
+    /// Set if the nodes fill the table with the statistics of another.
+    pub rollup: Option<crate::Rollup>,
 }
 
 /// A peer region.

@@ -267,6 +267,8 @@ pub struct TableChange {
     pub end_restore: bool,
     /// The [ID](crate::TableInfo::id) of the table that `loaded_from` and `end_restore` are meant for.
     pub restored_table_id: u64,
+    /// See [`Admin::define_rollup`](crate::Admin::define_rollup).
+    pub rollup: Option<Option<crate::Rollup>>,
 }
 
 impl TableChange {

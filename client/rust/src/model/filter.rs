@@ -113,20 +113,18 @@ impl Filter {
     ///
     /// NaN matches only [`CompareOp::NotEqual`]. The read fails with `TYPE_MISMATCH` if no selected column can match.
     pub fn value(mut self, op: CompareOp, operand: impl Into<Value>) -> Filter {
-        let op = match op {
-            CompareOp::Equal => compare::Op::Equal,
-            CompareOp::NotEqual => compare::Op::NotEqual,
-            CompareOp::Less => compare::Op::Less,
-            CompareOp::LessOrEqual => compare::Op::LessOrEqual,
-            CompareOp::Greater => compare::Op::Greater,
-            CompareOp::GreaterOrEqual => compare::Op::GreaterOrEqual,
-        };
-        self.wire.value = Some(v1::ValueFilter {
-            filter: Some(value_filter::Filter::Compare(v1::Compare {
-                op: op.into(),
-                data: Some(wire_operand(operand.into())),
-            })),
-        });
+        let filter = Some(value_filter::Filter::Compare(comparison((op, operand))));
+        self.wire.value = Some(v1::ValueFilter { filter });
+        self
+    }
+
+    /// Like [`Filter::value`], for numbers that pass two comparisons, such as those of a range.
+    pub fn value_both(mut self, first: (CompareOp, impl Into<Value>), second: (CompareOp, impl Into<Value>)) -> Filter {
+        let filter = Some(value_filter::Filter::Both(v1::Both {
+            first: Some(comparison(first)),
+            second: Some(comparison(second)),
+        }));
+        self.wire.value = Some(v1::ValueFilter { filter });
         self
     }
 
@@ -179,6 +177,21 @@ impl Filter {
     fn qualifier(mut self, filter: qualifier_filter::Filter) -> Filter {
         self.wire.qualifier = Some(v1::QualifierFilter { filter: Some(filter) });
         self
+    }
+}
+
+fn comparison((op, operand): (CompareOp, impl Into<Value>)) -> v1::Compare {
+    let op = match op {
+        CompareOp::Equal => compare::Op::Equal,
+        CompareOp::NotEqual => compare::Op::NotEqual,
+        CompareOp::Less => compare::Op::Less,
+        CompareOp::LessOrEqual => compare::Op::LessOrEqual,
+        CompareOp::Greater => compare::Op::Greater,
+        CompareOp::GreaterOrEqual => compare::Op::GreaterOrEqual,
+    };
+    v1::Compare {
+        op: op.into(),
+        data: Some(wire_operand(operand.into())),
     }
 }
 

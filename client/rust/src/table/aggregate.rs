@@ -26,6 +26,7 @@ pub struct AggregateRequest {
     interval: Option<Interval>,
     timezone: String,
     by_row: bool,
+    count_records: bool,
 }
 
 impl AggregateRequest {
@@ -37,6 +38,7 @@ impl AggregateRequest {
             interval: None,
             timezone: String::new(),
             by_row: false,
+            count_records: false,
         }
     }
 
@@ -69,6 +71,13 @@ impl AggregateRequest {
         self
     }
 
+    /// Counts the timestamps at which a row has a selected cell in a family. Each family then has one column, with an
+    /// empty qualifier and only a count.
+    pub fn count_records(mut self) -> AggregateRequest {
+        self.count_records = true;
+        self
+    }
+
     fn to_wire(&self, table: &Table) -> v1::AggregateRequest {
         use v1::aggregate_request::Interval as Wire;
         v1::AggregateRequest {
@@ -88,6 +97,7 @@ impl AggregateRequest {
             }),
             timezone: self.timezone.clone(),
             by_row: self.by_row,
+            count_records: self.count_records,
             consistency: table.wire_consistency(&self.scan),
             packed: true,
             ..v1::AggregateRequest::default()

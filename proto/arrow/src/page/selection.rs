@@ -36,6 +36,10 @@ impl Condition {
                 let number = Number::read(value_type, stored).ok_or_else(|| not_a_number(stored))?;
                 op.holds(number.compare(*operand))
             }
+            ValueFilter::Both(tests) => {
+                let number = Number::read(value_type, stored).ok_or_else(|| not_a_number(stored))?;
+                tests.iter().all(|(op, operand)| op.holds(number.compare(*operand)))
+            }
             ValueFilter::Bool(op, operand) => {
                 let operand: &[u8] = match (value_type, *operand) {
                     (ValueType::Bool, true) => &[1],

@@ -18,7 +18,7 @@ const EPOCH: Date = date(1970, 1, 1);
 const EPOCH_MONDAY: Date = date(1969, 12, 29);
 
 /// The length of a bucket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Interval {
     /// A fixed number of microseconds.
     Micros(i64),
@@ -28,6 +28,20 @@ pub enum Interval {
     Weeks(u32),
     /// Calendar months, counted from January of year 0, so that 3 gives quarters and 12 gives years.
     Months(u32),
+}
+
+/// In the syntax of the command line, in which `1d` is a calendar day and `24h` is not.
+impl std::fmt::Display for Interval {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        const HOUR: i64 = 3_600_000_000;
+        match *self {
+            Interval::Micros(micros) if micros % HOUR == 0 => write!(f, "{}h", micros / HOUR),
+            Interval::Micros(micros) => f.write_str(&crate::schema::format_duration(micros)),
+            Interval::Days(days) => write!(f, "{days}d"),
+            Interval::Weeks(weeks) => write!(f, "{weeks}w"),
+            Interval::Months(months) => write!(f, "{months}month"),
+        }
+    }
 }
 
 /// Looks up an IANA time zone (`Europe/Paris`) or a fixed offset (`+05:30`). The database is compiled in, so that the

@@ -103,7 +103,8 @@ impl Default for Window {
 }
 
 impl Window {
-    fn contains(&self, key: Position<'_>) -> bool {
+    /// True if the group with this row, bucket, family and qualifier is inside.
+    pub fn contains(&self, key: Position<'_>) -> bool {
         !self.start.follows(key) && self.end.as_ref().is_none_or(|end| end.follows(key))
     }
 }
@@ -213,10 +214,9 @@ impl Aggregates {
         &self.spec
     }
 
-    /// Adds the statistics of a column's cells in any rows, which all lie in the bucket of `timestamp`. Only for an
-    /// accumulator that does not group by row.
-    pub fn add_stats(&mut self, family: FamilyId, qualifier: &[u8], timestamp: i64, stats: &Stats) {
-        self.select(&[], family, qualifier);
+    /// Adds the statistics of some cells of a column, which all lie in the bucket of `timestamp`.
+    pub fn add_stats(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64, stats: &Stats) {
+        self.select(row, family, qualifier);
         self.enter_bucket(timestamp);
         if let Some(slot) = self.slot() {
             self.table.merge(slot, stats);
@@ -344,7 +344,7 @@ impl Aggregates {
         }
     }
 
-    fn bucket_of(&mut self, timestamp: i64) -> TimestampRange {
+    pub(super) fn bucket_of(&mut self, timestamp: i64) -> TimestampRange {
         let Some(buckets) = &self.spec.buckets else {
             return TimestampRange::ALL;
         };

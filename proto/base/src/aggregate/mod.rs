@@ -12,6 +12,7 @@ mod groups;
 mod number;
 mod packed;
 mod passes;
+mod records;
 mod stats;
 mod table;
 #[cfg(test)]
@@ -23,6 +24,7 @@ pub use groups::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
 pub use number::{Decoding, NumberForm};
 pub use packed::{pack_groups, unpack_groups};
 pub use passes::Passes;
+pub use records::RecordCounter;
 pub use stats::{Sample, SampleValue, Stats, Sum, Summary};
 
 use crate::ids::FamilyId;
@@ -54,6 +56,9 @@ pub trait Accumulator {
     fn add_decoded(&mut self, timestamps: &[i64], values: Values<'_>);
     /// Adds values by their summary. Adds nothing and returns false if the values themselves are needed.
     fn add_summary(&mut self, summary: &Summary) -> bool;
+
+    /// No further cell of the selected row and family has one of the timestamps that were added so far.
+    fn end_times(&mut self) {}
 
     /// The accumulator itself if it does not tell rows apart, so that it can take the statistics of many at once.
     fn across_rows(&mut self) -> Option<&mut Aggregates> {

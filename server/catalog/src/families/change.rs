@@ -5,6 +5,7 @@ use super::spec::FamilyChange;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::ColumnTypes;
+use tidemark_base::rollup::Rollup;
 use tidemark_base::schema::{Compression, Precision, format_duration};
 
 /// One effect of a merge on a table. A family that was dropped and added again has two.
@@ -44,6 +45,8 @@ pub enum SchemaChange {
     Precision(Precision),
     /// The table's history becomes this many microseconds long.
     History(i64),
+    /// The table becomes this rollup, or an ordinary table.
+    Rollup(Option<Rollup>),
 }
 
 impl SchemaChange {
@@ -131,6 +134,8 @@ impl fmt::Display for SchemaChange {
             SchemaChange::Precision(precision) => write!(f, "precision {precision}"),
             SchemaChange::History(0) => write!(f, "history none"),
             SchemaChange::History(micros) => write!(f, "history {}", format_duration(*micros)),
+            SchemaChange::Rollup(Some(rollup)) => write!(f, "rollup {rollup}"),
+            SchemaChange::Rollup(None) => write!(f, "rollup none"),
         }
     }
 }

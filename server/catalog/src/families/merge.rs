@@ -77,6 +77,13 @@ impl TableFamilies {
         if assign((&mut ours.history_micros, &mut ours.history_stamp), given).is_some() {
             merged.changes.push(SchemaChange::History(theirs.history_micros));
         }
+        if (theirs.rollup_stamp, &theirs.rollup) > (ours.rollup_stamp, &ours.rollup) {
+            if ours.rollup != theirs.rollup {
+                merged.changes.push(SchemaChange::Rollup(theirs.rollup.clone()));
+            }
+            ours.rollup = theirs.rollup.clone();
+            ours.rollup_stamp = theirs.rollup_stamp;
+        }
         merged
     }
 
@@ -137,6 +144,9 @@ impl TableFamilies {
         outrank((all.precision, &mut all.precision_stamp), rival, now);
         let rival = (other.history_micros, other.history_stamp);
         outrank((all.history_micros, &mut all.history_stamp), rival, now);
+        if all.rollup != other.rollup && (other.rollup_stamp, &other.rollup) > (all.rollup_stamp, &all.rollup) {
+            all.rollup_stamp = now.above(other.rollup_stamp);
+        }
         all
     }
 
@@ -181,6 +191,7 @@ impl Merged {
             });
             return Ok(());
         }
+        stamps.expired_until_ms = stamps.expired_until_ms.max(theirs.stamps.expired_until_ms);
         let to = given.ttl_micros;
         if let Some(from) = assign((&mut settings.ttl_micros, &mut stamps.ttl), (to, theirs.stamps.ttl)) {
             let family = name();

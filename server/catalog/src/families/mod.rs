@@ -29,6 +29,7 @@ use stamp::Stamp;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX, FAMILIES_MAX, MAX_FUTURE_MICROS_DEFAULT};
 use tidemark_base::names::check_name;
+use tidemark_base::rollup::Rollup;
 use tidemark_base::{Error, FamilyId, Precision, Reason, RegionId, Result};
 
 /// A table's families, past and present, and its table-wide settings. The fields are those of [`TableRecord`].
@@ -64,6 +65,12 @@ pub struct TableFamilies {
     /// When `history_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history_stamp: Stamp,
+    /// Set if the nodes fill the table with the statistics of another.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
+    pub rollup: Option<Rollup>,
+    /// When `rollup` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollup_stamp: Stamp,
 }
 
 impl Default for TableFamilies {
@@ -80,6 +87,8 @@ impl Default for TableFamilies {
             precision_stamp: Stamp::default(),
             history_micros: 0,
             history_stamp: Stamp::default(),
+            rollup: None,
+            rollup_stamp: Stamp::default(),
         }
     }
 }
@@ -99,6 +108,8 @@ impl TableFamilies {
             precision_stamp: table.precision_stamp,
             history_micros: table.history_micros,
             history_stamp: table.history_stamp,
+            rollup: table.rollup.clone(),
+            rollup_stamp: table.rollup_stamp,
         }
     }
 
@@ -121,6 +132,8 @@ impl TableFamilies {
         table.precision_stamp = self.precision_stamp;
         table.history_micros = self.history_micros;
         table.history_stamp = self.history_stamp;
+        table.rollup = self.rollup;
+        table.rollup_stamp = self.rollup_stamp;
         table.revision += u64::from(schema(table) != before);
         true
     }
@@ -167,6 +180,7 @@ impl TableFamilies {
         family::check_specs(&specs)?;
         family::check_max_future(self.max_future_micros)?;
         history::check_length(self.history_micros)?;
+        self.rollup.as_ref().map(Rollup::check).transpose()?;
         self.max_rpo.map(MaxRpo::check).transpose()?;
         let is_consistent = |FamilyRecord {
                                  settings, generation, ..

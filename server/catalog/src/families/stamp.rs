@@ -50,4 +50,8 @@ pub struct Stamps {
     /// Of whether this is the default family.
     #[serde(skip_serializing_if = "is_default")]
     pub is_default: Stamp,
+    /// Cells with earlier timestamps may have been lost to a shorter TTL or a lower version limit than the family has
+    /// now. In milliseconds since the Unix epoch; it only rises.
+    #[serde(skip_serializing_if = "is_default")]
+    pub expired_until_ms: u64,
 }

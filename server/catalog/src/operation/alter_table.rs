@@ -22,6 +22,7 @@ pub(crate) struct Request<'a> {
     pub(crate) precision: Option<Precision>,
     pub(crate) history_micros: Option<i64>,
     pub(crate) restore: Option<crate::RestoreChange>,
+    pub(crate) rollup: Option<&'a crate::RollupChange>,
     pub(crate) now: Stamp,
 }
 
@@ -33,12 +34,23 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         table.check((view.region, &view.region_name), CopyUse::ChangeSchema)?;
         table.check_keeps_history(request.set, request.drop)?;
     }
+    let define = |rollup| {
+        state
+            .view
+            .define_rollup(state.view.table_or_error(request.name)?, rollup)
+    };
+    let rollup = request
+        .rollup
+        .map(|change| change.definition.clone().map(define).transpose())
+        .transpose()?;
     let table = table_mut(state, request.name)?;
     if !request.drop.is_empty() {
         table.check_not_restoring()?;
     }
     let restore = table.restore_after(request.restore)?;
-    let mut changed = altered(TableFamilies::of(table), request)?.store(table);
+    let mut families = altered(TableFamilies::of(table), request)?;
+    request.assign(rollup, &mut families.rollup, &mut families.rollup_stamp);
+    let mut changed = families.store(table);
     if restore != table.restore {
         table.restore = restore;
         table.revision += 1;
@@ -60,6 +72,14 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     for change in request.set {
         let at = position(&families, request.name, &change.name)?;
         let FamilyRecord { settings, stamps, .. } = &mut families.live[at];
+        if let (Some(old), Some(new)) = (settings.ttl_micros, change.ttl_micros)
+            && new.is_none_or(|new| new > old)
+        {
+            stamps.expired_until_ms = stamps.expired_until_ms.max(expired_until_ms(request.now, old));
+        }
+        if settings.max_versions.is_some() && change.max_versions == Some(None) {
+            stamps.expired_until_ms = stamps.expired_until_ms.max(request.now.ms);
+        }
         request.assign(change.ttl_micros, &mut settings.ttl_micros, &mut stamps.ttl);
         request.assign(
             change.max_versions,
@@ -96,6 +116,13 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     Ok(families)
 }
 
+/// How far cells may expire under a TTL that is raised now. Tablets apply the change a little later, or much later if
+/// they lack a leader, so it allows a tenth of the TTL, up to an hour.
+fn expired_until_ms(now: Stamp, ttl_micros: i64) -> u64 {
+    let ttl_ms = ttl_micros.unsigned_abs() / 1_000;
+    (now.ms + (ttl_ms / 10).min(3_600_000)).saturating_sub(ttl_ms)
+}
+
 impl Request<'_> {
     /// The family to mark as the default: the one that the request names, or else the one that writers use now, if
     /// another family would end that.
@@ -129,6 +156,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.precision.is_none()
         && request.history_micros.is_none()
         && request.restore.is_none()
+        && request.rollup.is_none()
         && request.max_rpo == MaxRpoChange::default()
     {
         return Err(Error::invalid(Reason::RequestInvalid, "the request changes nothing")

@@ -67,6 +67,8 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         precision_stamp: Stamp::default(),
         history_micros: 0,
         history_stamp: Stamp::default(),
+        rollup: None,
+        rollup_stamp: Stamp::default(),
         links: BTreeMap::new(),
         regions: BTreeMap::new(),
         gaps: BTreeMap::new(),

@@ -112,6 +112,7 @@ impl CatalogState {
                 max_rpo,
                 history_micros,
                 restore,
+                rollup,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -124,6 +125,7 @@ impl CatalogState {
                     max_rpo: *max_rpo,
                     history_micros: *history_micros,
                     restore: *restore,
+                    rollup: rollup.as_deref(),
                     now,
                 };
                 alter_table::apply(self, &request)

@@ -79,6 +79,8 @@ kinds! {
     LinkDegraded = "LINK_DEGRADED",
     /// A table has a witness, but would not fail over by itself now.
     LinkUnprotected = "LINK_UNPROTECTED",
+    /// This region should compute a rollup, and its tables do not allow that.
+    RollupBlocked = "ROLLUP_BLOCKED",
     /// A node's clock is halfway to not being trusted.
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.

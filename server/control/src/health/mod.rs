@@ -87,6 +87,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(links::check(inputs));
     findings.extend(protection::check(inputs.view));
     findings.extend(check_restores(inputs.view));
+    findings.extend(check_rollups(inputs.view));
     findings.extend(certificates::check(inputs));
     certificates::correct_advice(&mut findings);
     findings.sort_by_key(|finding| finding.kind);
@@ -108,6 +109,14 @@ fn check_restores(view: &CatalogView) -> impl Iterator<Item = Finding> {
         let name = &table.name;
         let message = format!("table {name} is incomplete; if tidemark backup restore has stopped, run it again");
         Finding::new(Kind::Restore, format!("table {name}"), message)
+    })
+}
+
+fn check_rollups(view: &CatalogView) -> impl Iterator<Item = Finding> {
+    view.tables.values().filter_map(|table| {
+        let error = view.rollup_here(table).err()?;
+        let (object, message) = (format!("table {}", table.name), error.message().to_owned());
+        Some(Finding::new(Kind::RollupBlocked, object, message).action(error.next_action()))
     })
 }
 

@@ -11,20 +11,28 @@ use tidemark_base::{FamilySettings, ValueType};
 #[derive(Clone, Copy)]
 pub(crate) struct Comparison {
     pub(crate) decoding: Decoding,
-    op: CompareOp,
-    operand: Number,
+    first: (CompareOp, Number),
+    second: Option<(CompareOp, Number)>,
 }
 
 impl Comparison {
     #[inline]
     pub(crate) fn holds(&self, number: Number) -> bool {
-        self.op.holds(number.compare(self.operand))
+        let holds = |(op, operand): (CompareOp, Number)| op.holds(number.compare(operand));
+        holds(self.first) && self.second.is_none_or(holds)
     }
 
     /// The outcome for all numbers from a minimum to a maximum; `None` if it may differ between them.
     pub(crate) fn holds_between(&self, extremes: [Number; 2]) -> Option<bool> {
-        let [least, greatest] = extremes.map(|number| number.compare(self.operand));
-        (least == greatest).then(|| self.op.holds(least))
+        let outcome = |(op, operand): (CompareOp, Number)| {
+            let [least, greatest] = extremes.map(|number| number.compare(operand));
+            (least == greatest).then(|| op.holds(least))
+        };
+        match (outcome(self.first), self.second.map_or(Some(true), outcome)) {
+            (Some(false), _) | (_, Some(false)) => Some(false),
+            (Some(true), Some(true)) => Some(true),
+            (None, _) | (_, None) => None,
+        }
     }
 }
 
@@ -54,8 +62,10 @@ impl Values {
 
     /// The filter as a comparison, if it and the column are numeric.
     pub(crate) fn comparison(&self, family: &FamilySettings, qualifier: &[u8]) -> Option<Comparison> {
-        let ValueFilter::Number(op, operand) = self.filter else {
-            return None;
+        let (first, second) = match self.filter {
+            ValueFilter::Number(op, operand) => ((op, operand), None),
+            ValueFilter::Both([first, second]) => (first, Some(second)),
+            _ => return None,
         };
         let column = Some(family.types.column(qualifier)).filter(|column| column.is_plain())?;
         let decoding = match column.current {
@@ -63,7 +73,11 @@ impl Values {
             ValueType::Int64 => Decoding::Integer,
             ValueType::Bytes | ValueType::Bool | ValueType::String => return None,
         };
-        Some(Comparison { decoding, op, operand })
+        Some(Comparison {
+            decoding,
+            first,
+            second,
+        })
     }
 
     /// True if a value of this column passes the filter. Call it for visible cells only: a hidden cell must not fail
@@ -93,6 +107,10 @@ impl Values {
             ValueFilter::Number(op, operand) => {
                 let number = Number::read(column, value).ok_or_else(|| not_a_number(family, qualifier, value))?;
                 op.holds(number.compare(*operand))
+            }
+            ValueFilter::Both(tests) => {
+                let number = Number::read(column, value).ok_or_else(|| not_a_number(family, qualifier, value))?;
+                tests.iter().all(|(op, operand)| op.holds(number.compare(*operand)))
             }
             ValueFilter::Bool(op, operand) => {
                 let operand: &[u8] = match (column, operand) {

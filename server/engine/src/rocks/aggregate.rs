@@ -250,14 +250,16 @@ impl Visitor for Aggregation<'_> {
             out: self.out,
         };
         self.blocks.add(block.parts.iter(), &mut target)?;
+        self.out.end_times();
         Ok(Next::Continue)
     }
 
     fn cells(&mut self, cursor: &mut dyn CellCursor, _window: Option<TimeWindow>) -> Result<bool, EngineError> {
         if self.in_memory {
-            Err(not_in_memory())
-        } else {
-            aggregate_cursor(cursor, self.out).map(|()| true)
+            return Err(not_in_memory());
         }
+        aggregate_cursor(cursor, self.out)?;
+        self.out.end_times();
+        Ok(true)
     }
 }

@@ -140,10 +140,14 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
         (-700i64..700).prop_map(Number::from),
         prop::sample::select(vec![0.0, 10.0, 30.5, 100.0, f64::NAN]).prop_map(Number::Float),
     ];
-    let value = prop::option::of((op, operand));
+    let value = prop::collection::vec((op, operand), 0..3);
     let timestamps = prop::option::of((-9..2 * POINTS, 0..2 * POINTS));
     (value, timestamps, any::<bool>()).prop_map(|(value, timestamps, only_a)| ReadFilter {
-        value: value.map_or(ValueFilter::Any, |(op, operand)| ValueFilter::Number(op, operand)),
+        value: match value[..] {
+            [(op, operand)] => ValueFilter::Number(op, operand),
+            [first, second] => ValueFilter::Both([first, second]),
+            _ => ValueFilter::Any,
+        },
         timestamps: timestamps.map_or(TimestampRange::ALL, |(from, n)| TimestampRange { from, to: from + n }),
         qualifier: if only_a {
             QualifierFilter::Exact(vec!["a".into()])

@@ -170,7 +170,7 @@ pub(crate) fn add_to(
         }
     }
     for (key, stats) in &groups {
-        out.add_stats(family.id, &key.qualifier, key.bucket, stats);
+        out.add_stats(&[], family.id, &key.qualifier, key.bucket, stats);
     }
     Ok(Use::Added)
 }

@@ -3,10 +3,12 @@
 use crate::world::{self, NOW, World, any_entry, commit_ts, family, read_engine, walk, write_engine};
 use bytes::Bytes;
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tidemark_base::aggregate::{
-    Accumulator, AggregateSpec, Aggregates, Buckets, Counter, Interval, Number, NumberForm, Sum, Window,
+    Accumulator, AggregateSpec, Aggregates, Buckets, Counter, Interval, Number, NumberForm, RecordCounter, Stats, Sum,
+    Window,
 };
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
@@ -496,6 +498,14 @@ mod extended {
                     world.engine().aggregate(&spec, NOW, &mut counter, &|| true).unwrap();
                     let rows = cells.chunk_by(|a, b| a.row == b.row).count();
                     prop_assert_eq!((counter.rows, counter.cells), (rows as u64, cells.len() as u64), "{:?}", spec);
+                    let mut records = RecordCounter::new(new(&Window::default()));
+                    world.engine().aggregate(&spec, NOW, &mut records, &|| true).unwrap();
+                    let mut distinct = new(&Window::default());
+                    let one = Stats { count: 1, ..Stats::default() };
+                    for (row, family, at) in BTreeSet::from_iter(cells.iter().map(|c| (&c.row, c.family, c.timestamp))) {
+                        distinct.add_stats(row, family, &[], at, &one);
+                    }
+                    prop_assert_eq!(records.finish().unwrap(), distinct.finish(), "{:?}", spec);
                     let mut counter = Counter::default();
                     match world.engine().aggregate_in_memory(&spec, NOW, &mut counter) {
                         Err(EngineError::NotInMemory(_)) => {}

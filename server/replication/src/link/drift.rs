@@ -38,6 +38,7 @@ pub(crate) fn fingerprint(table: &str, families: &TableFamilies) -> u64 {
     (families.max_rpo, families.max_rpo_stamp).hash(&mut hasher);
     (families.precision, families.precision_stamp).hash(&mut hasher);
     (families.history_micros, families.history_stamp).hash(&mut hasher);
+    (&families.rollup, families.rollup_stamp).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -186,9 +186,14 @@ impl Replicator {
         })
     }
 
+    /// True if the peer may replicate the table.
+    pub fn is_granted(&self, peer: &str, table: &str) -> bool {
+        self.inner.admin.grants.allow(peer, table)
+    }
+
     /// INV-65: a peer learns nothing about a table that it is not granted.
     fn is_shared(&self, table: &TableRecord, peer: &str) -> bool {
-        table.links.contains_key(peer) && self.inner.admin.grants.allow(peer, &table.name)
+        table.links.contains_key(peer) && self.is_granted(peer, &table.name)
     }
 
     async fn observe(&self, records: &[&TableRecord]) -> Observation {

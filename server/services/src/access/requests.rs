@@ -110,6 +110,8 @@ inspect! { m;
         "history_ms": m.history_ms,
         "loaded_from_micros": m.loaded_from_micros,
         "end_restore": m.end_restore,
+        "rollup_of": m.rollup.as_ref().map(|rollup| format!("{:.64}", rollup.source)),
+        "end_rollup": m.end_rollup,
         "precision": m.precision.map(|_| m.precision().as_str_name()),
     })),
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),

@@ -33,6 +33,17 @@ pub fn spec(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
     })
 }
 
+/// Encodes the length of buckets.
+pub fn wire_interval(interval: Interval) -> v1::aggregate_request::Interval {
+    use v1::aggregate_request::Interval as Wire;
+    match interval {
+        Interval::Micros(micros) => Wire::BucketMicros(micros),
+        Interval::Days(days) => Wire::BucketDays(days),
+        Interval::Weeks(weeks) => Wire::BucketWeeks(weeks),
+        Interval::Months(months) => Wire::BucketMonths(months),
+    }
+}
+
 /// The groups that a request asks for.
 pub fn window(request: &v1::AggregateRequest) -> Result<Window> {
     let end = request.single_pass.as_ref().and_then(|pass| pass.end_before.clone());

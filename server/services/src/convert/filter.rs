@@ -149,8 +149,16 @@ fn value(filter: Option<&v1::ValueFilter>) -> Result<ValueFilter> {
     Ok(match filter.and_then(|f| f.filter.as_ref()) {
         None => ValueFilter::Any,
         Some(Filter::Compare(compare)) => comparison(compare)?,
+        Some(Filter::Both(both)) => ValueFilter::Both([numeric(&both.first)?, numeric(&both.second)?]),
         Some(Filter::Regex(source)) => ValueFilter::Regex(regex("value", source)?),
     })
+}
+
+fn numeric(compare: &Option<v1::Compare>) -> Result<(CompareOp, Number)> {
+    match compare.as_ref().map(comparison).transpose()? {
+        Some(ValueFilter::Number(op, operand)) => Ok((op, operand)),
+        _ => Err(invalid("`both` needs two comparisons with numbers")),
+    }
 }
 
 fn comparison(compare: &v1::Compare) -> Result<ValueFilter> {

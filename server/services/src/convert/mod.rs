@@ -11,6 +11,7 @@ mod mutation;
 pub(crate) mod pong;
 pub(crate) mod quarantine;
 pub mod region;
+pub mod rollup;
 pub(crate) mod scrub;
 pub mod table;
 mod time;

@@ -33,6 +33,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
             temporary_name: restore.temporary_name.clone(),
             loaded_from_micros: restore.loaded_from_micros,
         }),
+        rollup: record.rollup.as_ref().map(super::rollup::wire_rollup),
         state: record.state(view.region).to_string(),
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),

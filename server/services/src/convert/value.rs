@@ -58,7 +58,7 @@ pub fn wire_written_cell(family: &FamilySettings, qualifier: &[u8], timestamp: i
 pub(super) fn check_value_filter(filter: &ReadFilter, schema: &TableSchema) -> Result<()> {
     let (operand, expected) = match filter.value {
         ValueFilter::Any => return Ok(()),
-        ValueFilter::Number(..) => ("a number", "float64, int64 or untyped"),
+        ValueFilter::Number(..) | ValueFilter::Both(_) => ("a number", "float64, int64 or untyped"),
         ValueFilter::Bool(..) => ("a bool", "bool, string or untyped"),
         ValueFilter::Compare(..) => ("text or bytes", "string or untyped"),
         ValueFilter::Regex(_) => ("a regular expression", "string or untyped"),

@@ -15,7 +15,9 @@ use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::forwarded_request;
 use tidemark_base::ReadSpec;
-use tidemark_base::aggregate::{AggregateSpec, Aggregates, PassResult, Passes, Window, pack_groups, unpack_groups};
+use tidemark_base::aggregate::{
+    AggregateSpec, Aggregates, PassResult, Passes, RecordCounter, Window, pack_groups, unpack_groups,
+};
 use tidemark_base::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLETS_PER_NODE};
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
@@ -153,7 +155,13 @@ impl Aggregation {
                 ..ReadSpec::default()
             };
             new().narrow(&mut spec.filter);
-            async move { Ok(query.reduce(replica, spec, new).await?.finish()) }
+            async move {
+                if self.request.count_records {
+                    let new = || RecordCounter::new(new());
+                    return query.reduce(replica, spec, new).await?.finish();
+                }
+                Ok(query.reduce(replica, spec, new).await?.finish())
+            }
         };
         let remote = |mut client: v1::data_client::DataClient<_>, hop| {
             let request = v1::AggregateRequest {

@@ -241,6 +241,8 @@ fn administration() {
         if_not_exists: true,
     };
     let alter = v1::AlterTableRequest {
+        rollup: None,
+        end_rollup: false,
         name: "telemetry".into(),
         add_families: vec![family],
         set_families: vec![v1::FamilyChange {

@@ -180,6 +180,7 @@ mod tests {
     #[test]
     fn only_drops_and_stricter_limits_are_losses() {
         let table = TableInfo {
+            rollup: None,
             name: "t".into(),
             id: 1,
             history: String::new(),

@@ -252,6 +252,7 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
         ("state", state.into()),
         ("restore", table.restore.as_ref().map(restore_state).into()),
+        ("rollup", table.rollup.as_ref().map(ToString::to_string).into()),
         ("history", table.history_window.map(format_duration).into()),
         ("history_id", table.history.as_str().into()),
     ];

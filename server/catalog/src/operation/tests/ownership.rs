@@ -225,6 +225,7 @@ impl Fixture {
                 throttle: Some(throttle),
             },
             history_micros: None,
+            rollup: None,
             restore: None,
         };
         self.run(alter).unwrap();

@@ -113,6 +113,7 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
         | SchemaChange::Columns(..)
         | SchemaChange::MaxFuture(_)
         | SchemaChange::MaxRpo(_)
+        | SchemaChange::Rollup(_)
         | SchemaChange::History(_)
         | SchemaChange::Precision(_) => Ok(()),
     })

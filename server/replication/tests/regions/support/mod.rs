@@ -550,6 +550,7 @@ impl Region {
             precision: None,
             max_rpo: Default::default(),
             history_micros: None,
+            rollup: None,
             restore: None,
         }
     }

@@ -218,3 +218,36 @@ async fn a_read_as_of_a_time_needs_the_history_permission() {
         assert!(denial.next_action().contains("grant history"), "{denial}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollup_needs_the_right_to_read_its_source() {
+    let security = Security::create();
+    let world = World::start_secure(&security, "east", RegionId(1), 1).await;
+    let node = &world.nodes[0];
+    for name in ["mine", "payroll"] {
+        node.tables().create_table(create(name, &[])).await.unwrap();
+    }
+    grant(node, "cert:app", Permission::Admin, Some("mine")).await;
+    let app = Client::new(&security, node, Some("test/client/app"));
+    let request = v1::AlterTableRequest {
+        name: "mine".into(),
+        rollup: Some(v1::Rollup {
+            source: "payroll".into(),
+            family: "m".into(),
+            interval: Some(v1::rollup::Interval::BucketDays(1)),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let denial = app.denial("Tables/AlterTable", request.clone()).await;
+    assert!(
+        denial.next_action().ends_with("read --to cert:app --table payroll"),
+        "{denial}"
+    );
+    grant(node, "cert:app", Permission::Read, Some("payroll")).await;
+    let refusal = app.denial("Tables/AlterTable", request).await;
+    assert!(
+        refusal.message().contains("a rollup is a table of its own"),
+        "{refusal}"
+    );
+}

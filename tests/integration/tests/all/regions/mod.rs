@@ -14,6 +14,7 @@ mod one_address;
 mod promotion;
 mod recovery;
 mod resend;
+mod rollups;
 mod rpo;
 mod schema;
 mod slow_link;

@@ -1,0 +1,247 @@
+//! [`Progress`]: decides which buckets are due, and what the status may claim. It does no I/O.
+
+use crate::job::Retention;
+use crate::survey::Compared;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use tidemark_base::rollup::Status;
+
+/// After a comparison, buckets are computed again until they add up to this many cells of the source.
+const REPAIR_CELLS: u64 = 5_000_000;
+const REPAIR_RANGES_MAX: usize = 64;
+
+/// A bucket that is not final and differs from the source.
+#[derive(Clone, Debug)]
+struct Stale {
+    bucket: Compared,
+    /// It has included everything up to this time.
+    since: i64,
+    /// The metadata has changed, which its totals cannot show.
+    needs_regrouping: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    status: Status,
+    /// By the start of the bucket.
+    stale: BTreeMap<i64, Stale>,
+    /// The start of the last comparison, and the hash of the metadata that it saw.
+    compared_at: i64,
+    groups_hash: u64,
+    /// The position of the pass over the final buckets, and what it has found: the outdated and the purged ones.
+    audited_until: i64,
+    audited: [Option<Range<i64>>; 2],
+}
+
+impl Progress {
+    /// Begins a rollup at the first whole bucket.
+    pub(crate) fn begin(shape: String, groups_hash: u64, retention: Retention) -> Status {
+        Status {
+            shape,
+            groups_hash,
+            raised_before: retention.raised_from,
+            ..Status::default()
+        }
+    }
+
+    /// Continues from a status, whose buckets may not all be here if another run has written it (INV-136).
+    pub(crate) fn resume(mut status: Status, region: &str, run: &str) -> Progress {
+        if status.run != run {
+            status.final_until = status.replicated_until;
+            status.complete_until = status.replicated_until;
+        }
+        region.clone_into(&mut status.region);
+        run.clone_into(&mut status.run);
+        status.refreshes.clear();
+        Progress {
+            compared_at: status.updated_at,
+            groups_hash: status.groups_hash,
+            status,
+            ..Progress::default()
+        }
+    }
+
+    /// Continues with another source, such as a restored one, which may have lost readings before `suspect_until`.
+    pub(crate) fn replace_source(&mut self, source_id: String, suspect_until: i64) {
+        self.status.expired_until = self.status.expired_until.max(suspect_until);
+        self.status.source_id = source_id;
+    }
+
+    pub(crate) fn status(&self) -> &Status {
+        &self.status
+    }
+
+    pub(crate) fn set_error(&mut self, error: String) {
+        self.status.error = error;
+    }
+
+    /// Gives up the buckets that have lost readings (INV-135).
+    pub(crate) fn expire(&mut self, retention: Retention) {
+        let status = &mut self.status;
+        status.expired_until = status.expired_until.max(retention.source_from);
+        // A TTL that was raised before the rollup began has taken nothing from it, and history may have been imported.
+        if retention.raised_from != status.raised_before {
+            status.expired_until = status.expired_until.max(retention.raised_from);
+        }
+        let from = status.expired_until.max(retention.kept_from);
+        status.readable_from = from;
+        if status.complete_until < from {
+            status.complete_from = from;
+            status.complete_until = from;
+        }
+        status.complete_from = status.complete_from.max(retention.kept_from);
+        status.final_until = status.final_until.max(from);
+        // Nothing can be done about them, here or in another region.
+        if status.replicated_until < status.complete_from {
+            status.replicated_until = status.complete_from;
+        }
+        self.stale = self.stale.split_off(&from);
+    }
+
+    /// The buckets to compute for the first time, given the end of those that are over and of those that may be final.
+    pub(crate) fn to_add(&self, closed_until: i64, final_until: i64) -> Range<i64> {
+        let from = self.status.complete_until;
+        // Once the final buckets have caught up, a backfill computes each bucket only once.
+        let waits = from < final_until && self.status.final_until < from;
+        from..if waits { from } else { closed_until }
+    }
+
+    /// The buckets to compute for the last time.
+    pub(crate) fn to_finalize(&self, final_until: i64) -> Range<i64> {
+        self.status.final_until..final_until.min(self.status.complete_until)
+    }
+
+    /// The buckets that follow the source.
+    pub(crate) fn open(&self) -> Range<i64> {
+        self.status.final_until..self.status.complete_until
+    }
+
+    /// Records buckets that were computed. `final_until` is what could be final before they were read.
+    pub(crate) fn computed(&mut self, times: &Range<i64>, final_until: i64) {
+        let status = &mut self.status;
+        if times.contains(&status.complete_until) {
+            status.complete_until = times.end;
+        }
+        if times.contains(&status.final_until) {
+            status.final_until = status.final_until.max(final_until.min(times.end));
+        }
+        // A region that takes over before it has these cells must compute them too.
+        status.replicated_until = status.replicated_until.min(times.start.max(status.complete_from));
+        self.stale.retain(|start, _| !times.contains(start));
+        self.settle();
+    }
+
+    pub(crate) fn needs_confirmation(&self) -> bool {
+        self.status.replicated_until < self.status.final_until
+    }
+
+    /// Records that the peers have everything.
+    pub(crate) fn confirmed(&mut self) {
+        self.status.replicated_until = self.status.final_until;
+    }
+
+    /// Records a comparison of all open buckets that began at `at`. Returns what to compute now, and its cells.
+    pub(crate) fn compared(&mut self, at: i64, groups_hash: u64, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
+        let before = std::mem::take(&mut self.stale);
+        for bucket in buckets {
+            let known = before.get(&bucket.times.start);
+            let needs_regrouping = groups_hash != self.groups_hash || known.is_some_and(|it| it.needs_regrouping);
+            if needs_regrouping || bucket.difference != Some(0) {
+                let stale = Stale {
+                    bucket: bucket.clone(),
+                    since: known.map_or(self.compared_at, |known| known.since),
+                    needs_regrouping,
+                };
+                self.stale.insert(bucket.times.start, stale);
+            }
+        }
+        self.compared_at = at;
+        self.groups_hash = groups_hash;
+        self.settle();
+        self.to_repair(buckets)
+    }
+
+    /// All stale buckets if that is little work, and otherwise those that lack the most.
+    fn to_repair(&self, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
+        let Some((first, last)) = self.stale.values().next().zip(self.stale.values().next_back()) else {
+            return (Vec::new(), 0);
+        };
+        let span = first.bucket.times.start..last.bucket.times.end;
+        let within = buckets.iter().filter(|bucket| span.contains(&bucket.times.start));
+        let cells = within.map(|bucket| bucket.cells).sum();
+        if cells <= REPAIR_CELLS {
+            return (vec![span], cells);
+        }
+        let mut worst: Vec<&Stale> = self.stale.values().collect();
+        worst.sort_by_key(|stale| (Reverse(stale.bucket.difference), stale.since));
+        let (mut ranges, mut cells) = (Vec::new(), 0);
+        for stale in worst.into_iter().take(REPAIR_RANGES_MAX) {
+            if cells < REPAIR_CELLS {
+                ranges.push(stale.bucket.times.clone());
+                cells += stale.bucket.cells;
+            }
+        }
+        (ranges, cells)
+    }
+
+    pub(crate) fn has_stale(&self) -> bool {
+        !self.stale.is_empty()
+    }
+
+    fn settle(&mut self) {
+        let oldest = self.stale.values().map(|stale| stale.since).min();
+        self.status.updated_at = oldest.unwrap_or(self.compared_at);
+        if !self.stale.values().any(|stale| stale.needs_regrouping) {
+            self.status.groups_hash = self.groups_hash;
+        }
+    }
+
+    /// The final buckets that the current pass has yet to compare with the source.
+    pub(crate) fn to_audit(&self) -> Range<i64> {
+        self.audited_until.max(self.status.readable_from)..self.status.final_until
+    }
+
+    /// Records a comparison of final buckets up to `until`. Returns true at the end of a pass.
+    pub(crate) fn audited(&mut self, buckets: &[Compared], until: i64) -> bool {
+        let differs = |bucket: &&Compared| {
+            bucket.times.start >= self.status.readable_from && bucket.difference.is_some_and(|cells| cells > 0)
+        };
+        for bucket in buckets.iter().filter(differs).collect::<Vec<_>>() {
+            let kind = usize::from(bucket.is_purged);
+            let published = if bucket.is_purged {
+                &mut self.status.purged
+            } else {
+                &mut self.status.outdated
+            };
+            for span in [&mut self.audited[kind], published] {
+                let span = span.get_or_insert(bucket.times.clone());
+                *span = span.start.min(bucket.times.start)..span.end.max(bucket.times.end);
+            }
+        }
+        self.audited_until = until;
+        let is_done = self.to_audit().is_empty();
+        if is_done {
+            [self.status.outdated, self.status.purged] = std::mem::take(&mut self.audited);
+            self.audited_until = 0;
+        }
+        is_done
+    }
+
+    /// Records a step of a refresh. What the audit has found there no longer holds.
+    pub(crate) fn refreshed(&mut self, times: &Range<i64>) {
+        let published = [&mut self.status.outdated, &mut self.status.purged];
+        for span in self.audited.iter_mut().chain(published) {
+            if let Some(span) = span
+                .as_mut()
+                .filter(|span| span.start.max(self.status.readable_from) >= times.start)
+            {
+                span.start = span.start.max(times.end);
+            }
+            span.take_if(|span| span.is_empty());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

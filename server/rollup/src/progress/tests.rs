@@ -1,0 +1,133 @@
+//! The buckets are 10 long.
+
+use super::*;
+
+fn retention(source_from: i64, raised_from: i64) -> Retention {
+    Retention {
+        source_from,
+        raised_from,
+        kept_from: 0,
+    }
+}
+
+/// Complete from 100 to 200, and final up to 170.
+fn backfilled() -> Progress {
+    let mut progress = Progress::resume(Progress::begin("shape".into(), 0, retention(100, 0)), "east", "1");
+    progress.expire(retention(100, 0));
+    assert_eq!(progress.to_add(200, 170), 100..200);
+    progress.computed(&(100..200), 170);
+    assert_eq!(progress.open(), 170..200);
+    progress
+}
+
+fn bucket(start: i64, cells: u64, difference: u64) -> Compared {
+    Compared {
+        times: start..start + 10,
+        cells,
+        difference: Some(difference),
+        is_purged: cells == 0,
+    }
+}
+
+#[test]
+fn a_bucket_is_final_only_after_a_read_that_began_after_its_window() {
+    let mut progress = backfilled();
+    assert!(progress.to_finalize(170).is_empty());
+    assert_eq!(progress.to_finalize(190), 170..190);
+    progress.computed(&(180..190), 190);
+    assert_eq!(progress.status().final_until, 170, "an earlier bucket is still open");
+    progress.computed(&(170..190), 180);
+    assert_eq!(progress.status().final_until, 180);
+}
+
+/// INV-136
+#[test]
+fn another_region_trusts_only_the_buckets_that_it_has_confirmed() {
+    let mut progress = backfilled();
+    let in_west = |progress: &Progress| Progress::resume(progress.status().clone(), "west", "2").to_add(200, 170);
+    assert_eq!(in_west(&progress), 100..200);
+    progress.confirmed();
+    assert_eq!(in_west(&progress), 170..200);
+    progress.computed(&(120..130), 0);
+    assert_eq!(in_west(&progress), 120..200, "a refresh may not have arrived");
+    let restarted = Progress::resume(progress.status().clone(), "east", "1");
+    assert!(restarted.to_add(200, 170).is_empty());
+}
+
+/// INV-136
+#[test]
+fn buckets_that_expired_before_they_were_computed_are_not_called_complete() {
+    let mut progress = backfilled();
+    progress.expire(retention(180, 0));
+    assert_eq!((progress.status().complete_from, progress.open()), (100, 180..200));
+    progress.expire(retention(250, 0));
+    assert_eq!(
+        (progress.status().complete_from, progress.to_add(300, 0)),
+        (250, 250..300)
+    );
+}
+
+/// INV-135
+#[test]
+fn raising_the_ttl_does_not_reopen_buckets_that_have_lost_readings() {
+    let mut progress = backfilled();
+    progress.expire(retention(0, 150));
+    assert_eq!(progress.status().readable_from, 150);
+    let mut later = Progress::resume(Progress::begin("shape".into(), 0, retention(0, 150)), "east", "1");
+    later.expire(retention(0, 150));
+    assert_eq!(later.to_add(200, 0), 0..200, "a new rollup has nothing to lose");
+}
+
+/// INV-135
+#[test]
+fn a_restored_source_does_not_reopen_buckets_that_have_lost_readings() {
+    let readable_from = |suspect_until| {
+        let mut progress = backfilled();
+        progress.replace_source("restored".into(), suspect_until);
+        progress.expire(retention(0, 0));
+        progress.status().readable_from
+    };
+    assert_eq!([10, 150].map(readable_from), [100, 150]);
+}
+
+#[test]
+fn a_large_table_repairs_its_worst_bucket_first_and_admits_the_others() {
+    let mut progress = backfilled();
+    let large = REPAIR_CELLS;
+    progress.compared(1_000, 0, &[]);
+    let buckets = [bucket(170, large, 3), bucket(180, large, 0), bucket(190, large, 900)];
+    assert_eq!(progress.compared(2_000, 0, &buckets).0.pop(), Some(190..200));
+    progress.computed(&(190..200), 0);
+    assert_eq!(progress.status().updated_at, 1_000);
+    assert_eq!(progress.compared(3_000, 0, &buckets[..2]).0.pop(), Some(170..180));
+    assert_eq!(progress.status().updated_at, 1_000);
+    progress.computed(&(170..180), 0);
+    assert_eq!(progress.status().updated_at, 3_000);
+}
+
+#[test]
+fn changed_metadata_is_remembered_until_every_open_bucket_is_regrouped() {
+    let mut progress = backfilled();
+    let buckets = [bucket(170, REPAIR_CELLS, 0), bucket(190, REPAIR_CELLS, 0)];
+    assert_eq!(progress.compared(1_000, 7, &buckets).0.pop(), Some(170..180));
+    progress.computed(&(170..180), 0);
+    assert_eq!(progress.status().groups_hash, 0, "a successor must see the change too");
+    assert_eq!(progress.compared(2_000, 7, &buckets).0.pop(), Some(190..200));
+    progress.computed(&(190..200), 0);
+    assert_eq!(progress.status().groups_hash, 7);
+}
+
+#[test]
+fn final_buckets_that_differ_are_reported_until_they_are_refreshed() {
+    let mut progress = backfilled();
+    assert!(!progress.audited(&[bucket(100, 0, 9), bucket(110, 5, 1)], 130));
+    assert_eq!(progress.status().purged, Some(100..110));
+    assert!(progress.audited(&[bucket(130, 5, 2), bucket(140, 5, 0)], 170));
+    assert_eq!(progress.status().outdated, Some(110..140));
+    progress.refreshed(&(120..130));
+    assert_eq!(progress.status().outdated, Some(110..140));
+    progress.refreshed(&(100..130));
+    assert_eq!(progress.status().outdated, Some(130..140));
+    progress.refreshed(&(130..170));
+    assert_eq!(progress.status().outdated, None);
+}
