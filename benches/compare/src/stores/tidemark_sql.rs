@@ -100,7 +100,7 @@ fn sql(query: &Query) -> Result<String> {
     };
     let grouped = |row: &str, function: &str, bucket: i64| {
         let columns: String = metrics.iter().map(|metric| format!(", {function}({metric})")).collect();
-        let time = format!("date_bin(interval '{} seconds', timestamp)", bucket / SECOND);
+        let time = format!("time_bucket('{} seconds', timestamp)", bucket / SECOND);
         format!("SELECT {time}{row}{columns} FROM bench.{FAMILY} {filter} GROUP BY 1{row}")
     };
     let columns = metrics.join(", ");

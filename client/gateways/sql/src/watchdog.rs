@@ -53,6 +53,11 @@ impl Watchdog {
         }
     }
 
+    /// The time limit of the current request.
+    pub fn limit(&self) -> Option<Duration> {
+        self.0.lock().as_ref().map(|request| request.limit)
+    }
+
     pub fn cancel(&self) {
         if let Some(request) = &mut *self.0.lock() {
             request.cancel.cancel();

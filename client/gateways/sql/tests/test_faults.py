@@ -1,5 +1,10 @@
 """Hostile statements fail alone, and a fault gives the full result or an error."""
 
+import signal
+import threading
+import time
+from contextlib import contextmanager
+
 import psycopg
 import pyarrow as pa
 import pytest
@@ -119,3 +124,37 @@ def test_queries_follow_a_failover_beside_an_unreplicated_table(start_node):
         with gateway.connect() as rebuilt:
             listed = rebuilt.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'm'").fetchall()
             assert listed == [("t",)] and rebuilt.execute(query).fetchone() == (3, 2)
+
+
+@contextmanager
+def slowed(process):
+    """Lets a process run for a fiftieth of the time."""
+    done = threading.Event()
+
+    def throttle():
+        while not done.wait(0.002):
+            process.send_signal(signal.SIGSTOP)
+            time.sleep(0.1)
+            process.send_signal(signal.SIGCONT)
+
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def test_a_hopeless_read_is_refused_before_its_time_is_up(start_node):
+    node, points = start_node(), 6000
+    cli(node, "table", "create", "large", "--family", "m:type=float64")
+    times = pa.array([int(NOW.timestamp() - at) * 10**6 for at in range(points)], pa.timestamp("us", "UTC"))
+    devices = [pa.table({"row": [f"d{n:03}"] * points, "timestamp": times, "v": [0.5] * points}) for n in range(1000)]
+    tidemark.connect(node.address).table("large").write(pa.concat_tables(devices))
+    query = "SELECT row, date_trunc('second', timestamp), avg(v) FROM large.m GROUP BY 1, 2"
+    with Gateway(node) as gateway, gateway.connect() as connection:
+        assert connection.execute("SELECT stddev(v) FROM large.m").fetchone() == (0,)
+        connection.execute("SET statement_timeout = '20s'")
+        with slowed(node._process), pytest.raises(errors.ProgramLimitExceeded, match="rollup"):
+            connection.execute(query)

@@ -21,21 +21,34 @@ def test_the_questions_of_the_guide_agree_with_postgresql(connection, postgres):
 
 def expand(query):
     """Grafana's variables and macros."""
-    values = {"$table": "telemetry", "$metric": "temperature"}
+    values = {"$table": "telemetry", "$rollup": "telemetry_by_site", "$metric": "temperature"}
+    query = query.replace("${metric}", "$metric")
     for name, value in {**values, "${site:sqlstring}": "'oslo','bergen'", "${device:sqlstring}": "'device-17'"}.items():
         query = query.replace(name, value)
     query = re.sub(r"\$__timeGroupAlias\((.*?), .*?\)", r'floor(extract(epoch from \1)/600)*600 AS "time"', query)
-    times = f"'{NOW - timedelta(days=1):%FT%T}.123Z' AND '{NOW:%FT%T}.123Z'"
+    times = f"'{NOW - timedelta(days=1):%FT%T}.123Z' AND '{NOW - timedelta(hours=2):%FT%T}.123Z'"
     return re.sub(r"\$__timeFilter\((.*?)\)", rf"\1 BETWEEN {times}", query).replace("now()", f"'{NOW}'::timestamptz")
 
 
-def test_the_dashboard_agrees_with_postgresql_and_its_charts_transfer_groups(connection, postgres):
+def test_the_dashboard_agrees_with_postgresql_and_its_charts_read_little(node, connection, postgres):
+    cli(node, "rollup", "create", "telemetry_by_site", "--from", "telemetry", "--every", "1h", "--by", "meta:site")
+    postgres.execute("""
+        CREATE SCHEMA telemetry_by_site;
+        CREATE TABLE telemetry_by_site.m AS
+        SELECT coalesce(site, '(none)') AS row, date_trunc('hour', m.timestamp) AS timestamp,
+               sum(temperature) AS temperature_sum, count(temperature)::float8 AS temperature_count
+        FROM telemetry.m LEFT JOIN telemetry.meta_latest USING (row) WHERE temperature IS NOT NULL GROUP BY 1, 2;
+        CREATE TABLE telemetry_by_site.m_latest AS SELECT DISTINCT row FROM telemetry_by_site.m""")
     dashboard = json.loads((REPOSITORY / "server/deploy/grafana/fleet.json").read_text())
     queries = [it["query"] for it in dashboard["templating"]["list"] if it["type"] == "query"]
     for query in map(expand, queries + [panel["targets"][0]["rawSql"] for panel in dashboard["panels"]]):
+        if "_rollup" in query:
+            assert connection.execute(query).fetchone()[0] >= NOW - timedelta(hours=1)
+            continue
         assert connection.execute(query).rowcount and not difference(connection, postgres, query), query
         if "floor" in query:
-            assert re.search(r"(rows=1, since|since.*rows_from).*aggregate=.*every=10m", scans(connection, query))
+            assert re.search(r"rows=1, since.*every=10m|by_site.m, rows=2, since", scans(connection, query))
+    cli(node, "table", "drop", "telemetry_by_site", "--yes")
     assert connection.execute("SELECT current_setting('server_version_num')::int/100").fetchone() == (1600,)
     assert not connection.execute("SELECT extversion FROM pg_extension WHERE extname = 'timescaledb'").fetchall()
 
@@ -45,6 +58,8 @@ def test_the_dashboard_agrees_with_postgresql_and_its_charts_transfer_groups(con
     [
         ("SELECT time_bucket('1 hour', timestamp), avg(temperature) FROM m GROUP BY 1", "every=1h"),
         ("SELECT row, count(*), max(timestamp) FROM m WHERE energy > 5 GROUP BY 1", "where=energy > 5, by_row"),
+        ("SELECT timestamp::date, count(*) FROM m GROUP BY 1", "aggregate=[records]"),
+        ("SELECT avg(energy) FROM m WHERE energy BETWEEN 5 AND 50", "where=energy <= 50"),
         ("SELECT humidity FROM m WHERE row = 'device-17'", "rows=1, columns=[humidity]"),
         ("SELECT humidity FROM m WHERE row LIKE 'pump%' AND humidity > 50", "start='pump', end='pumq'"),
         ("SELECT energy FROM m WHERE timestamp > now() - interval '3 hours'", "since="),

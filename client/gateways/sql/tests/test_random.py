@@ -11,6 +11,7 @@ from conftest import COLUMNS, NOW, ROWS, SITES, difference, scans
 NUMBERS = ["temperature", "humidity", "energy"]
 OPERATORS = ["=", "<>", "<", "<=", ">", ">="]
 PUSHDOWNS = "rows= start= key_contains= since= until= where= latest= limit= aggregate= every= by_row rows_from=".split()
+PUSHDOWNS.append("records]")
 
 
 class Queries(random.Random):
@@ -46,7 +47,8 @@ class Queries(random.Random):
     def value_filter(self, column):
         comparison = f"{column} {self.choice(OPERATORS)} {self.choice([0, 0, 20, 50.5, 90])}"
         other = self.choice([f"{column} IS NULL", "state = 'on'", "state <> ''", "ok", "NOT ok", "energy < humidity"])
-        return self.choice([comparison, comparison, f"{column} IS NOT NULL", other])
+        between = f"{column} BETWEEN {self.choice([-5, 0, 20])} AND {self.choice([0, 50, 90])}"
+        return self.choice([comparison, comparison, between, f"{column} IS NOT NULL", other])
 
     def source(self, relation, column, joins=False, filters=()):
         filters = [*filters, *(self.key_filter() for _ in range(self.choice([0, 1, 1, 2])))]
@@ -80,7 +82,8 @@ class Queries(random.Random):
         keys = ["m.row", self.bucket(), "site" if joins else self.choice(["tag(m.row, 'site')", "state"])]
         keys, columns = self.sample(keys, self.randint(0, 2)), self.choice([[column], NUMBERS])
         functions = [f"{name}({self.choice(columns)})" for name in ["count", "sum", "avg", "min", "max"]]
-        others = ["count(*)", "min(m.timestamp)", "max(m.timestamp)", f"count(DISTINCT {column})", "count(state)"]
+        others = ["min(m.timestamp)", "max(m.timestamp)", f"count(DISTINCT {column})", "count(state)", "count(m.row)"]
+        functions.append("count(*)")
         if "m.row" in keys and not joins:
             order = self.choice(["ASC", "DESC"])
             others += [f"{end}_value({column} ORDER BY m.timestamp {order})" for end in ["first", "last"]] * 2

@@ -158,9 +158,9 @@ impl Connection {
         Ok(send_execution_response(&mut self.socket, tag).await?)
     }
 
-    async fn rows<'a>(&mut self, stage: &'a mut Stage) -> Result<&'a mut Rows> {
+    async fn rows<'a>(&mut self, stage: &'a mut Stage, is_drained: bool) -> Result<&'a mut Rows> {
         if let Stage::Planned(plan) = stage {
-            *stage = Stage::Running(Rows::new(self.planner.execute(plan).await?));
+            *stage = Stage::Running(Rows::new(self.planner.execute(plan, is_drained).await?));
         }
         match stage {
             Stage::Running(rows) => Ok(rows),
@@ -169,7 +169,7 @@ impl Connection {
     }
 
     async fn send_rows(&mut self, stage: &mut Stage, fields: &[Field], count: usize) -> Result<usize> {
-        let (rows, mut sent) = (self.rows(stage).await?, 0);
+        let (rows, mut sent) = (self.rows(stage, count == usize::MAX).await?, 0);
         while sent < count
             && let Some(values) = rows.next(fields).await?
         {
@@ -183,7 +183,7 @@ impl Connection {
 
     /// Drivers expect one record in each message, and the header in the first.
     async fn copy(&mut self, Portal { fields, mut stage, .. }: Portal, format: CopyFormat) -> Result<usize> {
-        let (rows, mut sent, mut out) = (self.rows(&mut stage).await?, 0, BytesMut::new());
+        let (rows, mut sent, mut out) = (self.rows(&mut stage, true).await?, 0, BytesMut::new());
         let code = i8::from(format == CopyFormat::Binary);
         let start = CopyOutResponse::new(code, fields.len() as i16, vec![code.into(); fields.len()]);
         self.socket.feed(Response::CopyOutResponse(start)).await?;

@@ -162,6 +162,7 @@ impl Catalog {
                     .iter()
                     .find(|family| Some(&*family.name) == name.strip_suffix(form.suffix()))?;
                 let source = Source {
+                    client: client.clone(),
                     table: client.table(table),
                     family: family.name.clone(),
                     types: family.types.clone(),

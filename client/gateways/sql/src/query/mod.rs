@@ -8,7 +8,7 @@ pub use settings::Settings;
 use crate::binder::{Binder, Bound, Known, Listed, Listing, Missing, Parameter};
 use crate::error::Result;
 use crate::rules;
-use crate::scan::{Form, Relation, Selection};
+use crate::scan::{Form, Relation, Selection, mark_drained};
 use crate::types::Type;
 use catalog::Catalog;
 use datafusion::catalog::TableProvider;
@@ -109,13 +109,11 @@ impl Planner {
         }
     }
 
-    /// Dropping the stream stops the work.
-    pub async fn execute(&self, plan: &LogicalPlan) -> Result<SendableRecordBatchStream> {
-        let state = &self.state;
-        Ok(execute_stream(
-            state.create_physical_plan(plan).await?,
-            state.task_ctx(),
-        )?)
+    /// `is_drained` says that the whole result is wanted now. Dropping the stream stops the work.
+    pub async fn execute(&self, plan: &LogicalPlan, is_drained: bool) -> Result<SendableRecordBatchStream> {
+        let plan = self.state.create_physical_plan(plan).await?;
+        mark_drained(&plan, is_drained);
+        Ok(execute_stream(plan, self.state.task_ctx())?)
     }
 
     async fn list(&mut self, settings: &Settings, with_columns: bool) -> Result<Listing> {

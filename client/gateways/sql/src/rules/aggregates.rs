@@ -11,7 +11,7 @@
 //! through a bucket, and values only as the arguments of aggregates that can be merged.
 
 use super::{Leaf, in_place_of, times};
-use crate::scan::{Column, Form, Groups, ROW, Selection, Statistic, TIMESTAMP};
+use crate::scan::{Column, Form, Groups, RECORDS, ROW, Selection, Statistic, TIMESTAMP};
 use datafusion::common::Column as Reference;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::error::Result;
@@ -126,6 +126,7 @@ impl Rewrite {
             statistics: Vec::new(),
             needs_family: values.required.is_empty() && !aggregate.group_expr.is_empty(),
             values,
+            counts_records: false,
         };
         let mut rewrite = Rewrite {
             leaf,
@@ -183,18 +184,22 @@ impl Rewrite {
         // If a column is required, each record is one value of that column.
         let required = self.groups.values.required.first().cloned();
         let is_time = self.leaf.column(argument) == Some(TIMESTAMP);
+        let is_key = matches!(self.leaf.column(argument), Some(ROW | TIMESTAMP));
+        let counts_records = name == "count" && (is_key || argument.as_literal().is_some_and(|it| !it.is_null()));
+        if counts_records && required.is_none() {
+            self.groups.counts_records = true;
+            let records = Reference::new(Some(self.leaf.scan.table_name.clone()), RECORDS);
+            return or_zero(self.merge(sum(Expr::Column(records))));
+        }
         let column = match (name, argument) {
-            ("count", Expr::Literal(value, _)) if !value.is_null() => required.clone()?,
+            _ if counts_records => required.clone()?,
             ("min" | "max", _) if is_time => required.clone()?,
             ("sum", Expr::Cast(cast)) if cast.field.data_type().is_decimal() => self.column(&cast.expr)?,
             _ => self.column(argument)?,
         };
         let statistic = match (name, &mut parameters.order_by[..]) {
             ("sum", []) => return Some(self.total(&column, Statistic::Sum)),
-            ("count", []) => {
-                let count = self.total(&column, Statistic::Count);
-                return when(count.clone().is_not_null(), count).otherwise(lit(0_i64)).ok();
-            }
+            ("count", []) => return or_zero(self.total(&column, Statistic::Count)),
             ("min", []) if is_time => Statistic::FirstTime,
             ("max", []) if is_time => Statistic::LastTime,
             ("min", []) => Statistic::Min,
@@ -249,6 +254,11 @@ impl Rewrite {
     }
 }
 
+/// The count of no partial counts is 0.
+fn or_zero(count: Expr) -> Option<Expr> {
+    when(count.clone().is_not_null(), count).otherwise(lit(0_i64)).ok()
+}
+
 /// Removes the filters on values, if the nodes can apply them exactly. Filters on `row` and `timestamp` remain above
 /// the scan.
 fn take_value_filters(leaf: &mut Leaf) -> Option<Selection> {
@@ -262,6 +272,6 @@ fn take_value_filters(leaf: &mut Leaf) -> Option<Selection> {
         }
     }
     leaf.scan.filters.retain(|filter| uses_only(filter, &[ROW, TIMESTAMP]));
-    let is_simple = values.conditions.len() <= 1 && values.required.len() <= 1;
+    let is_simple = values.conditions.len() <= 2 && values.required.len() <= 1;
     (is_simple && values.required.iter().all(Column::has_statistics)).then_some(values)
 }

@@ -1,7 +1,7 @@
 //! The operator that reads a relation.
 
 use super::records::Records;
-use super::{Form, ROW, Relation, Selection, TIMESTAMP};
+use super::{Form, ROW, Relation, Selection, TIMESTAMP, forecast};
 use bytes::Bytes;
 use datafusion::arrow::array::{AsArray, RecordBatch};
 use datafusion::arrow::compute::SortOptions;
@@ -23,6 +23,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(super) type Batches = BoxStream<'static, Result<RecordBatch>>;
 
@@ -43,10 +44,24 @@ pub(super) struct TidemarkScan {
     keys: Option<Arc<dyn ExecutionPlan>>,
     properties: Arc<PlanProperties>,
     metrics: ExecutionPlanMetricsSet,
+    /// The statement needs all of its records.
+    is_drained: AtomicBool,
+}
+
+/// Marks the scans that the statement reads to their end, if it reads `plan` to its end or not.
+pub fn mark_drained(plan: &Arc<dyn ExecutionPlan>, is_drained: bool) {
+    if let Some(scan) = plan.downcast_ref::<TidemarkScan>() {
+        scan.is_drained.store(is_drained, Ordering::Relaxed);
+    }
+    let is_final = |plan: &Arc<dyn ExecutionPlan>| plan.properties().emission_type == EmissionType::Final;
+    for child in plan.children() {
+        let blocks = plan.children().len() == 1 && is_final(plan) && !is_final(child);
+        mark_drained(child, blocks || (is_drained && plan.fetch().is_none()));
+    }
 }
 
 impl Read {
-    fn batches(self: Arc<Self>, selection: &Selection) -> Batches {
+    pub(super) fn batches(self: Arc<Self>, selection: &Selection) -> Batches {
         let read = move |part: Selection| match &self.relation.groups {
             Some(groups) => groups.read(&self, &part),
             None => Records::new(&self).read(&part),
@@ -75,6 +90,7 @@ impl TidemarkScan {
             keys,
             properties,
             metrics,
+            is_drained: AtomicBool::new(false),
         }
     }
 }
@@ -126,6 +142,9 @@ impl ExecutionPlan for TidemarkScan {
             MetricBuilder::new(&self.metrics).output_rows(partition),
         );
         let batches = match &self.keys {
+            None if self.is_drained.load(Ordering::Relaxed) && read.limit.is_none() => {
+                forecast::guard(read.clone(), read.batches(&self.read.selection))
+            }
             None => read.batches(&self.read.selection),
             Some(keys) => {
                 let of_keys = move |keys: RecordBatch| {

@@ -8,7 +8,7 @@ use super::{Column, ROW, Selection, TIMESTAMP, data_type, key_array};
 use crate::error::external;
 use crate::limits::BATCH_GROUPS;
 use datafusion::arrow::array::{
-    ArrayRef, BinaryArray, Decimal128Array, Float64Array, Int64Array, RecordBatch, RecordBatchOptions,
+    ArrayRef, BinaryArray, Decimal128Array, Float64Array, Int64Array, RecordBatch, RecordBatchOptions, new_null_array,
 };
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, SchemaRef};
@@ -21,8 +21,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::column_types::TypeSet;
 use tidemark_client::{
-    AggregateGroup, AggregateRequest, CompareOp, Interval, Number, Sample, SampleValue, Stats, ValueType,
+    AggregateGroup, AggregateRequest, CompareOp, Interval, Number, Sample, SampleValue, Stats, Value, ValueType,
 };
+
+/// The name of a field. No statistic of a column has it.
+pub const RECORDS: &str = "records";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Statistic {
@@ -42,10 +45,12 @@ pub struct Groups {
     pub by_row: bool,
     pub bucket_micros: Option<i64>,
     pub statistics: Vec<(Column, Statistic)>,
-    /// At most one required column, with at most one condition. All statistics are then of that column.
+    /// At most one required column, with at most two conditions. All statistics are then of that column.
     pub values: Selection,
     /// Whether a cell of any other column makes a group too, whose statistics are NULL.
     pub needs_family: bool,
+    /// Whether further groups have the number of records, in the field [`RECORDS`].
+    pub counts_records: bool,
 }
 
 impl Statistic {
@@ -75,7 +80,8 @@ impl Statistic {
 
 impl Groups {
     pub(super) fn fields(&self, time: &DataType) -> impl Iterator<Item = Field> {
-        self.statistics.iter().map(|(column, statistic)| {
+        let records = self.counts_records.then(|| Field::new(RECORDS, DataType::Int64, true));
+        let statistics = self.statistics.iter().map(|(column, statistic)| {
             let data_type = match (statistic, column.value_type) {
                 (Statistic::Count, _) => DataType::Int64,
                 (Statistic::Sum, ValueType::Int64) => DataType::Decimal128(38, 0),
@@ -83,10 +89,31 @@ impl Groups {
                 (_, value_type) => data_type(value_type),
             };
             Field::new(statistic.of(column), data_type, true)
-        })
+        });
+        statistics.chain(records)
     }
 
     pub(super) fn read(&self, read: &Read, part: &Selection) -> Batches {
+        if !self.counts_records {
+            return self.request(read, part);
+        }
+        // Every record is in a group of the first request, so the second needs only its own columns.
+        let records = Groups {
+            needs_family: true,
+            ..self.clone()
+        };
+        let statistics = Groups {
+            counts_records: false,
+            needs_family: false,
+            ..self.clone()
+        };
+        let statistics = (!self.statistics.is_empty()).then(|| statistics.request(read, part));
+        let statistics = futures::stream::iter(statistics).flatten();
+        records.request(read, part).chain(statistics).boxed()
+    }
+
+    /// Asks for the number of records, or else for the statistics.
+    fn request(&self, read: &Read, part: &Selection) -> Batches {
         let source = &read.relation.source;
         let mut filter = part.filter().families([&source.family]);
         if !self.needs_family {
@@ -101,12 +128,18 @@ impl Groups {
                     .collect::<std::collections::BTreeSet<_>>(),
             );
         }
-        if let Some((_, op, operand)) = self.values.conditions.first() {
-            filter = filter.value(compare_op(*op), operand.clone());
-        }
+        let test = |(_, op, operand): &(Column, Operator, Value)| (compare_op(*op), operand.clone());
+        filter = match &self.values.conditions[..] {
+            [] => filter,
+            [only] => filter.value(test(only).0, test(only).1),
+            [first, second, ..] => filter.value_both(test(first), test(second)),
+        };
         let mut request = AggregateRequest::of(part.scan().filter(filter));
         if let Some(micros) = self.bucket_micros {
             request = request.interval(Interval::Micros(micros));
+        }
+        if self.counts_records {
+            request = request.count_records();
         }
         let groups = source
             .table
@@ -140,6 +173,10 @@ impl Groups {
                     &Int64Array::from_iter_values(keys.map(|it| it.bucket.as_micros())),
                     field.data_type(),
                 )?,
+                RECORDS if self.counts_records => {
+                    Arc::new(Int64Array::from_iter_values(keys.map(|it| it.stats.count as i64)))
+                }
+                name if name == RECORDS || self.counts_records => new_null_array(field.data_type(), records.len()),
                 _ => self.statistic(field, &records)?,
             })
         };
@@ -193,6 +230,7 @@ impl fmt::Display for Groups {
             .statistics
             .iter()
             .map(|(column, statistic)| statistic.of(column))
+            .chain(self.counts_records.then(|| RECORDS.to_owned()))
             .collect();
         write!(f, ", aggregate=[{}]", names.join(", "))?;
         if let Some(micros) = self.bucket_micros {

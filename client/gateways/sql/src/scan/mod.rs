@@ -6,13 +6,16 @@
 //! | `exec` | The operator, and what `EXPLAIN` shows of it |
 //! | `records` | Readings, latest values and cells, from Flight |
 //! | `groups` | Partial aggregates, from `Data.Aggregate` |
+//! | `forecast` | Refuses a read that would take far too long |
 
 mod exec;
+mod forecast;
 mod groups;
 mod records;
 mod selection;
 
-pub use groups::{Groups, Statistic};
+pub use exec::mark_drained;
+pub use groups::{Groups, RECORDS, Statistic};
 pub use selection::Selection;
 
 use crate::types::Type;
@@ -30,7 +33,7 @@ use exec::{Read, TidemarkScan};
 use std::sync::Arc;
 use tidemark_base::column_types::TypeSet;
 use tidemark_base::escape::{qualifier_name, unescape};
-use tidemark_client::{ColumnTypes, Table, ValueType};
+use tidemark_client::{Client, ColumnTypes, Table, ValueType};
 
 pub const ROW: &str = "row";
 pub const TIMESTAMP: &str = "timestamp";
@@ -39,6 +42,7 @@ const QUALIFIER: &str = "qualifier";
 /// A family.
 #[derive(Debug)]
 pub struct Source {
+    pub client: Client,
     pub table: Table,
     pub family: String,
     pub types: ColumnTypes,
