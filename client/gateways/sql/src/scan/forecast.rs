@@ -7,11 +7,12 @@ use super::exec::{Batches, Read};
 use super::{Groups, Selection};
 use crate::error::{Error, code};
 use crate::watchdog::WATCHDOG;
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::AGGREGATE_TABLETS_PER_NODE;
-use tidemark_client::{Layout, RowRange, ScanRequest, TableInfo};
+use tidemark_client::{Filter, Layout, RowRange, ScanRequest, TableInfo};
 use tokio::task::JoinSet;
 
 /// A read that ends sooner pays nothing. Both times shrink with a limit below [`SHORT_LIMIT`].
@@ -20,8 +21,10 @@ const TRIAL_TIME: Duration = Duration::from_secs(2);
 const SHORT_LIMIT: Duration = Duration::from_secs(20);
 /// How many times its share of the limit a trial may take. It competes with the read itself.
 const EXCESS: f64 = 4.0;
-/// The sizes of the samples, in rows per million. The first that has [`ROWS_MIN`] rows decides.
-const SAMPLES: [u32; 3] = [1_000, 30_000, 1_000_000];
+/// The first sample of the rows, per million. It reads that share of the cells.
+const SAMPLE: u64 = 1_000;
+/// If it has fewer rows than this, all rows are counted.
+const SAMPLED_MIN: u64 = 3;
 /// Fewer rows say little, because some devices are much faster than others.
 const ROWS_MIN: u64 = 30;
 /// The tablets that three nodes aggregate at a time.
@@ -56,14 +59,19 @@ async fn forecast(read: Arc<Read>) -> Option<Error> {
         Some(_) => table.tablets.clamp(1, TABLETS_MAX),
         None => 1,
     };
-    let parts = read.selection.parts();
-    let rows = count_rows(&read, parts.first()?).await?;
+    let part = read.selection.parts().into_iter().next()?;
+    let rows = count_rows(&read, &part).await?.max(1);
     let row_time = limit.mul_f64(EXCESS * f64::from(parallelism) / rows as f64);
     let count = ((TRIAL_TIME.div_duration_f64(row_time) * scale) as u64).max(ROWS_MIN);
-    // At both ends of the keys, because the first devices may be unusual.
-    for (part, is_last) in [(parts.first()?, false), (parts.last()?, true)] {
-        let trial = read.clone().batches(&some_rows(&read, part, count, is_last).await?);
-        let trial = trial.try_for_each(async |_| Ok(()));
+    // Twice, because the first devices may be unusual.
+    let mut start = Bytes::new();
+    for _ in 0..2 {
+        let trial = first_rows(&read, &part, start, count).await?;
+        let is_later = |key: &&Vec<u8>| part.rows.is_none() && part.range.contains(key) && !trial.range.contains(key);
+        let splits = Vec::from_iter(table.split_at.iter().filter(is_later));
+        let middle = splits.get(splits.len() / 2).map(|key| Bytes::copy_from_slice(key));
+        start = middle.or(trial.range.end.clone())?;
+        let trial = read.clone().batches(&trial).try_for_each(async |_| Ok(()));
         if tokio::time::timeout(row_time.mul_f64(count as f64), trial)
             .await
             .is_ok()
@@ -88,41 +96,41 @@ fn has_summaries(read: &Read, groups: &Groups, table: &TableInfo) -> bool {
     selects_all && !reads_rows && groups.bucket_micros.is_none_or(is_aligned)
 }
 
-/// One cell of each row in a sample.
-fn keys(read: &Read, part: &Selection, per_million: u32) -> ScanRequest {
-    let filter = part.filter().families([&read.relation.source.family]).latest(1);
-    let filter = filter.cells_per_row(1).strip_values();
-    part.scan().filter(filter.row_sample_per_million(per_million))
+fn cells(read: &Read, part: &Selection) -> Filter {
+    part.filter().families([&read.relation.source.family])
 }
 
+/// One cell of each row.
+fn keys(read: &Read, part: &Selection) -> ScanRequest {
+    let filter = cells(read, part).latest(1).cells_per_row(1).strip_values();
+    part.scan().filter(filter)
+}
+
+/// An estimate that errs on the low side.
 async fn count_rows(read: &Read, part: &Selection) -> Option<u64> {
     if let Some(rows) = &read.selection.rows {
         return Some(rows.len() as u64);
     }
-    for per_million in SAMPLES {
-        let sample = read.relation.source.table.count(keys(read, part, per_million));
-        let rows = sample.await.ok()?.rows;
-        if rows >= ROWS_MIN {
-            return Some(rows * 1_000_000 / u64::from(per_million));
-        }
-    }
-    None
+    let table = &read.relation.source.table;
+    let sample = async |per_million: u64| {
+        // With `latest`, the nodes would read the rows that are not in the sample too.
+        let filter = cells(read, part).row_sample_per_million(per_million as u32);
+        Some((table.count(part.scan().filter(filter)).await.ok()?.rows, per_million))
+    };
+    let (rows, per_million) = match sample(SAMPLE).await? {
+        (..SAMPLED_MIN, _) => return Some(table.count(keys(read, part)).await.ok()?.rows),
+        (rows @ ..ROWS_MIN, _) => sample(SAMPLE * ROWS_MIN / rows).await?,
+        enough => enough,
+    };
+    Some((rows - rows.isqrt()) * 1_000_000 / per_million)
 }
 
-/// The first or last `count` rows of a part, if it has more.
-async fn some_rows(read: &Read, part: &Selection, count: u64, is_last: bool) -> Option<Selection> {
-    let request = keys(read, part, 1_000_000).reverse(is_last).limit(count + 1);
-    let rows = read.relation.source.table.scan(request).skip(count as usize);
-    let key = Box::pin(rows).try_next().await.ok()??.key;
-    let range = if is_last {
-        RowRange { start: key, end: None }
-    } else {
-        RowRange {
-            end: Some(key),
-            ..RowRange::all()
-        }
-    };
+/// The first `count` rows of a part from `start` on, if it has more.
+async fn first_rows(read: &Read, part: &Selection, start: Bytes, count: u64) -> Option<Selection> {
     let mut part = part.clone();
-    part.range = part.range.intersect(&range);
+    part.range = part.range.intersect(&RowRange { start, end: None });
+    let mut part = part.parts().into_iter().next()?;
+    let rows = read.relation.source.table.scan(keys(read, &part).limit(count + 1));
+    part.range.end = Some(Box::pin(rows.skip(count as usize)).try_next().await.ok()??.key);
     Some(part)
 }
