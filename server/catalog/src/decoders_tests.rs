@@ -118,8 +118,8 @@ fn the_state_and_its_file() {
     let file = std::fs::read(store::path(dir.path())).unwrap();
     let families = state.view.tables.values().map(crate::TableFamilies::of).next().unwrap();
     corpus::holds(&[
-        ("catalog-command", "default-family", families.encode().to_vec()),
-        ("catalog-state", "timeline", Stored::encode(&applied, &state)),
-        ("catalog-file", "timeline", file),
+        ("catalog-command", "raised-ttl", families.encode().to_vec()),
+        ("catalog-state", "raised-ttl", Stored::encode(&applied, &state)),
+        ("catalog-file", "raised-ttl", file),
     ]);
 }

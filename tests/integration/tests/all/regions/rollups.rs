@@ -297,7 +297,8 @@ async fn a_rollup_continues_after_a_failover_and_takes_in_what_the_lost_region_h
         cluster.world.regions[EAST].start_all()?;
         cluster.world.regions[EAST].wait_ready(TIMEOUT).await?;
         run(&cluster, EAST, "replication resume fleet").await?;
-        run(&cluster, WEST, "dr failback fleet --yes").await?;
+        let late = cluster.world.root().join("late").display().to_string();
+        run(&cluster, WEST, &format!("dr failback fleet --late-writes {late} --yes")).await?;
         let in_east = cluster.clients[EAST].table("sites");
         let is_final = |it: &RollupStatus| it.region == "east" && it.replicated_until > continued_at + 2 * SECOND;
         wait_status(&in_east, "east to take over", is_final).await?;
