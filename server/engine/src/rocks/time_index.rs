@@ -6,7 +6,7 @@
 //! Cell records are ordered by row, and compaction mixes all ages in each file. The index covers only the last three
 //! days, because a row that is overwritten would otherwise gain six keys a day for ever.
 //!
-//! INV-134: every cell record from the *floor* on has its row in the index, from the same write. The index may list
+//! INV-139: every cell record from the *floor* on has its row in the index, from the same write. The index may list
 //! more: deleted cells, and the rows that a split has given away. A read from below the floor does not use it.
 
 use super::db::{RocksEngine, TIME_FLOOR_KEY};

@@ -161,7 +161,7 @@ fn a_row_per_reading_takes_less_than_compressed_hbase() {
     assert!(bytes < 4.5, "{bytes} bytes per sample");
 }
 
-/// INV-134. The rows are of both layouts, deleted, evicted, and from before the floor to the far future.
+/// INV-139. The rows are of both layouts, deleted, evicted, and from before the floor to the far future.
 #[test]
 fn a_time_range_returns_what_a_full_scan_has_within_it() {
     let dir = tempfile::tempdir().unwrap();
