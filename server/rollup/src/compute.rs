@@ -8,9 +8,10 @@
 use crate::job::{Job, delete, put};
 use crate::metadata::Metadata;
 use crate::progress::Progress;
-use crate::survey::{Totals, split_suffix, totals};
+use crate::survey::{Totals, purged, split_suffix, totals};
 use bytes::Bytes;
 use futures::TryStreamExt;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
 use tidemark_base::cells::for_each_cell;
@@ -26,10 +27,16 @@ const PASS_BYTES_MIN: usize = 4 << 20;
 const WRITE_BYTES: usize = 1 << 20;
 const CELL_BYTES: usize = 64;
 
-/// Makes the buckets in `times` equal to the source, apart from those that have lost readings to expiry. Returns how
-/// many times the groups would have filled a pass.
-pub(crate) async fn compute(job: &Job, progress: &mut Progress, times: Range<i64>) -> Result<f64> {
+/// Makes the buckets in `times` equal to the source, apart from those that have lost readings to expiry, or to a
+/// delete if they are before `protected_until`. Returns how many times the groups would have filled a pass.
+pub(crate) async fn compute(
+    job: &Job,
+    progress: &mut Progress,
+    times: Range<i64>,
+    protected_until: i64,
+) -> Result<f64> {
     let (mut next, mut filled) = (Some(Window::default().start), 0.0);
+    let mut kept = BTreeSet::new();
     while let Some(start) = next {
         let reserved = job.context.admission.working_memory(2 * PASS_BYTES_MAX);
         let bytes_max = (reserved.as_ref().map_or(0, Permit::bytes) / 2).max(PASS_BYTES_MIN);
@@ -42,13 +49,25 @@ pub(crate) async fn compute(job: &Job, progress: &mut Progress, times: Range<i64
         if whole.is_empty() {
             break;
         }
-        let groups = groups.into_iter().filter(|(key, _)| whole.contains(&key.bucket));
+        // INV-138. After the first pass, the totals are a mix of old and new groups.
+        if start == Window::default().start {
+            kept = purged(job, whole.start..whole.end.min(protected_until)).await?;
+        }
+        let is_changed = |bucket: &i64| whole.contains(bucket) && !kept.contains(bucket);
+        let groups = groups.into_iter().filter(|(key, _)| is_changed(&key.bucket));
         let with_totals = |(key, stats): (GroupKey, _)| {
             let totals = totals(&key.qualifier, &stats);
             (key, totals)
         };
         next = end.clone();
-        store(job, &whole, Window { start, end }, groups.map(with_totals).collect()).await?;
+        store(
+            job,
+            &whole,
+            &kept,
+            Window { start, end },
+            groups.map(with_totals).collect(),
+        )
+        .await?;
     }
     Ok(filled)
 }
@@ -92,8 +111,14 @@ async fn pass(job: &Job, times: &Range<i64>, start: GroupKey, bytes_max: usize) 
     Ok(all.finish())
 }
 
-/// Makes the rollup's cells within `times` and `window` those of the sorted `groups`.
-async fn store(job: &Job, times: &Range<i64>, window: Window, mut groups: Vec<(GroupKey, Totals)>) -> Result<()> {
+/// Makes the rollup's cells within `times` and `window` those of the sorted `groups`, except in the `kept` buckets.
+async fn store(
+    job: &Job,
+    times: &Range<i64>,
+    kept: &BTreeSet<i64>,
+    window: Window,
+    mut groups: Vec<(GroupKey, Totals)>,
+) -> Result<()> {
     let family = job.rollup().family.as_str();
     let request = v1::ScanRequest {
         table: job.assignment.table.clone(),
@@ -114,7 +139,7 @@ async fn store(job: &Job, times: &Range<i64>, window: Window, mut groups: Vec<(G
             let Some((column, statistic)) = split_suffix(cell.qualifier) else {
                 return;
             };
-            if !window.contains((cell.row, cell.timestamp, family, column)) {
+            if kept.contains(&cell.timestamp) || !window.contains((cell.row, cell.timestamp, family, column)) {
                 return;
             }
             let wanted = (cell.row, cell.timestamp, column);

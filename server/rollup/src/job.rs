@@ -1,5 +1,6 @@
 //! [`Job`]: one leader's access to a rollup and its source.
 
+use crate::takeover::Watermarks;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use std::ops::Range;
@@ -158,8 +159,15 @@ impl Job {
         if table.links.is_empty() {
             return Ok(i64::MAX);
         }
-        let links = self.context.replicator.status(Some(&table.name), false).await?;
-        Ok(links.iter().map(|link| link.complete_through_micros).min().unwrap_or(0))
+        Ok(self.watermarks(&table.name).await?.into_values().min().unwrap_or(0))
+    }
+
+    pub(crate) async fn watermarks(&self, table: &str) -> Result<Watermarks> {
+        if self.context.catalog.view().table_or_error(table)?.links.is_empty() {
+            return Ok(Watermarks::new());
+        }
+        let links = self.context.replicator.status(Some(table), false).await?.into_iter();
+        Ok(links.map(|link| (link.peer, link.complete_through_micros)).collect())
     }
 
     /// True if the peers have all cells that were written so far.

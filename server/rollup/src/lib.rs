@@ -17,6 +17,7 @@
 //! | `progress` | Decides what is due, and what the status may claim |
 //! | `survey` | The totals of each bucket, which plan the steps and reveal changes |
 //! | `compute` | Computes some buckets, and writes the cells that differ |
+//! | `takeover` | Waits for the buckets of a former owner |
 //! | `metadata` | The group of each row, from a column |
 //! | `job` | The catalog's part, the reads, and the writes that a former leader cannot make |
 //!
@@ -28,6 +29,7 @@ mod metadata;
 mod progress;
 mod supervisor;
 mod survey;
+mod takeover;
 mod worker;
 
 pub use supervisor::run;

@@ -46,8 +46,10 @@ impl Progress {
     }
 
     /// Continues from a status, whose buckets may not all be here if another run has written it (INV-136).
-    pub(crate) fn resume(mut status: Status, region: &str, run: &str) -> Progress {
+    /// That run may have made the buckets before `window_start` final, whatever its status says (INV-138).
+    pub(crate) fn resume(mut status: Status, region: &str, run: &str, window_start: i64) -> Progress {
         if status.run != run {
+            status.protected_until = status.protected_until.max(status.final_until).max(window_start);
             status.final_until = status.replicated_until;
             status.complete_until = status.replicated_until;
         }
@@ -145,6 +147,9 @@ impl Progress {
     pub(crate) fn compared(&mut self, at: i64, groups_hash: u64, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
         let before = std::mem::take(&mut self.stale);
         for bucket in buckets {
+            if bucket.is_purged && bucket.times.start < self.status.protected_until {
+                continue;
+            }
             let known = before.get(&bucket.times.start);
             let needs_regrouping = groups_hash != self.groups_hash || known.is_some_and(|it| it.needs_regrouping);
             if needs_regrouping || bucket.difference != Some(0) {
@@ -199,7 +204,12 @@ impl Progress {
 
     /// The final buckets that the current pass has yet to compare with the source.
     pub(crate) fn to_audit(&self) -> Range<i64> {
-        self.audited_until.max(self.status.readable_from)..self.status.final_until
+        let status = &self.status;
+        let until = status
+            .protected_until
+            .min(status.complete_until)
+            .max(status.final_until);
+        self.audited_until.max(status.readable_from)..until
     }
 
     /// Records a comparison of final buckets up to `until`. Returns true at the end of a pass.

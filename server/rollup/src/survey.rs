@@ -6,7 +6,7 @@
 
 use crate::job::Job;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use tidemark_base::Result;
 use tidemark_base::aggregate::{Number, Stats};
@@ -141,6 +141,18 @@ pub(crate) async fn compare(job: &Job, times: &Range<i64>) -> Result<(Vec<Compar
         }
     });
     Ok((compared.collect(), source.until))
+}
+
+/// The starts of the buckets that count readings which the source lacks.
+pub(crate) async fn purged(job: &Job, mut times: Range<i64>) -> Result<BTreeSet<i64>> {
+    let mut starts = BTreeSet::new();
+    // A backfill has no buckets, and need not read the source again.
+    while !times.is_empty() && !Survey::of_rollup(job, &times).await?.buckets.is_empty() {
+        let (buckets, until) = compare(job, &times).await?;
+        starts.extend(buckets.iter().filter(|it| it.is_purged).map(|it| it.times.start));
+        times.start = until;
+    }
+    Ok(starts)
 }
 
 fn difference(source: &Bucket, stored: &Bucket) -> Option<u64> {

@@ -5,6 +5,7 @@ use crate::job::{Job, WRITES_ENDED_AFTER};
 use crate::metadata::Metadata;
 use crate::progress::Progress;
 use crate::survey::{Survey, compare};
+use crate::takeover::wait_for_buckets;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -100,9 +101,13 @@ impl<'a> Worker<'a> {
 
     async fn start(job: &'a Job) -> Result<Worker<'a>> {
         let (retention, shape) = (job.retention()?, job.rollup().shape());
+        let (region, found) = (&job.context.identity.region_name, job.status().await?);
         // No bucket is written before the first status, so a new rollup has no former leader to wait for.
-        if !job.status().await?.shape.is_empty() {
+        if !found.shape.is_empty() {
             tokio::time::sleep(WRITES_ENDED_AFTER).await;
+        }
+        if found.region != *region {
+            wait_for_buckets(job).await?;
         }
         let saved = job.status().await?;
         let status = match saved.shape.as_str() {
@@ -115,7 +120,9 @@ impl<'a> Worker<'a> {
             }
         };
         let run = job.assignment.run.as_deref().unwrap_or_default();
-        let mut progress = Progress::resume(status, &job.context.identity.region_name, run);
+        let received = job.watermarks(&job.rollup().source).await?.into_values();
+        let window_start = received.fold(job.now(), i64::min) - job.rollup().window_micros;
+        let mut progress = Progress::resume(status, region, run, job.buckets.containing(window_start).from);
         let (history, family) = job.rollup().source_id.clone().unwrap_or((String::new(), FamilyId(0)));
         // Readers of the rollup see this, so it names only a part of the history.
         let source_id = format!("{history:.8}/{family}");
@@ -198,7 +205,11 @@ impl<'a> Worker<'a> {
             return Ok(None);
         }
         let step = times.start..self.step_end(task, &times).await?.min(times.end);
-        let filled = compute(self.job, &mut self.progress, step.clone()).await?;
+        let protected_until = match task {
+            Task::Refresh => 0,
+            Task::Add | Task::Finalize => self.progress.status().protected_until,
+        };
+        let filled = compute(self.job, &mut self.progress, step.clone(), protected_until).await?;
         self.step_buckets = match filled {
             0.9.. => self.step_buckets.div_ceil(2),
             ..0.4 => (self.step_buckets * 2).min(OPEN_BUCKETS_MAX as usize),
@@ -268,8 +279,9 @@ impl<'a> Worker<'a> {
             rest.start = until;
         }
         let (ranges, cells) = self.progress.compared(at, hash, &buckets);
+        let protected_until = self.progress.status().protected_until;
         for times in ranges {
-            compute(self.job, &mut self.progress, times.clone()).await?;
+            compute(self.job, &mut self.progress, times.clone(), protected_until).await?;
             self.progress.computed(&times, self.final_until);
         }
         let compared = self.survey_cost(buckets.iter().map(|bucket| bucket.cells).sum())?;

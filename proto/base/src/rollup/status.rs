@@ -34,6 +34,8 @@ pub struct Status {
     pub final_until: i64,
     /// The peers have the earlier buckets.
     pub replicated_until: i64,
+    /// The window of earlier buckets had passed when this run began. Only a refresh may lower them.
+    pub protected_until: i64,
     /// Earlier buckets cannot be computed, because readings have expired.
     pub readable_from: i64,
     /// The source has lost readings of earlier buckets to expiry, whatever its TTL is now. It only rises.
@@ -72,7 +74,7 @@ impl Refresh {
 
 impl Status {
     /// The qualifiers and values, without the refreshes.
-    pub fn cells(&self) -> [(&'static str, String); 16] {
+    pub fn cells(&self) -> [(&'static str, String); 17] {
         [
             ("shape", self.shape.clone()),
             ("region", self.region.clone()),
@@ -81,6 +83,7 @@ impl Status {
             ("complete_until", format_time(self.complete_until)),
             ("final_until", format_time(self.final_until)),
             ("replicated_until", format_time(self.replicated_until)),
+            ("protected_until", format_time(self.protected_until)),
             ("readable_from", format_time(self.readable_from)),
             ("raised_before", format_time(self.raised_before)),
             ("updated_at", format_time(self.updated_at)),
@@ -113,6 +116,7 @@ impl Status {
             complete_until: time("complete_until"),
             final_until: time("final_until"),
             replicated_until: time("replicated_until"),
+            protected_until: time("protected_until"),
             readable_from: time("readable_from"),
             raised_before: time("raised_before"),
             updated_at: time("updated_at"),

@@ -12,7 +12,7 @@ fn retention(source_from: i64, raised_from: i64) -> Retention {
 
 /// Complete from 100 to 200, and final up to 170.
 fn backfilled() -> Progress {
-    let mut progress = Progress::resume(Progress::begin("shape".into(), 0, retention(100, 0)), "east", "1");
+    let mut progress = Progress::resume(Progress::begin("shape".into(), 0, retention(100, 0)), "east", "1", 0);
     progress.expire(retention(100, 0));
     assert_eq!(progress.to_add(200, 170), 100..200);
     progress.computed(&(100..200), 170);
@@ -44,13 +44,13 @@ fn a_bucket_is_final_only_after_a_read_that_began_after_its_window() {
 #[test]
 fn another_region_trusts_only_the_buckets_that_it_has_confirmed() {
     let mut progress = backfilled();
-    let in_west = |progress: &Progress| Progress::resume(progress.status().clone(), "west", "2").to_add(200, 170);
+    let in_west = |progress: &Progress| Progress::resume(progress.status().clone(), "west", "2", 0).to_add(200, 170);
     assert_eq!(in_west(&progress), 100..200);
     progress.confirmed();
     assert_eq!(in_west(&progress), 170..200);
     progress.computed(&(120..130), 0);
     assert_eq!(in_west(&progress), 120..200, "a refresh may not have arrived");
-    let restarted = Progress::resume(progress.status().clone(), "east", "1");
+    let restarted = Progress::resume(progress.status().clone(), "east", "1", 0);
     assert!(restarted.to_add(200, 170).is_empty());
 }
 
@@ -73,7 +73,7 @@ fn raising_the_ttl_does_not_reopen_buckets_that_have_lost_readings() {
     let mut progress = backfilled();
     progress.expire(retention(0, 150));
     assert_eq!(progress.status().readable_from, 150);
-    let mut later = Progress::resume(Progress::begin("shape".into(), 0, retention(0, 150)), "east", "1");
+    let mut later = Progress::resume(Progress::begin("shape".into(), 0, retention(0, 150)), "east", "1", 0);
     later.expire(retention(0, 150));
     assert_eq!(later.to_add(200, 0), 0..200, "a new rollup has nothing to lose");
 }

@@ -317,3 +317,39 @@ async fn a_rollup_continues_after_a_failover_and_takes_in_what_the_lost_region_h
     })
     .await;
 }
+
+/// INV-138
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_owner_lowers_no_bucket_whose_readings_were_deleted_after_its_window() {
+    run_test(async {
+        let cluster = TestCluster::two(1).await?;
+        cluster.add_peers().await?;
+        run(&cluster, EAST, &format!("{CREATE_SOURCE} --if-not-exists")).await?;
+        run(&cluster, EAST, "replication enable fleet --mode active-passive").await?;
+        let source = cluster.clients[EAST].table("fleet");
+        let [in_east, in_west] = [EAST, WEST].map(|region| cluster.clients[region].table("sites"));
+        write_sites(&source).await?;
+        let create = "rollup create sites --from fleet --every 2s --by meta:site --window 2s";
+        run(&cluster, EAST, create).await?;
+        wait_status(&in_west, "the status in west", |it| it.replicated_until > 0).await?;
+
+        // West gets the readings and their delete, but not their bucket.
+        run(&cluster, EAST, "replication pause sites").await?;
+        let at = Timestamp::now().as_micros() + 20 * SECOND;
+        write(&source, [at].into_iter()).await?;
+        wait_status(&in_east, "a final bucket", |it| it.final_until > at).await?;
+        let wanted = by_site(&source, 2 * SECOND).await?;
+        run(&cluster, EAST, &format!("delete fleet {} m", device(0))).await?;
+        run(&cluster, EAST, "dr switchover fleet --to west --yes").await?;
+        wait_status(&in_west, "west to wait", |it| it.error.contains("not all arrived")).await?;
+
+        run(&cluster, EAST, "replication resume sites").await?;
+        let has_continued = |it: &RollupStatus| it.region == "west" && it.purged.is_some() && it.final_until > at;
+        wait_status(&in_west, "west to continue", has_continued).await?;
+        same(&cells(&in_west).await?, &wanted)?;
+        run(&cluster, WEST, "rollup refresh sites --yes").await?;
+        let source = cluster.clients[WEST].table("fleet");
+        same(&cells(&in_west).await?, &by_site(&source, 2 * SECOND).await?)
+    })
+    .await;
+}
