@@ -118,6 +118,17 @@ impl Table {
         self.shared.regions[placement.table.region].name().to_string()
     }
 
+    /// The number of nodes in the table's routing, which is cached. It needs only a right to the table.
+    pub async fn node_count(&self) -> Result<usize> {
+        let attempt = |target: Target| async move {
+            let view = target.view.ok_or_else(|| crate::rpc::call::no_tablet(&self.name))?;
+            Ok(view.nodes.len())
+        };
+        self.shared
+            .call(self.call(Some(&[]), Idempotency::ReadOnly), attempt)
+            .await
+    }
+
     /// The value types of each family, by name. They come from the cached routing, so this rarely sends a request, and
     /// may miss a recent schema change. `Admin::get_table` does not use the cache.
     pub async fn column_types(&self) -> Result<BTreeMap<String, ColumnTypes>> {

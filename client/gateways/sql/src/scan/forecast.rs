@@ -8,10 +8,11 @@ use super::{Groups, Selection};
 use crate::error::{Error, code};
 use crate::watchdog::WATCHDOG;
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::limits::AGGREGATE_TABLETS_PER_NODE;
+use tidemark_base::limits::{AGGREGATE_TABLETS_MAX, AGGREGATE_TABLETS_PER_NODE};
 use tidemark_client::{Filter, Layout, RowRange, ScanRequest, TableInfo};
 use tokio::task::JoinSet;
 
@@ -27,8 +28,8 @@ const SAMPLE: u64 = 1_000;
 const SAMPLED_MIN: u64 = 3;
 /// Fewer rows say little, because some devices are much faster than others.
 const ROWS_MIN: u64 = 30;
-/// The tablets that three nodes aggregate at a time.
-const TABLETS_MAX: u32 = 3 * AGGREGATE_TABLETS_PER_NODE as u32;
+/// Skipping a row takes about 0.1 ms, so counting all of a large fleet would take minutes.
+const TABLETS_COUNTED: usize = 3;
 
 const HINT: &str = "select fewer rows or a shorter time; for a chart of a fleet, query a rollup (tidemark rollup create \
                     --help); or raise statement_timeout and --query-timeout";
@@ -54,14 +55,19 @@ async fn forecast(read: Arc<Read>) -> Option<Error> {
     let scale = limit.div_duration_f64(SHORT_LIMIT).min(1.0);
     tokio::time::sleep(DELAY.mul_f64(scale)).await;
     let table = source.client.admin().get_table(source.table.name()).await.ok()?;
+    let part = read.selection.parts().into_iter().next()?;
+    let tablets = by_tablet(&part, &table);
     let parallelism = match &read.relation.groups {
         Some(groups) if has_summaries(&read, groups, &table) => return None,
-        Some(_) => table.tablets.clamp(1, TABLETS_MAX),
+        Some(_) => source.table.node_count().await.ok()? * AGGREGATE_TABLETS_PER_NODE,
         None => 1,
     };
-    let part = read.selection.parts().into_iter().next()?;
-    let rows = count_rows(&read, &part).await?.max(1);
-    let row_time = limit.mul_f64(EXCESS * f64::from(parallelism) / rows as f64);
+    let parallelism = parallelism.min(tablets.len()).clamp(1, AGGREGATE_TABLETS_MAX);
+    let rows = match &read.selection.rows {
+        Some(rows) => rows.len() as u64,
+        None => estimate_rows(&read, &tablets).await?.max(1),
+    };
+    let row_time = limit.mul_f64(EXCESS * parallelism as f64 / rows as f64);
     let count = ((TRIAL_TIME.div_duration_f64(row_time) * scale) as u64).max(ROWS_MIN);
     // Twice, because the first devices may be unusual.
     let mut start = Bytes::new();
@@ -106,11 +112,37 @@ fn keys(read: &Read, part: &Selection) -> ScanRequest {
     part.scan().filter(filter)
 }
 
+/// The part within each of its tablets.
+fn by_tablet(part: &Selection, table: &TableInfo) -> Vec<Selection> {
+    let mut rest = part.clone();
+    let mut tablets = Vec::new();
+    for key in table.split_at.iter().map(|key| Bytes::copy_from_slice(key)) {
+        if key > rest.range.start && rest.range.contains(&key) {
+            let mut tablet = rest.clone();
+            tablet.range.end = Some(key.clone());
+            tablets.push(tablet);
+            rest.range.start = key;
+        }
+    }
+    tablets.push(rest);
+    tablets
+}
+
+/// The rows of a few tablets, or else the median of three times the number of those that are read whole.
+async fn estimate_rows(read: &Read, tablets: &[Selection]) -> Option<u64> {
+    if tablets.len() < 2 * TABLETS_COUNTED {
+        let counts = join_all(tablets.iter().map(|tablet| count_rows(read, tablet))).await;
+        return counts.into_iter().sum();
+    }
+    let whole = &tablets[1..tablets.len() - 1];
+    let spread = (0..TABLETS_COUNTED).map(|at| &whole[(2 * at + 1) * whole.len() / (2 * TABLETS_COUNTED)]);
+    let mut counts = join_all(spread.map(|tablet| count_rows(read, tablet))).await;
+    counts.sort_unstable();
+    Some(counts[TABLETS_COUNTED / 2]? * whole.len() as u64)
+}
+
 /// An estimate that errs on the low side.
 async fn count_rows(read: &Read, part: &Selection) -> Option<u64> {
-    if let Some(rows) = &read.selection.rows {
-        return Some(rows.len() as u64);
-    }
     let table = &read.relation.source.table;
     let sample = async |per_million: u64| {
         // With `latest`, the nodes would read the rows that are not in the sample too.
