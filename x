@@ -18,13 +18,15 @@ ROCKSDB_VERSION=11.8.1
 CARGO_CONFIG=.cargo/config.toml
 CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
 NEXTEST_VERSION=0.9.132
-# For `./x interop helm`, unless helm is on the PATH.
+# For `./x dist` and `./x interop helm`, unless helm is on the PATH.
 HELM_VERSION=4.2.0
+# For `./x interop helm::clusters`.
+KUBERNETES_PACKAGES=(kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=1.8.4)
 # For `./x interop grpcurl`, unless it is on the PATH.
 GRPCURL_VERSION=1.9.3
 # For `./x interop s3`, unless weed is on the PATH.
 SEAWEEDFS_VERSION=4.18
-# For `./x interop pipeline::disaster`. The date pins its dependencies, whose later versions reject Debian 12's Node.js.
+# For `./x interop azure pipeline`. The date pins its dependencies, whose later versions reject Debian 12's Node.js.
 AZURITE_VERSION=3.34.0
 AZURITE_DATE=2025-04-01
 # For bindgen and the compression libraries.
@@ -44,7 +46,8 @@ OPTIMIZED_BUILD=(--locked --workspace --profile release)
 ESSENTIAL_TESTS=(conformance groups tablets catalog regions client scenarios)
 # How many commits keep their optimized binaries in the cache.
 BASELINES_MAX=10
-INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 systemd python spark kafka pipeline hbase sql upgrade dist)
+INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 azure systemd ansible python spark spark3 kafka
+    pipeline hbase sql upgrade dist)
 # tidemark-sql is a workspace of its own.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
 SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
@@ -75,7 +78,8 @@ Use
            build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka,
            --hbase tidemark-hbase, and --sql tidemark-sql
   dist [--sql]
-           build the release archive, the Python wheel and their checksums into target/dist; --sql adds tidemark-sql
+           build the release archive, its SBOM, the Helm chart, the Python wheel and their checksums into target/dist;
+           --sql adds tidemark-sql, which the image needs
 
 Develop
   check [CRATE]
@@ -95,7 +99,11 @@ Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
            NAME: prometheus, console, grpcurl, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql,
-                 upgrade, dist
+                 spark3, azure, ansible, upgrade, dist
+  interop ansible --archive FILE
+           deploy that release archive, which needs tidemark-sql, on containers with systemd; needs root
+  interop helm::clusters --archive FILE
+           build the image from that release archive, and run the chart in two Kubernetes clusters; needs root
   interop upgrade --from BINARY
            upgrade two regions under load from that tidemarkd, roll back, upgrade again and finalize
   soak --minutes N
@@ -620,13 +628,14 @@ install_mirror_maker() {
 }
 
 # Downloads the jars of a POM into a directory. The copy of the POM is written last and marks a complete download.
+# Further arguments go to Maven.
 install_jars() {
     local pom="$1" dir="$2"
     install_java
     if cmp -s "$pom" "$dir/pom.xml"; then return; fi
     say "downloading the jars of $pom with Maven into $dir"
     rm -rf "$dir"
-    mvn --batch-mode --quiet --file "$pom" dependency:copy-dependencies -DincludeScope=runtime \
+    mvn --batch-mode --quiet --file "$pom" "${@:3}" dependency:copy-dependencies -DincludeScope=runtime \
         -DoutputDirectory="$dir" >&2 || die "Maven could not download the jars of $pom"
     cp "$pom" "$dir/pom.xml"
 }
@@ -656,8 +665,9 @@ install_java_8() {
 }
 
 # Creates a virtual environment with the pinned packages, and installs client/python into it as a user would.
+# A suffix selects another environment and its requirements.
 install_python() {
-    local dir="$CACHE/python" requirements=tests/interop/requirements.txt
+    local dir="$CACHE/python${1:-}" requirements="tests/interop/requirements${1:-}.txt"
     export TIDEMARK_TEST_PYTHON="$dir/bin/python"
     "$TIDEMARK_TEST_PYTHON" -c 'import pip' 2>/dev/null || create_venv "$dir"
     local pip=("$TIDEMARK_TEST_PYTHON" -m pip install --quiet --disable-pip-version-check)
@@ -681,6 +691,11 @@ run_integration_tests() {
         --filterset "package(tidemark-integration) & test(/^$1/)"
 }
 
+run_interop_tests() {
+    cargo nextest run "${TEST_BUILD[@]}" --features interop --test interop --config-file tests/nextest.toml \
+        --no-capture --filterset "test(/^$1/)"
+}
+
 # A NAME that check_interop does not list is a module of tests/interop.
 run_interop() {
     if [[ $# -eq 3 && $1 == upgrade* && $2 == --from ]]; then
@@ -688,6 +703,14 @@ run_interop() {
         export TIDEMARK_TEST_UPGRADE_FROM
         "$TIDEMARK_TEST_UPGRADE_FROM" --version | grep '^tidemarkd ' >&2 || die "--from needs the path of a tidemarkd"
         set -- "$1"
+    fi
+    if [[ $# -eq 3 && $1 == ansible && $2 == --archive ]]; then
+        check_playbook "$(absolute "$3")"
+        return
+    fi
+    if [[ $# -eq 3 && $1 == helm::clusters && $2 == --archive ]]; then
+        check_chart "$(absolute "$3")"
+        return
     fi
     local name names=("$@") packages=() failed=() needs_python=
     (($#)) || names=("${INTEROP_CHECKS[@]}")
@@ -704,6 +727,8 @@ run_interop() {
             grpcurl) packages+=(jq) && install_program grpcurl grpcurl "$GRPCURL_VERSION" ;;
             python) needs_python=1 ;;
             spark) needs_python=1 && install_java ;;
+            spark3) install_java ;;
+            azure) needs_python=1 && packages+=(openssl) && install_azurite && install_kafka_broker ;;
             kafka) install_kafka_broker && install_mirror_maker ;;
             pipeline)
                 install_kafka_broker
@@ -722,7 +747,7 @@ run_interop() {
                 fi
                 ;;
             sql) needs_python=1 && packages+=(postgresql odbc-postgresql unixodbc) && install_sql_drivers ;;
-            upgrade) ;;
+            upgrade | ansible) ;;
             dist) ((EUID == 0)) && packages+=(debootstrap util-linux) || die "the check 'dist' needs root" ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
         esac
@@ -742,6 +767,35 @@ run_interop() {
     [[ -z $FAILED_STAGES ]]
 }
 
+# Argument: a release archive.
+check_playbook() {
+    ((EUID == 0)) || die "the check 'ansible' needs root"
+    [[ -f $1 ]] || die "$1 does not exist; build an archive with ./x dist --sql"
+    install_packages systemd-container debootstrap openssh-client iproute2 util-linux
+    install_kafka_broker
+    bash tests/interop/ansible/check.sh "$1" "$CACHE/debian-hosts"
+}
+
+# Argument: a release archive.
+check_chart() {
+    local package client=client-2.6.4
+    ((EUID == 0)) || die "the check 'helm::clusters' needs root"
+    [[ -f $1 ]] || die "$1 does not exist; build an archive with ./x dist --sql"
+    install_packages buildah mmdebstrap bubblewrap iproute2 iptables nftables conntrack util-linux procps curl jq \
+        openssl python3 postgresql-client || return
+    install_program helm kubernetes-helm "$HELM_VERSION"
+    for package in "${KUBERNETES_PACKAGES[@]}"; do
+        PATH="$CACHE/${package/=/-}/bin:$PATH"
+        [[ -d ${PATH%%:*} ]] || conda_install "$package" "$CACHE/${package/=/-}" ||
+            die "Debian has no $package; install micromamba, and run this again"
+    done
+    install_azurite
+    install_kafka_broker
+    export TIDEMARK_TEST_HBASE_CLIENT="$CACHE/hbase/$client" TIDEMARK_TEST_BASE_IMAGE="$CACHE/debian-trixie.tar"
+    install_jars tests/interop/tests/all/hbase/pom.xml "$TIDEMARK_TEST_HBASE_CLIENT" -P "$client"
+    tests/kubernetes/check.sh "$1"
+}
+
 # Both test runners fail if no test matches.
 check_interop() {
     local name="${1%%::*}" test=
@@ -749,16 +803,20 @@ check_interop() {
     case "$name" in
         python)
             (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) &&
-                run_pytest tests --ignore tests/test_spark.py -k "$test"
+                run_pytest tests --ignore-glob '*/test_spark*.py' -k "$test"
             ;;
         sql) build_sql debug && run_pytest ../gateways/sql/tests -k "$test" ;;
         upgrade) run_integration_tests "upgrade::$test" ;;
         dist) check_archive ;;
-        spark) run_pytest tests/test_spark.py -k "$test" ;;
-        *)
-            cargo nextest run "${TEST_BUILD[@]}" --features interop --test interop --config-file tests/nextest.toml \
-                --no-capture --filterset "test(/^$name::$test/)"
+        helm)
+            [[ $test == clusters ]] || run_interop_tests "helm::$test" || return
+            [[ -n $test && $test != clusters ]] || { ./x dist --sql && (check_chart "$DIST/$ARCHIVE.tar.gz"); }
             ;;
+        ansible) ./x dist --sql && (check_playbook "$DIST/$ARCHIVE.tar.gz") ;;
+        spark) run_pytest tests/test_spark.py -k "$test" ;;
+        spark3) (install_python -spark3 && run_pytest tests/test_spark_cluster.py -k "$test") ;;
+        azure) run_pytest ../../tests/interop/azure -k "$test" ;;
+        *) run_interop_tests "$name::$test" ;;
     esac
 }
 

@@ -1,5 +1,5 @@
 //! Checks the unit with `systemd-analyze`, and a real server against the unit's notification type and filters.
-//! No test starts the unit under systemd.
+//! `./x interop ansible` starts the units under systemd.
 
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeSet;

@@ -1,17 +1,16 @@
-//! Runs the commands of the production guide on six hosts, then changes their addresses and puts them behind a load
-//! balancer. `ssh`, `systemctl` and `./x install` are replaced; everything else is real.
+//! Starts the sample settings on six hosts, then changes their addresses and puts them behind a load balancer. `ssh`
+//! and `systemctl` are replaced; `./x interop ansible` has the real ones.
 
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use tidemark_harness::lan::{Host, Lan};
 use tidemark_harness::skip;
 use tidemark_harness::world::binary;
 use tidemark_integration::cluster::run_test;
 
-const GUIDE: &str = include_str!("../../../../../docs/operations/deploy.md");
 const EAST: [&str; 3] = ["east-1", "east-2", "east-3"];
 const WEST: [&str; 3] = ["west-1", "west-2", "west-3"];
 const BALANCER_IP: &str = "10.0.0.2";
@@ -24,14 +23,14 @@ struct Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guide_sets_up_secure_replication_that_survives_new_addresses_and_a_load_balancer() {
+async fn secure_replication_survives_new_addresses_and_a_load_balancer() {
     run_test(async {
         let Some(lan) = Lan::create().await? else {
-            return skip("the production guide needs root for network namespaces");
+            return skip("the six hosts need root for network namespaces");
         };
         let mut site = Site::prepare(lan).await?;
         let outcome = async {
-            site.follow_the_guide().await.context("the guide")?;
+            site.install().await.context("installation")?;
             site.change_addresses().await.context("new addresses")?;
             site.balance_the_link().await.context("load balancer")
         };
@@ -55,20 +54,15 @@ fn dns_name(node: &str) -> String {
     format!("{node}.example.com")
 }
 
-fn write_script(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, text)?;
-    Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
-}
-
 impl Site {
     async fn prepare(mut lan: Lan) -> Result<Site> {
         let dir = lan.dir().to_owned();
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         symlink(repository.join("server"), dir.join("server"))?;
-        let (server, cli) = (binary("tidemarkd")?, binary("tidemark")?);
-        let install =
-            format!("[ \"$1 $2\" = 'install --prefix' ] && mkdir -p $3/bin && ln -s {server:?} {cli:?} $3/bin");
-        write_script(&dir.join("x"), &install)?;
+        fs::create_dir_all(dir.join("dist/bin"))?;
+        for name in ["tidemarkd", "tidemark"] {
+            symlink(binary(name)?, dir.join("dist/bin").join(name))?;
+        }
         fs::write(dir.join("systemctl"), include_str!("systemctl.sh"))?;
         fs::create_dir(dir.join("launchers"))?;
         let mut nodes = BTreeMap::new();
@@ -99,10 +93,8 @@ impl Site {
         self.run(&script).await.map(drop)
     }
 
-    async fn follow_the_guide(&self) -> Result<()> {
-        let blocks = GUIDE.split("```sh\n").skip(1);
-        let commands: String = blocks.filter_map(|rest| rest.split("```").next()).collect();
-        let output = self.run(&commands).await?;
+    async fn install(&self) -> Result<()> {
+        let output = self.run(include_str!("install.sh")).await?;
         let read_in_west = output.lines().last().unwrap_or_default();
         ensure!(read_in_west.contains("21.5"), "{output}");
         let anonymous = "tidemark --address west-1.example.com:7311 --ca certs/ca.crt get telemetry device-17";

@@ -2,7 +2,7 @@
 
 export HOME="$PWD" PATH="$PWD/dist/bin:$PATH"
 
-ssh() { $(<"launchers/${1#root@}") bash -c "${*:2}"; }
+ssh() { $(<"launchers/$1") bash -c "${*:2}"; }
 
 # Exit code 3 means that nothing was changed and that the command should be repeated, as on a busy machine.
 tidemark() {
