@@ -19,7 +19,10 @@ pub(crate) fn load(file: Option<&Path>, flags: &BTreeMap<String, figment::value:
     }
     figment = figment.merge(
         Env::prefixed("TIDEMARK_")
-            .filter(|name| is_setting(name.as_str()))
+            .filter(|name| {
+                let value = std::env::var(format!("TIDEMARK_{name}")).unwrap_or_default();
+                is_setting(name.as_str()) && !is_service_link(name.as_str(), &value)
+            })
             .split("__"),
     );
     for (name, value) in flags {
@@ -34,9 +37,21 @@ pub(crate) fn load(file: Option<&Path>, flags: &BTreeMap<String, figment::value:
 fn is_setting(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_mutant_switch = cfg!(feature = "mutants") && name == "mutant";
-    let others =
-        "config log address region_addresses cluster expect_region ca cert key token token_file profile profiles";
+    let others = "config log address region_addresses cluster expect_region ca cert key token token_file profile \
+                  profiles schema_registry";
     !(others.split(' ').any(|other| other == name) || name.starts_with("test_") || is_mutant_switch)
+}
+
+/// Whether Kubernetes has set a variable for a Service whose name starts with `tidemark`, as it does in every pod of
+/// the namespace. Other unknown variables stay errors, so that `TIDEMARK_NODE_ID` or `TIDEMARK_PORT=7311` is noticed.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let words: Vec<&str> = name.split('_').collect();
+    let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|it| value.starts_with(it));
+    matches!(
+        words[..],
+        [.., "SERVICE", "HOST"] | [.., "PORT", _, "TCP" | "UDP" | "SCTP", "PROTO" | "PORT" | "ADDR"]
+    ) || words.windows(2).any(|pair| pair == ["SERVICE", "PORT"])
+        || (words.contains(&"PORT") && is_url)
 }
 
 /// Turns parse errors into one message that names each setting and its source.
@@ -126,6 +141,26 @@ mod tests {
         assert_eq!(s.origins["node.zone"], "flag");
         assert!(s.origins["node.id"].contains("t.toml"), "{:?}", s.origins["node.id"]);
         assert_eq!(s.origins["region.name"], "default");
+    }
+
+    #[test]
+    fn only_the_variables_of_a_kubernetes_service_are_ignored() {
+        for service in ["", "KAFKA_", "NODE__A_"] {
+            for (name, value) in [
+                ("SERVICE_HOST", "fd00::1"),
+                ("SERVICE_PORT", "7311"),
+                ("SERVICE_PORT_LINE_PROTOCOL", "8086"),
+                ("PORT", "tcp://10.0.0.1:7311"),
+                ("PORT_7311_TCP", "tcp://10.0.0.1:7311"),
+                ("PORT_7311_TCP_PORT", "7311"),
+                ("PORT_53_UDP_ADDR", "10.0.0.1"),
+            ] {
+                assert!(is_service_link(&format!("{service}{name}"), value), "{service}{name}");
+            }
+        }
+        for name in ["PORT", "HOST", "NODE_ID", "LISTEN__PORT"] {
+            assert!(!is_service_link(name, "7311"), "{name}");
+        }
     }
 
     #[test]
