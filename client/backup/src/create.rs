@@ -6,7 +6,7 @@ use crate::error::{BackupError, Result, blocking};
 use crate::id::BackupId;
 use crate::index::{Count, Piece};
 use crate::inventory::{Backup, State, list_at, origin};
-use crate::lease::{LEASE, Lease, PartRows, RELEASE_TIMEOUT, RENEWAL};
+use crate::lease::{Holder, LEASE, Lease, PartRows, RENEWAL};
 use crate::manifest::{MANIFEST, Manifest, Part, Source, Span, StoredFamily, encode_checked};
 use crate::page::{PageWriter, Replaced};
 use crate::part::{Interrupted, OBJECT_BYTES, PartWriter, unencodable};
@@ -100,8 +100,10 @@ pub async fn create(
     } else {
         tablets(&info)
     };
+    let id = BackupId::new(name, now_ms());
     let job = Job {
-        id: BackupId::new(name, now_ms()),
+        holder: Holder::of_backup(store, &id),
+        id,
         table: client.table(name).in_region_at(0)?,
         meter: Meter::new(parts.len(), progress),
         totals: RefCell::default(),
@@ -114,22 +116,20 @@ pub async fn create(
         previous,
         base,
     };
-    job.write_lease(false).await?;
+    store.put(&job.id, LEASE, encode_checked(&job.lease)?).await?;
     store.make_private(&job.id).await;
     let copied = tokio::select! {
         manifest = job.copy(parts, options, gap) => manifest,
         error = job.renew_lease() => Err(error),
         () = cancel => Err(BackupError::rejected("the backup was interrupted", "run it again to resume it")),
     };
-    let manifest = match copied {
-        Ok(manifest) => manifest,
-        Err(error) => {
-            let _ = tokio::time::timeout(RELEASE_TIMEOUT, job.write_lease(true)).await;
-            return Err(error);
-        }
-    };
+    if copied.is_err() {
+        job.holder.release().await;
+    }
+    let manifest = copied?;
     store.put(&job.id, MANIFEST, encode_checked(&manifest)?).await?;
     notes.extend(job.notes(&manifest));
+    notes.extend(crate::report::report(&job.table, &manifest, store.url(), lag.as_ref()).await);
     Ok(Created { manifest, notes, lag })
 }
 
@@ -212,6 +212,7 @@ struct Copied {
 struct Job<'a> {
     id: BackupId,
     lease: Lease,
+    holder: Holder<'a>,
     /// The backups that it may resume, newest first.
     interrupted: Vec<BackupId>,
     as_of: Option<tidemark_client::Timestamp>,
@@ -251,19 +252,11 @@ impl Job<'_> {
         notes
     }
 
-    async fn write_lease(&self, released: bool) -> Result<()> {
-        let lease = encode_checked(&Lease {
-            released,
-            ..self.lease.clone()
-        })?;
-        self.store.put(&self.id, LEASE, lease).await.map(drop)
-    }
-
     /// Returns only if a renewal fails.
     async fn renew_lease(&self) -> BackupError {
         loop {
             tokio::time::sleep(RENEWAL).await;
-            if let Err(error) = self.write_lease(false).await {
+            if let Err(error) = self.holder.renew().await {
                 return error;
             }
         }
@@ -316,10 +309,12 @@ impl Job<'_> {
             }
         };
         // If this process was suspended for longer than its lease, a prune may have removed files.
-        self.write_lease(false).await?;
-        manifest
-            .check_files(self.store, &self.store.sizes(&self.id).await?)
-            .await?;
+        self.holder.renew().await?;
+        let sizes = self.store.sizes(&self.id).await?;
+        if !sizes.contains_key(LEASE) {
+            return Err(self.store.damaged(&self.id, LEASE, "is missing"));
+        }
+        manifest.check_files(self.store, &sizes).await?;
         manifest.load_chain(self.store).await?;
         Ok(manifest)
     }

@@ -30,6 +30,12 @@ pub enum BackupError {
         /// The store's error.
         cause: String,
     },
+    /// The location does not let a file be deleted or replaced yet.
+    #[error("{file} is in an immutable container, which still protects it")]
+    Immutable {
+        /// The URL.
+        file: String,
+    },
     /// The operation is not possible as requested, or was interrupted.
     #[error("{message}")]
     Rejected {
@@ -68,9 +74,8 @@ impl BackupError {
                  take a new one with tidemark backup create"
             }
             BackupError::Unsupported { .. } => "keep the backup, and use the release of tidemark that took it",
-            BackupError::Store { .. } => {
-                "check the location, its free space, and the AWS_*, AZURE_* or GOOGLE_* environment variables"
-            }
+            BackupError::Store { .. } => tidemark_location::ACCESS_ACTION,
+            BackupError::Immutable { .. } => "wait until the container's retention policy or legal hold has ended",
             BackupError::Rejected { action, .. } | BackupError::Unfinished { action, .. } => action,
         }
     }

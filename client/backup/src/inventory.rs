@@ -5,7 +5,7 @@ use crate::id::BackupId;
 use crate::lease::{Lease, is_being_restored};
 use crate::manifest::{MANIFEST, Manifest, Source};
 use crate::now_ms;
-use crate::store::Store;
+use crate::store::{Store, sizes_of};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -162,8 +162,8 @@ fn sort(backups: &mut [Backup]) {
 
 /// Prefers the lease, which is small.
 async fn history_of(store: &Store, id: &BackupId) -> Result<Option<String>> {
-    match Lease::load(store, id, 0).await {
-        Ok((Some(lease), _)) => return Ok(Some(lease.source.history)),
+    match Lease::load(store, id).await {
+        Ok(Some(lease)) => return Ok(Some(lease.source.history)),
         Ok(_) => {}
         Err(error) => return damage(error).map(|_| None),
     }
@@ -182,17 +182,17 @@ async fn inspect_all(store: &Store, ids: Vec<BackupId>, now_ms: i64) -> Result<V
 /// The state of a backup's own files; `None` if it has none. Some object stores keep listing an emptied directory.
 async fn inspect(store: &Store, id: BackupId, now_ms: i64) -> Result<Option<Backup>> {
     let loaded = Manifest::load(store, &id).await;
-    let sizes = store.sizes(&id).await?;
+    let files = store.files(&id).await?;
     let (mut state, manifest) = match loaded {
         Ok(Some(manifest)) => {
             let intact = match manifest.partial {
                 Some(_) => State::Partial,
                 None => State::Complete,
             };
-            let checked = manifest.check_files(store, &sizes).await;
+            let checked = manifest.check_files(store, &sizes_of(&files)).await;
             (checked.map(|()| intact).or_else(damage)?, Some(manifest))
         }
-        Ok(None) if sizes.is_empty() => return Ok(None),
+        Ok(None) if files.is_empty() => return Ok(None),
         Ok(None) => (State::Incomplete, None),
         Err(error) => (damage(error)?, None),
     };
@@ -200,7 +200,7 @@ async fn inspect(store: &Store, id: BackupId, now_ms: i64) -> Result<Option<Back
         Some(manifest) => (Some(manifest.source.clone()), manifest.sequence, manifest.chain.clone()),
         None => {
             // The lease is written first, and read after the other files. If it is missing, a prune has removed it.
-            let (lease, is_held) = match Lease::load(store, &id, now_ms).await {
+            let (lease, is_held) = match Lease::load_held(store, &id, &files, now_ms).await {
                 Ok(loaded) => loaded,
                 Err(error) => {
                     state = damage(error)?;
@@ -216,7 +216,7 @@ async fn inspect(store: &Store, id: BackupId, now_ms: i64) -> Result<Option<Back
         }
     };
     Ok(Some(Backup {
-        is_being_restored: is_being_restored(store, &id, sizes.keys(), now_ms).await?,
+        is_being_restored: is_being_restored(&files, now_ms),
         id,
         state,
         manifest,

@@ -7,7 +7,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `store` | the location: URLs, checksummed reads and writes |
+//! | `store` | the location: checksummed reads and writes |
 //! | `id`, `manifest`, `index`, `page` | the names and formats of the files |
 //! | `lease` | the files that protect a running backup or restore from `prune` |
 //! | `inventory` | which backups a location holds, their order and their state |
@@ -37,6 +37,7 @@ mod manifest;
 mod page;
 mod part;
 mod prune;
+mod report;
 mod restore;
 mod store;
 #[cfg(test)]
@@ -49,7 +50,7 @@ pub use error::{BackupError, Result};
 pub use id::BackupId;
 pub use inventory::{Backup, State, list, select};
 pub use manifest::{Manifest, Source};
-pub use prune::{PrunePlan, Retention, plan_prune, prune};
+pub use prune::{PrunePlan, Pruned, Retention, plan_prune, prune};
 pub use restore::{RestoreOptions, Restored, restore};
 pub use store::Store;
 pub use verify::{Verified, verify};

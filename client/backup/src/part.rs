@@ -1,4 +1,4 @@
-//! Writes one part of a backup: its objects, its progress after each of them, and its index.
+//! Writes one part of a backup: its objects, its progress now and then, and its index.
 //!
 //! A backup resumes an interrupted one by adopting that one's objects as older layers of its own index. It then reads
 //! the same rows again from the adopted marks, so it is as fresh as a backup that started from nothing (INV-83). It
@@ -28,6 +28,9 @@ const DAY_BYTES_MIN: u64 = 64 << 10;
 const LAYERS_MAX: usize = 16;
 /// How many interrupted backups are searched for each part.
 const INTERRUPTED_MAX: usize = 8;
+/// The progress is written whenever the objects have grown by one in this many. Each is a new file with the whole index
+/// so far, so one for every object would take quadratic space.
+const PROGRESS_RATIO: usize = 8;
 const COPIES_AT_A_TIME: usize = 8;
 
 /// The unfinished backups that a new one can resume.
@@ -49,7 +52,7 @@ impl Interrupted {
         };
         let mut found = Interrupted::default();
         for Backup { id, .. } in backups.iter().rev().filter(is_candidate) {
-            let (Ok((Some(lease), _)), Ok(sizes)) = (Lease::load(store, id, 0).await, store.sizes(id).await) else {
+            let (Ok(Some(lease)), Ok(sizes)) = (Lease::load(store, id).await, store.sizes(id).await) else {
                 continue;
             };
             let has_index = |name: &String| name.ends_with(".index") || name.ends_with(".progress");
@@ -87,6 +90,11 @@ pub(crate) struct PartWriter<'a> {
     pages_bytes: u64,
     /// Its blocks that are not in pages yet.
     days: Days,
+    /// How many files of progress it has written, and how many objects the last one has.
+    progress_files: usize,
+    progress_objects: usize,
+    /// The names of copies that were of no use, and could not be deleted.
+    abandoned: BTreeSet<String>,
 }
 
 impl<'a> PartWriter<'a> {
@@ -102,6 +110,9 @@ impl<'a> PartWriter<'a> {
             pages: Vec::new(),
             pages_bytes: 0,
             days: Days::default(),
+            progress_files: 0,
+            progress_objects: 0,
+            abandoned: BTreeSet::new(),
         }
     }
 
@@ -109,10 +120,23 @@ impl<'a> PartWriter<'a> {
         format!("{:05}.{kind}", self.number)
     }
 
+    fn progress_name(&self, number: usize) -> String {
+        match number {
+            0 => self.name("progress"),
+            _ => self.name(&format!("progress.{number}")),
+        }
+    }
+
     /// The layer in the name keeps it apart from the adopted objects.
     fn next_object(&self) -> String {
-        let (layer, object) = (self.index.layers.len(), self.index.objects.len());
-        format!("{:05}-{layer:02}-{object:06}.pages", self.number)
+        let (layer, mut object) = (self.index.layers.len(), self.index.objects.len());
+        loop {
+            let name = format!("{:05}-{layer:02}-{object:06}.pages", self.number);
+            if !self.abandoned.contains(&name) && !self.index.objects.contains_key(&name) {
+                return name;
+            }
+            object += 1;
+        }
     }
 
     /// Adopts what the first usable one of these backups has of the part, and returns that backup. Call it first.
@@ -121,16 +145,22 @@ impl<'a> PartWriter<'a> {
             let Some(index) = self.progress_of(other).await else {
                 continue;
             };
+            if index.objects.keys().any(|name| self.abandoned.contains(name)) {
+                continue;
+            }
             let copies =
                 stream::iter(&index.objects).map(|(name, bytes)| self.store.copy(other, self.id, name, *bytes));
-            // Every copy must have ended before a failure is cleaned up, because the names will be used again.
+            // Every copy must have ended before a failure is cleaned up, because the names may be used again.
             let copied: Vec<Result<()>> = copies.buffer_unordered(COPIES_AT_A_TIME).collect().await;
             if copied.iter().all(Result::is_ok) && self.has_intact_pages(&index).await {
                 self.index = index;
                 self.write_progress().await?;
                 return Ok(Some(other));
             }
-            self.store.delete(self.id, index.objects.into_keys().collect()).await?;
+            let names: Vec<String> = index.objects.into_keys().collect();
+            if self.store.delete(self.id, names.clone()).await.is_err() {
+                self.abandoned.extend(names);
+            }
         }
         Ok(None)
     }
@@ -146,7 +176,13 @@ impl<'a> PartWriter<'a> {
     async fn progress_of(&self, other: &BackupId) -> Option<Index> {
         let (bytes, _) = match self.store.get(other, &self.name("index")).await.ok()? {
             Some(found) => found,
-            None => self.store.get(other, &self.name("progress")).await.ok()??,
+            None => {
+                let mut last = 0;
+                while let Ok(Some(_)) = self.store.size(other, &self.progress_name(last + 1)).await {
+                    last += 1;
+                }
+                self.store.get(other, &self.progress_name(last)).await.ok()??
+            }
         };
         let mut index: Index = open(&bytes).ok()?;
         index.layers.pop_if(|pieces| pieces.is_empty());
@@ -190,7 +226,9 @@ impl<'a> PartWriter<'a> {
         if self.pages_bytes + self.days.bytes >= self.object_bytes {
             self.close_days().await?;
             self.write_object().await?;
-            self.write_progress().await?;
+            if self.index.objects.len() >= self.progress_objects + self.progress_objects / PROGRESS_RATIO {
+                self.write_progress().await?;
+            }
         }
         Ok(())
     }
@@ -248,8 +286,10 @@ impl<'a> PartWriter<'a> {
             .store
             .put(self.id, &self.name("index"), encode_checked(&index)?)
             .await?;
-        if index.layers.len() > 1 || index.objects.len() > 1 {
-            self.store.delete(self.id, vec![self.name("progress")]).await?;
+        if self.progress_files > 0 {
+            // Nothing reads them once the index exists, so they may stay where the location does not let them go.
+            let names = (0..self.progress_files).map(|number| self.progress_name(number));
+            let _ = self.store.delete(self.id, names.collect()).await;
         }
         Ok((file, index))
     }
@@ -261,12 +301,12 @@ impl<'a> PartWriter<'a> {
         Ok(())
     }
 
-    async fn write_progress(&self) -> Result<()> {
-        let progress = encode_checked(&self.current_index())?;
-        self.store
-            .put(self.id, &self.name("progress"), progress)
-            .await
-            .map(drop)
+    async fn write_progress(&mut self) -> Result<()> {
+        let (name, progress) = (self.progress_name(self.progress_files), self.current_index());
+        self.store.put(self.id, &name, encode_checked(&progress)?).await?;
+        self.progress_files += 1;
+        self.progress_objects = self.index.objects.len();
+        Ok(())
     }
 
     fn current_index(&self) -> Index {

@@ -40,6 +40,15 @@ pub struct PrunePlan {
     pub emptied: Vec<Source>,
 }
 
+/// What a prune has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pruned {
+    /// The backups that are gone, newest first.
+    pub removed: Vec<BackupId>,
+    /// Those that an immutable container still protects, wholly or in part. A later prune removes them.
+    pub immutable: Vec<BackupId>,
+}
+
 fn lineage_of(backup: &Backup) -> Option<(&str, &str, u64)> {
     backup.manifest.as_ref().map(Manifest::lineage)
 }
@@ -128,17 +137,17 @@ fn all_except<'a>(backups: &'a [Backup], ids: &[BackupId]) -> Result<Vec<&'a Bac
 }
 
 /// Verifies the backups that `plan` relies on. It then removes those of its backups that a fresh listing still allows
-/// to remove, and returns them.
+/// to remove.
 pub async fn prune(
     store: &Store,
     table: Option<&str>,
     retention: &Retention,
     plan: &PrunePlan,
     progress: &dyn Fn(Progress),
-) -> Result<Vec<BackupId>> {
-    let Some(first) = plan.remove.first() else {
-        return Ok(Vec::new());
-    };
+) -> Result<Pruned> {
+    if plan.remove.is_empty() {
+        return Ok(Pruned::default());
+    }
     let is_relied_on = |backup: &&Backup| plan.relies_on.contains(&backup.id);
     let all = list(store, table).await?;
     let kept: Vec<&Backup> = all.iter().filter(is_relied_on).collect();
@@ -150,7 +159,7 @@ pub async fn prune(
         }
     }
     // The verification can take hours.
-    let now_ms = store.now_ms(first).await?;
+    let now_ms = store.now_ms().await?;
     let all = list_at(store, table, None, now_ms).await?;
     let remaining = all.iter().filter(is_relied_on);
     if remaining.filter(|backup| backup.state == State::Complete).count() < plan.relies_on.len() {
@@ -163,18 +172,33 @@ pub async fn prune(
     }
     let allowed = plan_prune(&all, retention)?.remove;
     let is_doomed = |backup: &&Backup| allowed.contains(&backup.id) && plan.remove.contains(&backup.id);
-    let (mut removed, mut needed) = (Vec::new(), Vec::new());
-    for backup in all.iter().rev().filter(is_doomed) {
-        if !needed.contains(&&backup.id) && withdraw(store, &backup.id, now_ms).await? {
-            removed.push(backup.id.clone())
-        } else {
-            needed.extend(&backup.chain)
+    remove(store, all.iter().rev().filter(is_doomed).collect(), now_ms).await
+}
+
+/// Removes backups, newest first. One that has to stay keeps its chain.
+async fn remove(store: &Store, doomed: Vec<&Backup>, now_ms: i64) -> Result<Pruned> {
+    let (mut pruned, mut withdrawn, mut needed) = (Pruned::default(), Vec::new(), Vec::new());
+    for Backup { id, chain, .. } in doomed {
+        if !needed.contains(&id) {
+            match withdraw(store, id, now_ms).await {
+                Ok(true) => withdrawn.push(id),
+                Ok(false) => {}
+                Err(BackupError::Immutable { .. }) => pruned.immutable.push(id.clone()),
+                Err(error) => return Err(error),
+            }
+        }
+        if withdrawn.last() != Some(&id) {
+            needed.extend(chain);
         }
     }
-    for id in &removed {
-        store.delete_all(id).await?;
+    for id in withdrawn {
+        match store.delete_all(id).await {
+            Ok(()) => pruned.removed.push(id.clone()),
+            Err(BackupError::Immutable { .. }) => pruned.immutable.push(id.clone()),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(removed)
+    Ok(pruned)
 }
 
 /// Removes the manifest, unless a restore has started since the listing. A restore writes its lease and then reads the
@@ -184,7 +208,7 @@ pub(crate) async fn withdraw(store: &Store, id: &BackupId, now_ms: i64) -> Resul
     for name in REMOVED_FIRST {
         store.delete(id, vec![name.to_owned()]).await?;
     }
-    if !is_being_restored(store, id, store.sizes(id).await?.keys(), now_ms).await? {
+    if !is_being_restored(&store.files(id).await?, now_ms) {
         return Ok(true);
     }
     if let Some((bytes, _)) = manifest {

@@ -1,28 +1,35 @@
 //! The location of backups: a directory, or a prefix in S3, Azure Blob Storage or Google Cloud Storage.
+//!
+//! Taking and restoring a backup must work where a file can only be created (ADR 99).
 
 use crate::error::{BackupError, Result};
 use crate::id::{BackupId, random_suffix};
+use crate::lease::LEASE_MS;
 use crate::manifest::{FileRef, encode_checked, open};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, ObjectStoreScheme};
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use url::Url;
+use tidemark_location::{Location, OpenError, describe, is_immutable};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Appended to the name of a file that has failed its checksum, for a note beside it.
 const DAMAGE_NOTE: &str = ".damaged";
 const WRONG_CHECKSUM: &str = "does not match its checksum";
+const CLOCK_PREFIX: &str = "clock-";
+
+/// The files of a backup, by name.
+pub(crate) type Files = BTreeMap<String, Listed>;
+
+pub(crate) struct Listed {
+    pub(crate) bytes: u64,
+    pub(crate) modified_ms: i64,
+}
 
 /// A location. Each backup is a directory in it, and other contents are ignored.
 #[derive(Clone, Debug)]
@@ -39,76 +46,32 @@ pub(crate) fn checksum(bytes: &[u8]) -> String {
     format!("{:032x}", xxh3_128(bytes))
 }
 
-fn invalid_url(url: &str, cause: impl Display) -> BackupError {
-    BackupError::rejected(
-        format!("cannot use {url} as a location: {cause}"),
-        "use a directory, file:///PATH, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX",
-    )
+pub(crate) fn sizes_of(files: &Files) -> BTreeMap<String, u64> {
+    files.iter().map(|(name, file)| (name.clone(), file.bytes)).collect()
 }
 
-/// True for `s3://KEY:SECRET@bucket` and for a query or a fragment such as `?sig=`. It reads the text, because a secret
-/// with a slash is no valid URL.
-fn may_hold_secret(url: &str) -> bool {
-    let rest = url
-        .split_once(":/")
-        .map_or("", |(_, rest)| rest.trim_start_matches('/'));
-    let user = rest.split_once('@').map_or("", |(user, _)| user);
-    rest.contains(['?', '#']) || user.split('/').next().is_some_and(|name| name.contains(':'))
+fn failed_at(file: String, cause: &dyn std::error::Error) -> BackupError {
+    if is_immutable(cause) {
+        return BackupError::Immutable { file };
+    }
+    let cause = describe(cause);
+    BackupError::Store { file, cause }
 }
 
 impl Store {
     /// Opens a URL or a directory path, with the credentials in the environment. Sends no request. A URL with a
     /// password or a query is rejected, so that no message can repeat a secret.
     pub fn open(url: &str) -> Result<Store> {
-        if may_hold_secret(url) {
-            return Err(BackupError::rejected(
-                "the URL has a password or a query, which Tidemark does not use",
-                "remove it, and set credentials in the environment, such as AWS_SECRET_ACCESS_KEY or \
-                 AZURE_STORAGE_SAS_KEY",
-            ));
-        }
-        if !url.contains("://") {
-            if ["s3:/", "az:/", "gs:/"].iter().any(|typo| url.starts_with(typo)) {
-                return Err(invalid_url(url, "the scheme needs two slashes"));
+        let opened = Location::open(url, RetryConfig::default()).map_err(|error| match &error {
+            OpenError::Secret => BackupError::rejected(error.to_string(), error.action()),
+            OpenError::Url(_) => {
+                BackupError::rejected(format!("cannot use {url} as a location: {error}"), error.action())
             }
-            return Store::local(url, PathBuf::from(url));
-        }
-        let parsed = Url::parse(url).map_err(|error| invalid_url(url, error))?;
-        if parsed.scheme() == "file" {
-            let directory = parsed.to_file_path();
-            return Store::local(url, directory.map_err(|()| invalid_url(url, "it names a host"))?);
-        }
-        let (scheme, root) = ObjectStoreScheme::parse(&parsed).map_err(|error| invalid_url(url, error))?;
-        let failed = |error: object_store::Error| BackupError::Store {
-            file: url.to_owned(),
-            cause: error.to_string(),
-        };
-        let objects: Arc<dyn ObjectStore> = match scheme {
-            ObjectStoreScheme::AmazonS3 => Arc::new(AmazonS3Builder::from_env().with_url(url).build().map_err(failed)?),
-            ObjectStoreScheme::MicrosoftAzure => Arc::new(
-                MicrosoftAzureBuilder::from_env()
-                    .with_url(url)
-                    .build()
-                    .map_err(failed)?,
-            ),
-            ObjectStoreScheme::GoogleCloudStorage => Arc::new(
-                GoogleCloudStorageBuilder::from_env()
-                    .with_url(url)
-                    .build()
-                    .map_err(failed)?,
-            ),
-            _ => return Err(invalid_url(url, "the scheme is not supported")),
-        };
-        Ok(Store::new(objects, root, url))
-    }
-
-    fn local(url: &str, directory: PathBuf) -> Result<Store> {
-        let directory = directory.canonicalize().or_else(|_| std::path::absolute(&directory));
-        let directory = directory.map_err(|error| invalid_url(url, error))?;
-        let root = Path::from_absolute_path(&directory).map_err(|error| invalid_url(url, error))?;
+            OpenError::Settings(_) => failed_at(url.to_owned(), &error),
+        })?;
         Ok(Store {
-            directory: Some(directory),
-            ..Store::new(Arc::new(LocalFileSystem::new().with_fsync(true)), root, url)
+            directory: opened.directory,
+            ..Store::new(opened.objects, opened.root, url)
         })
     }
 
@@ -126,21 +89,6 @@ impl Store {
         &self.url
     }
 
-    /// The store that contains the location.
-    pub fn objects(&self) -> &Arc<dyn ObjectStore> {
-        &self.objects
-    }
-
-    /// The location's path in [`Store::objects`].
-    pub fn root(&self) -> &Path {
-        &self.root
-    }
-
-    /// The absolute path of a local location.
-    pub fn local_path(&self) -> Option<&std::path::Path> {
-        self.directory.as_deref()
-    }
-
     fn prefix(&self, id: &BackupId) -> Path {
         self.root.clone().join(id.to_string())
     }
@@ -152,11 +100,8 @@ impl Store {
         }
     }
 
-    fn failed(&self, id: &BackupId, name: &str, cause: impl Display) -> BackupError {
-        BackupError::Store {
-            file: format!("{}/{id}/{name}", self.url),
-            cause: cause.to_string(),
-        }
+    fn failed(&self, id: &BackupId, name: &str, cause: impl std::error::Error) -> BackupError {
+        failed_at(format!("{}/{id}/{name}", self.url), &cause)
     }
 
     /// Writes a file atomically and durably.
@@ -173,11 +118,18 @@ impl Store {
 
     /// Writes pages as one file, like [`Store::put`]. Each page has its own checksum.
     pub(crate) async fn put_object(&self, id: &BackupId, name: &str, pages: Vec<Bytes>) -> Result<()> {
-        let written = self
-            .objects
-            .put(&self.prefix(id).join(name), pages.into_iter().collect())
-            .await;
-        written.map_err(|error| self.failed(id, name, error))?;
+        let payload: PutPayload = pages.into_iter().collect();
+        if let Err(error) = self.objects.put(&self.prefix(id).join(name), payload.clone()).await {
+            // The library repeats a put whose response was lost, and an immutable container refuses the repetition.
+            let stored = if is_immutable(&error) {
+                self.get(id, name).await?
+            } else {
+                None
+            };
+            if stored.is_none_or(|(bytes, _)| bytes != Bytes::from(payload)) {
+                return Err(self.failed(id, name, error));
+            }
+        }
         self.set_mode(id, name, 0o600).await;
         Ok(())
     }
@@ -190,7 +142,7 @@ impl Store {
         self.check_size(to, name, bytes, self.size(to, name).await?)
     }
 
-    async fn size(&self, id: &BackupId, name: &str) -> Result<Option<u64>> {
+    pub(crate) async fn size(&self, id: &BackupId, name: &str) -> Result<Option<u64>> {
         match self.objects.head(&self.prefix(id).join(name)).await {
             Ok(found) => Ok(Some(found.size)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -223,14 +175,25 @@ impl Store {
         Ok(Some((bytes, modified_ms)))
     }
 
-    /// The time by the store's own clock, which is the one that dates leases. Briefly adds a file to a backup.
-    pub(crate) async fn now_ms(&self, id: &BackupId) -> Result<i64> {
-        let name = format!("clock-{:06x}", random_suffix());
-        self.put(id, &name, Vec::new()).await?;
-        let found = self.get(id, &name).await?;
-        self.delete(id, vec![name.clone()]).await?;
-        let (_, modified_ms) = found.ok_or_else(|| self.failed(id, &name, "another prune has removed it"))?;
-        Ok(modified_ms)
+    /// The time by the store's own clock, which is the one that dates leases. Briefly adds a file to the location. It
+    /// is not in a backup's directory, which it would outlast in an immutable container.
+    pub(crate) async fn now_ms(&self) -> Result<i64> {
+        let name = format!("{CLOCK_PREFIX}{:x}-{:06x}", crate::now_ms(), random_suffix());
+        let path = self.root.clone().join(name);
+        let failed = |error: object_store::Error| failed_at(self.url.clone(), &error);
+        self.objects.put(&path, PutPayload::new()).await.map_err(failed)?;
+        let written = self.objects.head(&path).await.map_err(failed)?;
+        let now_ms = written.last_modified.timestamp_millis();
+        let listed = self.objects.list_with_delimiter(Some(&self.root)).await;
+        let left_over = listed.map_err(failed)?.objects.into_iter().filter(|file| {
+            let is_clock = file.location.filename().is_some_and(|it| it.starts_with(CLOCK_PREFIX));
+            is_clock && file.size == 0 && now_ms - file.last_modified.timestamp_millis() > LEASE_MS
+        });
+        let paths: Vec<Path> = left_over.map(|file| file.location).chain([path]).collect();
+        let paths = futures::stream::iter(paths).map(Ok).boxed();
+        // A later prune deletes those that are still protected.
+        self.objects.delete_stream(paths).count().await;
+        Ok(now_ms)
     }
 
     /// Reads a file or a page and compares it with its checksum. Damage is noted beside the file if the location is
@@ -298,10 +261,7 @@ impl Store {
     /// The backups' directories, in the order of their IDs.
     pub(crate) async fn ids(&self) -> Result<Vec<BackupId>> {
         let listed = self.objects.list_with_delimiter(Some(&self.root)).await;
-        let listed = listed.map_err(|error| BackupError::Store {
-            file: self.url.clone(),
-            cause: error.to_string(),
-        })?;
+        let listed = listed.map_err(|error| failed_at(self.url.clone(), &error))?;
         let names = listed.common_prefixes.iter().filter_map(Path::filename);
         let mut ids: Vec<BackupId> = names.filter_map(|name| name.parse().ok()).collect();
         ids.sort();
@@ -310,23 +270,32 @@ impl Store {
 
     /// The size of each file of a backup, by name.
     pub(crate) async fn sizes(&self, id: &BackupId) -> Result<BTreeMap<String, u64>> {
-        let files = self.objects.list(Some(&self.prefix(id)));
-        let sizes = files.map_ok(|file| (file.location.filename().unwrap_or_default().to_owned(), file.size));
-        sizes.try_collect().await.map_err(|error| self.failed(id, "", error))
+        Ok(sizes_of(&self.files(id).await?))
     }
 
-    /// Deletes files. Missing ones are skipped.
+    pub(crate) async fn files(&self, id: &BackupId) -> Result<Files> {
+        let files = self.objects.list(Some(&self.prefix(id))).map_ok(|file| {
+            let (bytes, modified_ms) = (file.size, file.last_modified.timestamp_millis());
+            let name = file.location.filename().unwrap_or_default().to_owned();
+            (name, Listed { bytes, modified_ms })
+        });
+        files.try_collect().await.map_err(|error| self.failed(id, "", error))
+    }
+
+    /// Deletes files. Missing ones are skipped, and an immutable one does not keep the others.
     pub(crate) async fn delete(&self, id: &BackupId, names: Vec<String>) -> Result<()> {
         let prefix = self.prefix(id);
         let paths = names.into_iter().map(move |name| Ok(prefix.clone().join(name)));
         let mut results = self.objects.delete_stream(futures::stream::iter(paths).boxed());
+        let mut outcome = Ok(());
         while let Some(result) = results.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) if is_immutable(&error) => outcome = Err(self.failed(id, "", error)),
                 Err(error) => return Err(self.failed(id, "", error)),
             }
         }
-        Ok(())
+        outcome
     }
 
     /// Deletes a backup's directory.

@@ -1,5 +1,6 @@
 //! Tests of the formats, the layers and pruning, over a location that the tests fill themselves.
 
+mod immutable;
 mod layers;
 mod resume;
 mod retention;
@@ -402,7 +403,7 @@ async fn prune_keeps_chains_and_running_backups() {
         (&plan.relies_on[..], plan.emptied.len()),
         (std::slice::from_ref(&newest.id), 0)
     );
-    let removed = prune(&store, None, &retention, &plan, &|_| {}).await.unwrap();
+    let removed = prune(&store, None, &retention, &plan, &|_| {}).await.unwrap().removed;
     assert_eq!(removed, [abandoned, failed, unused.id]);
     assert_eq!(
         store.ids().await.unwrap(),

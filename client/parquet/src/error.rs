@@ -1,7 +1,6 @@
 //! The errors of reading and writing Parquet files.
 
 use std::fmt::Display;
-use tidemark_backup::BackupError;
 
 /// Why an operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -56,22 +55,11 @@ impl ParquetError {
     /// The suggested next step.
     pub fn action(&self) -> &str {
         match self {
-            ParquetError::Store { .. } => {
-                "check the location, its free space, and the AWS_*, AZURE_* or GOOGLE_* environment variables"
-            }
+            ParquetError::Store { .. } => tidemark_location::ACCESS_ACTION,
             ParquetError::Unreadable(_) => {
                 "check that the file is complete, not encrypted, and compressed with snappy, zstd, gzip or lz4"
             }
             ParquetError::Rejected { action, .. } => action,
-        }
-    }
-}
-
-impl From<BackupError> for ParquetError {
-    fn from(error: BackupError) -> ParquetError {
-        match error {
-            BackupError::Store { file, cause } => ParquetError::Store { file, cause },
-            other => ParquetError::rejected(other.to_string(), other.action()),
         }
     }
 }

@@ -127,6 +127,9 @@ impl Export {
         };
         if export.target.is_directory {
             export.mark()?;
+            // The end of the export deletes the marker, so learn now whether the location allows that.
+            export.markers.drain(..).try_for_each(|marker| marker.delete())?;
+            export.mark()?;
         }
         Ok(export)
     }

@@ -3,10 +3,10 @@
 use crate::error::{ParquetError, Result};
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 use std::path::PathBuf;
 use std::sync::Arc;
-use tidemark_backup::Store;
+use tidemark_location::{OpenError, describe, is_immutable};
 
 /// Waits for a request, while the runtime's other tasks continue.
 pub(crate) fn wait<F: Future>(future: F) -> F::Output {
@@ -26,12 +26,19 @@ pub(crate) struct Location {
 impl Location {
     /// Opens a path or a URL. Sends no request.
     pub(crate) fn open(url: &str) -> Result<Location> {
-        let store = Store::open(url)?;
+        let opened = tidemark_location::Location::open(url, RetryConfig::default());
+        let opened = opened.map_err(|error| match &error {
+            OpenError::Secret => ParquetError::rejected(error.to_string(), error.action()),
+            OpenError::Url(_) => {
+                ParquetError::rejected(format!("cannot use {url} as a location: {error}"), error.action())
+            }
+            OpenError::Settings(_) => ParquetError::store(url, error),
+        })?;
         Ok(Location {
-            objects: store.objects().clone(),
-            path: store.root().clone(),
-            url: store.url().to_owned(),
-            local: store.local_path().map(PathBuf::from),
+            objects: opened.objects,
+            path: opened.root,
+            url: url.trim_end_matches('/').to_owned(),
+            local: opened.directory,
         })
     }
 
@@ -46,8 +53,14 @@ impl Location {
         })
     }
 
-    pub(crate) fn failed(&self, cause: impl std::fmt::Display) -> ParquetError {
-        ParquetError::store(&self.url, cause)
+    pub(crate) fn failed(&self, cause: impl std::error::Error) -> ParquetError {
+        if is_immutable(&cause) {
+            return ParquetError::rejected(
+                format!("cannot replace or delete {}: its container is immutable", self.url),
+                "export to one new file, with a name that ends in .parquet, or to another container",
+            );
+        }
+        ParquetError::store(&self.url, describe(&cause))
     }
 
     /// The size in bytes, or `None` if this is not a file.

@@ -318,7 +318,7 @@ fn batches(file: &ParquetFile, metadata: ArrowReaderMetadata, fields: Vec<usize>
 /// Tells an unavailable store from a damaged file.
 fn failure(file: &ParquetFile, error: FormatError) -> ParquetError {
     match error {
-        FormatError::External(cause) if cause.is::<object_store::Error>() => file.location.failed(cause),
+        FormatError::External(cause) if cause.is::<object_store::Error>() => file.location.failed(&*cause),
         other => ParquetError::unreadable(other),
     }
 }

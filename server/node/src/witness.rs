@@ -1,9 +1,6 @@
 //! Connects automatic failover to object storage, and to the health of the region (R27).
 
 use async_trait::async_trait;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion};
@@ -12,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_control::health::unwritable_tables;
+use tidemark_location::{describe, is_immutable};
 use tidemark_replication::{WitnessObject, WitnessStore};
 use tidemark_runtime::{CancellationToken, next_tick};
 use tidemark_services::ServiceContext;
 use tokio::sync::Semaphore;
-use url::Url;
 
 /// The requests to one store at a time. Those to a directory that hangs keep a thread each.
 const REQUESTS_MAX: usize = 64;
@@ -34,60 +31,33 @@ struct Location {
 
 /// See [`tidemark_replication::OpenWitness`]. The credentials come from the environment.
 pub(crate) fn open(url: &str) -> Result<Arc<dyn WitnessStore>, String> {
-    let invalid = || {
-        "its URL must be s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, gs://BUCKET/PREFIX or file:///PATH, \
-        without credentials or a query"
-            .to_owned()
-    };
-    let parsed = Url::parse(url)
-        .ok()
-        .filter(|_| !url.contains(['@', '?', '#']))
-        .ok_or_else(invalid)?;
+    // A relative path would be another directory on each node.
+    if !url.contains("://") {
+        return Err("it must be a URL, such as az://CONTAINER/PREFIX, s3://BUCKET/PREFIX or file:///PATH".to_owned());
+    }
     // The callers retry, and have only seconds.
     let retry = RetryConfig {
         max_retries: 1,
         ..RetryConfig::default()
     };
-    let objects: Arc<dyn ObjectStore> = match (parsed.scheme(), parsed.has_host()) {
-        ("s3", true) => Arc::new(
-            AmazonS3Builder::from_env()
-                .with_url(url)
-                .with_retry(retry)
-                .build()
-                .map_err(describe)?,
-        ),
-        ("az", true) => Arc::new(
-            MicrosoftAzureBuilder::from_env()
-                .with_url(url)
-                .with_retry(retry)
-                .build()
-                .map_err(describe)?,
-        ),
-        ("gs", true) => Arc::new(
-            GoogleCloudStorageBuilder::from_env()
-                .with_url(url)
-                .with_retry(retry)
-                .build()
-                .map_err(describe)?,
-        ),
-        ("file", false) => Arc::new(LocalFileSystem::new().with_fsync(true)),
-        _ => return Err(invalid()),
-    };
+    let opened = tidemark_location::Location::open(url, retry);
+    let opened = opened.map_err(|error| format!("{error}; {}", error.action()))?;
     Ok(Arc::new(Location {
-        objects,
-        directory: (parsed.scheme() == "file").then(LocalFileSystem::new),
-        root: Path::from_url_path(parsed.path()).map_err(|_| invalid())?,
+        objects: opened.objects,
+        directory: opened.directory.map(|_| LocalFileSystem::new()),
+        root: opened.root,
         requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
     }))
 }
 
-/// The message without the queries of URLs, which may hold a signature. Anyone who may describe a table can read it.
-fn describe(error: Error) -> String {
-    let message = error.to_string();
-    let words = message
-        .split_whitespace()
-        .map(|word| word.split('?').next().unwrap_or_default());
-    words.collect::<Vec<_>>().join(" ")
+/// Anyone who may describe a table can read the message.
+fn explain(error: Error) -> String {
+    if is_immutable(&error) {
+        return "its container is immutable, and a witness must replace its objects; use a container without a \
+                retention policy or a legal hold"
+            .to_owned();
+    }
+    describe(&error)
 }
 
 impl Location {
@@ -107,7 +77,7 @@ impl Location {
         );
         let task = tokio::spawn(async move {
             let _permit = permit;
-            request.await.map_err(describe)
+            request.await.map_err(explain)
         });
         task.await.map_err(|error| error.to_string())?
     }
@@ -159,6 +129,8 @@ impl WitnessStore for Location {
             drop(lock);
             match result {
                 Ok(_) => Ok(true),
+                // It has the same status as a lost race.
+                Err(error) if is_immutable(&error) => Err(error),
                 Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
                 Err(error) => Err(error),
             }
@@ -218,6 +190,7 @@ mod tests {
         for url in [
             "s3://key:secret@bucket",
             "az://container?sig=secret",
+            "s3://secret@bucket",
             "http://secret/",
             "secret",
             "s3:/secret",

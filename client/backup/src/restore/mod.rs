@@ -8,7 +8,7 @@
 mod job;
 
 use crate::error::{BackupError, Result};
-use crate::lease::RestoreLease;
+use crate::lease::{Holder, RENEWAL};
 use crate::manifest::{MANIFEST, Manifest};
 use crate::store::Store;
 use crate::{Meter, Progress};
@@ -76,14 +76,22 @@ pub async fn restore(
     unprotected: impl FnOnce(BackupError),
     cancel: impl Future<Output = ()>,
 ) -> Result<Restored> {
-    let lease = RestoreLease::new(store, &manifest.id);
-    lease.write().await.unwrap_or_else(unprotected);
+    let lease = Holder::of_restore(store, &manifest.id);
+    lease.renew().await.unwrap_or_else(unprotected);
     let restored = tokio::select! {
         restored = restore_leased(client, store, manifest, options, progress, cancel) => restored,
-        never = lease.renew() => match never {},
+        never = keep_renewing(&lease) => match never {},
     };
-    lease.release().await;
+    lease.remove().await;
     restored
+}
+
+/// A failed renewal does not end the restore, which notices by itself if a file has gone.
+async fn keep_renewing(lease: &Holder<'_>) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(RENEWAL).await;
+        let _ = lease.renew().await;
+    }
 }
 
 async fn restore_leased(

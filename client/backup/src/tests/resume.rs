@@ -4,7 +4,7 @@ use super::*;
 use crate::part::Interrupted;
 
 /// Leaves two objects with a row each. The page of the third row was still in memory.
-async fn interrupt(store: &Store, manifest: &Manifest) {
+pub(super) async fn interrupt(store: &Store, manifest: &Manifest) {
     write_lease(store, manifest, true).await;
     let mut writer = PartWriter::new(store, &manifest.id, 0, 1);
     for (row, rows) in (0..).zip(ranges(&(1..4).collect())).take(3) {

@@ -1,7 +1,7 @@
 //! INV-93: which backups stay, and which one is the newest.
 
 use super::*;
-use crate::lease::RestoreLease;
+use crate::lease::Holder;
 use crate::prune::withdraw;
 
 const KEEP_ONE: Retention = Retention::Policy {
@@ -17,7 +17,7 @@ async fn backup(store: &Store, started_ms: i64, change: impl FnOnce(&mut Manifes
 
 async fn keep_one(store: &Store) -> Result<Vec<BackupId>> {
     let plan = plan_prune(&list(store, Some("t")).await?, &KEEP_ONE)?;
-    prune(store, Some("t"), &KEEP_ONE, &plan, &|_| {}).await
+    Ok(prune(store, Some("t"), &KEEP_ONE, &plan, &|_| {}).await?.removed)
 }
 
 async fn default_choice(store: &Store) -> Result<BackupId> {
@@ -74,15 +74,16 @@ async fn a_backup_that_is_being_restored_stays_with_its_chain() {
     let restored = small_backup(&store, 2, &[&full]).await;
     small_backup(&store, 3, &[]).await;
     let plan = plan_prune(&list(&store, None).await.unwrap(), &KEEP_ONE).unwrap();
-    let lease = RestoreLease::new(&store, &restored.id);
-    lease.write().await.unwrap();
-    assert!(prune(&store, None, &KEEP_ONE, &plan, &|_| {}).await.unwrap().is_empty());
+    let lease = Holder::of_restore(&store, &restored.id);
+    lease.renew().await.unwrap();
+    let pruned = prune(&store, None, &KEEP_ONE, &plan, &|_| {}).await.unwrap();
+    assert_eq!(pruned, crate::Pruned::default());
     let named = Retention::AllExcept(vec![restored.id.clone()]);
     assert!(plan_prune(&list(&store, None).await.unwrap(), &named).is_err());
     // As if the restore had started after the last listing.
     assert!(!withdraw(&store, &restored.id, crate::now_ms()).await.unwrap());
     assert_eq!(states(&store).await, vec![State::Complete; 3]);
 
-    lease.release().await;
+    lease.remove().await;
     assert_eq!(keep_one(&store).await.unwrap(), [restored.id.clone(), full.id]);
 }

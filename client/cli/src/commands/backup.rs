@@ -249,9 +249,10 @@ impl From<BackupError> for Failure {
             BackupError::Client(error) => return error.into(),
             BackupError::Unfinished { cause, action } => return Failure::from(*cause).replace_hint(action),
             BackupError::Store { .. } => ExitStatus::Unavailable,
-            BackupError::Damaged { .. } | BackupError::Unsupported { .. } | BackupError::Rejected { .. } => {
-                ExitStatus::Rejected
-            }
+            BackupError::Damaged { .. }
+            | BackupError::Immutable { .. }
+            | BackupError::Unsupported { .. }
+            | BackupError::Rejected { .. } => ExitStatus::Rejected,
         };
         Failure::new(code, error.to_string()).hint(error.action())
     }
@@ -511,7 +512,7 @@ fn precedes_rollback(all: &[Backup], backup: &Backup) -> bool {
 async fn prune(prune: Prune, context: &Context) -> Result<()> {
     let ((store, all), retention) = (prune.location.list().await?, prune.retention());
     let plan = backups::plan_prune(&all, &retention)?;
-    let mut removed = plan.remove.clone();
+    let (mut removed, mut immutable) = (plan.remove.clone(), Vec::new());
     if !prune.dry_run && !removed.is_empty() {
         let doomed = all.iter().filter(|backup| removed.contains(&backup.id));
         let describe = |backup: &Backup| format!("removes {} ({})", backup.id, backup.state.name());
@@ -525,11 +526,13 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
         }
         confirm(&format!("pruning {}", store.url()), &consequences, prune.yes)?;
         let (table, progress) = (prune.location.source.as_deref(), show_progress("verified"));
-        removed = backups::prune(&store, table, &retention, &plan, &progress).await?;
+        backups::Pruned { removed, immutable } = backups::prune(&store, table, &retention, &plan, &progress).await?;
     }
     for backup in all.iter().filter(|backup| !removed.contains(&backup.id)) {
         let id = &backup.id;
-        if backup.state == State::Running || backup.is_being_restored {
+        if immutable.contains(id) {
+            eprintln!("note: {id} and its chain stay: the immutable container still protects some of its files");
+        } else if backup.state == State::Running || backup.is_being_restored {
             eprintln!("note: {id} and its chain stay: it was being taken or restored in the last 15 minutes");
         } else if precedes_rollback(&all, backup) {
             eprintln!("note: {id} stays: it is the last backup from before a rollback or a rebuild of its region");
@@ -541,7 +544,15 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
     for id in removed {
         printer.push(vec![id.to_string().into()])?;
     }
-    printer.finish()
+    printer.finish()?;
+    // A schedule gets to them in time, but whoever names a backup expects it to be gone.
+    match (retention, immutable.first()) {
+        (Retention::AllExcept(_), Some(id)) => {
+            let file = format!("{}/{id}", store.url());
+            Err(backups::BackupError::Immutable { file }.into())
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn restore(restore: Restore, context: &Context) -> Result<()> {

@@ -21,8 +21,8 @@ async fn a_backup_has_few_objects_and_resumes_without_losing_freshness() {
                 .await?;
         }
         let stopped = location.directory(&location.create(&cli, "full").await?);
-        // The lease, the manifest, two indexes, one object for the first tablet and two for the second.
-        ensure!(std::fs::read_dir(&stopped)?.count() == 7);
+        // The lease and its renewal, the manifest, two indexes, one object for the first tablet and two for the second.
+        ensure!(std::fs::read_dir(&stopped)?.count() == 8);
 
         // As if it had been killed before it finished the first tablet.
         for name in ["manifest", "00000.index"] {
