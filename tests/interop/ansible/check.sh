@@ -77,8 +77,10 @@ use_services() {
     on operator "echo '{\"device\": \"$1\", \"time\": \"$(date -u +%FT%TZ)\", \"bar\": 4.25}' |
         kcat -b kafka-1.example.com -P -t readings"
     eventually operator "tidemark --profile west get telemetry $1 | grep 4.25"
-    on operator "PGPASSWORD=\$(<credentials/tokens/ingest.token) psql -Atc \"SELECT bar FROM telemetry.m WHERE row = '$1'\" \
-        'host=tools-1.example.com port=7432 sslmode=verify-full sslrootcert=credentials/gateways/ca.crt'" | grep -qx 4.25
+    on operator "PGPASSWORD=\$(<credentials/tokens/ingest.token) \
+        psql -Atc \"SELECT bar FROM telemetry.m WHERE row = '$1'\" \
+        'host=tools-1.example.com port=7432 sslmode=verify-full sslrootcert=credentials/gateways/ca.crt'" |
+        grep -qx 4.25
     on operator 'openssl s_client -connect tools-1.example.com:16020 -verify_hostname tools-1.example.com \
         -verify_return_error -CAfile credentials/gateways/ca.crt -cert credentials/gateways/client-billing.crt \
         -key credentials/gateways/client-billing.key' &>/dev/null
@@ -129,7 +131,8 @@ renew_credentials() {
 # Packs the same programs as another release. A debug build then has a newer cluster version.
 pack_next_release() {
     on operator "cp -al $OLD next; cd next; mv bin/tidemarkd bin/server; rm share/doc/tidemark/SHA256SUMS
-        printf '#!/bin/sh\nTEST_NEXT_RELEASE=1 exec \"\$(dirname \"\$(realpath \"\$0\")\")/server\" \"\$@\"\n' >bin/tidemarkd
+        printf '#!/bin/sh\nTEST_NEXT_RELEASE=1 exec \"\$(dirname \"\$(realpath \"\$0\")\")/server\" \"\$@\"\n' \
+            >bin/tidemarkd
         chmod 755 bin/tidemarkd; sha256sum bin/tidemarkd >share/doc/tidemark/SHA256SUMS
         cd ..; tar -c next | gzip -1 >next.tar.gz"
 }
