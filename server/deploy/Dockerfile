@@ -1,22 +1,25 @@
-# From the root of the repository: docker build --file server/deploy/Dockerfile --tag tidemark:0.1.0 .
+# The context is a directory with one release archive, which `./x dist --sql` builds:
+#   docker build --file server/deploy/Dockerfile --tag tidemark:0.1.0 target/dist
 
-FROM rust:1.95.0-trixie AS build
-WORKDIR /source
-COPY . .
-# Links RocksDB statically, so that the image needs only the binaries.
-RUN ROCKSDB_COMPILE=1 CARGO_INCREMENTAL=0 ./x install --prefix /opt/tidemark --hbase --sql
+FROM debian:trixie-slim AS archive
+ADD tidemark-*-linux-x86_64.tar.gz /archives/
+RUN mv --no-target-directory /archives/* /release \
+    && cd /release \
+    && sha256sum --check --quiet share/doc/tidemark/SHA256SUMS
 
 FROM debian:trixie-slim
-# The Helm chart's scripts need curl and jq.
+# Object stores need the root certificates, tidemark-kafka needs OpenSSL, and the chart's scripts need curl and jq.
+# Group 0 is for platforms that assign another user, such as OpenShift.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends curl jq libstdc++6 \
+    && apt-get install --yes --no-install-recommends ca-certificates curl jq libssl3t64 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 7311 tidemark \
     && useradd --uid 7311 --gid 7311 --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin tidemark \
-    && install --directory --owner 7311 --group 7311 --mode 700 /var/lib/tidemark
-COPY --from=build /opt/tidemark/ /usr/local/
-COPY LICENSE /usr/share/doc/tidemark/LICENSE
+    && install --directory --owner 7311 --group 0 --mode 770 /var/lib/tidemark
+COPY --from=archive /release/ /usr/local/
 USER 7311:7311
+# Fails if the archive lacks a program, or the image a library.
+RUN for program in tidemarkd tidemark tidemark-kafka tidemark-hbase tidemark-sql; do $program --version || exit; done
 # The default data directory, and that of --dev, are relative to this.
 WORKDIR /var/lib/tidemark
 VOLUME /var/lib/tidemark

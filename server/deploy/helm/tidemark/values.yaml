@@ -7,14 +7,14 @@ region:
   # Unique among the regions, and never reused.
   id: 1
 
-# At least 3. Install with 3 and grow in steps of 3, so that every step has one pod per zone.
+# The number of nodes. Install with 3 and grow in steps of 3, so that every step has one pod per zone.
 replicas: 3
 
 # Whether the first three pods may start a new region on empty volumes. Turn it off once the region runs.
 bootstrap: true
 
 image:
-  # No image is published. Build server/deploy/Dockerfile and push it to your registry.
+  # Push the release's image to your registry, and name it here.
   repository: tidemark
   # Default: the chart's appVersion.
   tag: ""
@@ -31,26 +31,16 @@ tls:
     # More names for the certificate, such as that of the load balancer.
     dnsNames: []
 
-# A Secret with the variables for the witness of automatic failover, such as AWS_ACCESS_KEY_ID.
-witnessSecretName: ""
-
 zones:
   # The label of Kubernetes nodes whose value becomes node.zone. It needs three values.
   # In a cluster with one zone, use kubernetes.io/hostname.
   label: topology.kubernetes.io/zone
 
 storage:
+  # Enough for a trial; docs/operations/sizing.md has the size for a fleet. The README says how to raise it later.
   size: 100Gi
   # The class must have volumeBindingMode: WaitForFirstConsumer. Default: the cluster's default class.
   className: ""
-
-# Unless settings.node.memory is set, a node uses half of the memory limit and leaves the rest to the page cache.
-resources:
-  requests:
-    cpu: "2"
-    memory: 4Gi
-  limits:
-    memory: 4Gi
 
 termination:
   # The time that a pod may take to drain when the StatefulSet shrinks. A restart does not use it up.
@@ -61,12 +51,45 @@ termination:
 # More settings of tidemarkd by section, such as {node: {memory: 3GiB}}. See docs/reference/settings.md.
 settings: {}
 
-peerService:
-  # A Service through which other regions and their clients reach this one. It must not terminate TLS.
+# Pod values for the nodes only; see the end of this file.
+nodes:
+  # Unless settings.node.memory is set, a node uses half of the memory limit and leaves the rest to the page cache.
+  resources:
+    requests: {cpu: "2", memory: 4Gi}
+    limits: {memory: 4Gi}
+
+# InfluxDB's write API, on port 8086 of the nodes' Services. gRPC and Arrow Flight are always on port 7311.
+influx:
   enabled: false
+
+# The Service through which other regions, and clients outside this Kubernetes cluster, reach the nodes.
+peerService: &external
+  enabled: false
+  # Or NodePort. A load balancer must not terminate TLS.
   type: LoadBalancer
+  # Asks Azure, AWS and Google Cloud for a private address. On another cloud, add its annotation.
+  internal: true
   annotations: {}
-  loadBalancerSourceRanges: []
+  loadBalancerSourceRanges: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
+
+# The peerService of each other region, such as ["west.example.com:7311"]. Ingest and the gateways fail over to them.
+peerAddresses: []
+
+# Limits who may connect to the pods. The release's own pods may, and a port of a load balancer is left to its source
+# ranges. Both lists have the form of a NetworkPolicy's `from`.
+networkPolicy:
+  enabled: true
+  # Who may use the nodes and the gateways. Default: the pods of this namespace.
+  clients:
+    - podSelector: {}
+  # Who may reach the metrics and the console.
+  monitoring:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+
+# Listeners accept IPv4 and IPv6. Use 0.0.0.0 if the hosts' kernel was started without IPv6.
+listenAddress: "[::]"
+clusterDomain: cluster.local
 
 serviceMonitor:
   # Requires the Prometheus Operator.
@@ -76,14 +99,29 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
+# One Deployment of tidemark-kafka per entry; see docs/guides/kafka.md.
+kafka: {}
+#  readings:
+#    brokers: kafka-1:9092,kafka-2:9092
+#    topics: [readings]
+#    group: tidemark
+#    table: telemetry
+#    deadLetterTopic: readings-rejected
+#    # A Secret whose key `token` holds an API token with `write` on the table.
+#    tokenSecretName: ingest-token
+#    # Optional. A Secret with kafka.properties for TLS and SASL. All its files are in /etc/tidemark/kafka.
+#    configSecretName: ""
+#    extraArgs: [--row, "{device}"]
+#    # At most one per partition.
+#    replicas: 2
+#    resources: {requests: {cpu: "1", memory: 512Mi}}
+
 # CronJobs; see docs/operations/backup.md. The alert TidemarkJobOverdue assumes daily runs.
 jobs:
-  # An s3://, az:// or gs:// URL, for backup and prune.
+  # The URL of an object store. Its credentials come from extraEnvFrom or from the service account.
   location: ""
-  # A Secret with the store's AWS_*, AZURE_* or GOOGLE_* variables, or a service account that has a role there.
-  storeSecretName: ""
-  serviceAccountName: ""
-  # A Secret whose key `token` holds an API token. backup needs `read` on the tables, and verify needs `admin` on them.
+  # A Secret whose key `token` holds an API token. backup needs `read` on the tables. verify needs `admin` on them,
+  # and `monitor`.
   tokenSecretName: ""
   backup:
     enabled: false
@@ -98,11 +136,16 @@ jobs:
   verify:
     enabled: false
     schedule: "0 4 * * *"
+  # Has no schedule and no deadline. Start it with `kubectl create job --from`.
+  restore:
+    enabled: false
+    # Its own token, with `admin` on the cluster.
+    tokenSecretName: ""
+    # The flags of `tidemark backup restore`, such as [--table, telemetry_restored].
+    args: []
   deadlineSeconds: 82800
   resources:
-    requests:
-      cpu: 500m
-      memory: 512Mi
+    requests: {cpu: 500m, memory: 512Mi}
 
 # Gateways for HBase clients; see docs/guides/hbase.md.
 hbase:
@@ -115,12 +158,9 @@ hbase:
   # API token in the key `token` of this Secret.
   insecure: false
   tokenSecretName: ""
-  # More flags. To fail over, name the other region's peerService: [--region-addresses, "west.example.com:7311"].
   extraArgs: []
   resources:
-    requests:
-      cpu: "1"
-      memory: 1Gi
+    requests: {cpu: "1", memory: 1Gi}
 
 # Gateways for PostgreSQL clients; see docs/guides/sql.md.
 sql:
@@ -128,18 +168,38 @@ sql:
   replicas: 2
   # A Secret with tls.crt and tls.key.
   tlsSecretName: ""
-  # More flags. To fail over, name the other region's peerService: [--region-addresses, "west.example.com:7311"].
+  # For clients outside this Kubernetes cluster.
+  externalService: *external
   extraArgs: []
   resources:
-    requests:
-      cpu: "1"
-      memory: 4Gi
+    requests: {cpu: "1", memory: 4Gi}
 
-clusterDomain: cluster.local
+# Pod values. Here they apply to every workload. Under nodes, kafka.NAME, jobs, hbase or sql they apply to that one:
+# its maps are merged with these, and its lists are appended.
+podLabels: {}
 podAnnotations: {}
+serviceAccount:
+  # An existing account. Default: the chart creates one for each workload, with these annotations.
+  name: ""
+  annotations: {}
+# On OpenShift, set the three IDs to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 7311
+  runAsGroup: 7311
+  fsGroup: 7311
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+resources: {}
 nodeSelector: {}
+affinity: {}
 tolerations: []
 priorityClassName: ""
-# For files that settings refer to, such as auth.jwt_keys.
+extraEnv: []
+extraEnvFrom: []
 extraVolumes: []
 extraVolumeMounts: []

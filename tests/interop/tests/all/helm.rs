@@ -1,4 +1,5 @@
 //! Lints and renders the chart, and runs its pods' scripts against real nodes and a stand-in for Kubernetes.
+//! `tests/kubernetes` installs it on real control planes.
 
 mod kubernetes;
 
@@ -14,7 +15,10 @@ const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../server/deploy/he
 const ALL_OPTIONS: &str = "peerService.enabled=true,serviceMonitor.enabled=true,serviceMonitor.tokenSecretName=t,\
     tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca,nodeSelector.disk=ssd,storage.className=fast,\
     jobs.backup.enabled=true,jobs.prune.enabled=true,jobs.verify.enabled=true,jobs.backup.tables={a,b},\
-    jobs.location=s3://backups,jobs.tokenSecretName=t,jobs.storeSecretName=s";
+    jobs.location=s3://backups,jobs.tokenSecretName=t";
+const ALL_GATEWAYS: &str = "sql.enabled=true,sql.tlsSecretName=t,hbase.enabled=true,hbase.insecure=true,\
+    hbase.tokenSecretName=t,kafka.a.brokers=b:1,kafka.a.topics={t},kafka.a.group=g,kafka.a.table=t,\
+    kafka.a.tokenSecretName=t";
 
 fn helm(arguments: &[&str]) -> Result<String> {
     let output = Command::new("helm")
@@ -63,6 +67,9 @@ fn the_chart_passes_lint_and_rejects_bad_values() {
         ("tls.certManager.enabled=true", "issuerRef"),
         ("jobs.prune.enabled=true", "jobs.location"),
         ("jobs.verify.enabled=true", "jobs.tokenSecretName"),
+        ("jobs.location=file:///backups", "location"),
+        ("kafka.a.brokers=b:1", "topics"),
+        ("nodes.podLabel.a=b", "podLabel"),
         ("sql.enabled=true", "sql.tlsSecretName"),
         ("hbase.enabled=true", "hbase.tlsSecretName"),
         ("hbase.enabled=true,hbase.insecure=true", "hbase.tokenSecretName"),
@@ -134,9 +141,45 @@ fn the_gateways_are_no_nodes_and_lack_the_key_of_one() {
 }
 
 #[test]
+fn pod_values_reach_every_workload_and_its_own_section_adds_to_them() {
+    let values = "podLabels.team=iot,extraEnv[0].name=ALL,sql.extraEnv[0].name=OWN,podSecurityContext.runAsUser=null";
+    let objects = render(&format!("{ALL_OPTIONS},{ALL_GATEWAYS},{values}")).unwrap();
+    let mut count = 0;
+    for object in &objects {
+        let job = object.pointer("/spec/jobTemplate").unwrap_or(object);
+        let Some(pod) = job.pointer("/spec/template") else {
+            continue;
+        };
+        count += 1;
+        let (name, env) = (
+            &object["metadata"]["name"],
+            pod["spec"]["containers"][0]["env"].to_string(),
+        );
+        assert_eq!(pod["metadata"]["labels"]["team"], "iot", "{name}");
+        assert!(pod["spec"]["securityContext"]["runAsUser"].is_null(), "{name}");
+        assert!(env.contains("\"ALL\""), "{name}");
+        assert_eq!(env.contains("\"OWN\""), name == "tidemark-sql", "{name}");
+    }
+    assert_eq!(count, 7);
+}
+
+#[test]
+fn a_load_balancer_is_private_by_default() {
+    let objects = render("peerService.enabled=true").unwrap();
+    let balancer = objects.iter().find(|object| object["spec"]["type"] == "LoadBalancer");
+    let balancer = balancer.unwrap();
+    let annotations = &balancer["metadata"]["annotations"];
+    assert_eq!(
+        annotations["service.beta.kubernetes.io/azure-load-balancer-internal"],
+        "true"
+    );
+    assert_eq!(balancer["spec"]["loadBalancerSourceRanges"][0], "10.0.0.0/8");
+}
+
+#[test]
 fn scaling_restarts_no_pod_but_a_new_setting_does() {
     let pod = |values| object(&render(values).unwrap(), "StatefulSet")["spec"]["template"].clone();
-    assert_eq!(pod("replicas=3"), pod("replicas=9"));
+    assert_eq!(pod("replicas=3"), pod("replicas=9,bootstrap=false"));
     assert_ne!(pod("replicas=3"), pod("settings.limits.scans=9"));
 }
 

@@ -6,7 +6,8 @@
 #   it has shrunk to 3 or more             decommission the node, which serves until it is removed
 #   it has shrunk to 1 or 2                keep serving until that is corrected
 set -euo pipefail
-source "$(dirname "${BASH_SOURCE[0]}")/kubernetes.sh"
+CONFIG="$(dirname "${BASH_SOURCE[0]}")"
+source "$CONFIG/kubernetes.sh"
 
 VOLUME=/var/lib/tidemark
 DATA="$VOLUME/data"
@@ -31,7 +32,7 @@ is_ready() {
 }
 
 start() {
-    local arguments=() zone
+    local arguments=() zone bootstrap
     if zone="$(pod_zone)"; then
         arguments+=(--zone "$zone")
     elif [[ -e $DATA/identity.json ]]; then
@@ -40,7 +41,8 @@ start() {
         say "cannot read the label $ZONE_LABEL of node $NODE_NAME; check it, or set zones.label"
         exit 1
     fi
-    if ((ORDINAL >= REPLICAS_MIN)) || [[ $BOOTSTRAP != true ]] || compgen -G "$VOLUME/excluded-*" >/dev/null; then
+    bootstrap="$(<"$CONFIG/bootstrap")"
+    if ((ORDINAL >= REPLICAS_MIN)) || [[ $bootstrap != true ]] || compgen -G "$VOLUME/excluded-*" >/dev/null; then
         arguments+=(--join "$JOIN_ADDRESS")
     fi
     tidemarkd "${arguments[@]}" &

@@ -17,24 +17,27 @@
 {{ .Values.tls.secretName | default (printf "%s-tls" (include "tidemark.name" .)) }}
 {{- end }}
 
-{{- define "tidemark.selector" -}}
+{{- define "tidemark.labels" -}}
 app.kubernetes.io/name: tidemark
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
-{{- end }}
-
-{{- define "tidemark.labels" -}}
-{{ include "tidemark.selector" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
-{{/* Not the labels of the nodes, or their Services and disruption budget would select the gateways. */}}
-{{- define "tidemark.hbaseSelector" -}}
-app.kubernetes.io/name: tidemark-hbase
-app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{/* The name of an object of (list ROOT SUFFIX). It has at most 52 characters, and contains "tidemark". */}}
+{{- define "tidemark.nameWith" -}}
+{{- $name := include "tidemark.name" (first .) }}
+{{- if gt (add (len $name) (len (last .))) 51 }}
+{{- $name = printf "%s-tidemark" (trunc (int (sub 42 (len (last .)))) $name) }}
+{{- end }}
+{{- $name }}-{{ last . }}
 {{- end }}
 
-{{- define "tidemark.sqlSelector" -}}
-app.kubernetes.io/name: tidemark-sql
-app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{/* The metadata of (list ROOT NAME). More labels may follow. */}}
+{{- define "tidemark.metadata" -}}
+metadata:
+  name: {{ last . }}
+  namespace: {{ (first .).Release.Namespace }}
+  labels:
+    {{- include "tidemark.labels" (first .) | nindent 4 }}
 {{- end }}

@@ -1,11 +1,7 @@
 {{- if .Values.tls.certManager.enabled }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata:
-  name: {{ include "tidemark.name" . }}
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "tidemark.labels" . | nindent 4 }}
+{{ include "tidemark.metadata" (list . (include "tidemark.name" .)) }}
 spec:
   secretName: {{ include "tidemark.tlsSecret" . }}
   {{- $_ := required "tls.certManager.issuerRef.name is required" .Values.tls.certManager.issuerRef.name }}
