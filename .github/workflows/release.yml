@@ -29,14 +29,47 @@ jobs:
         run: grep -xF "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
       - run: ./x check advisories
       - run: ./x interop dist
-      - run: ./x dist --sql
+      - name: The archive, its SBOM, the chart and the wheel
+        run: ./x dist --sql
       - uses: actions/upload-artifact@v4
         with:
           name: dist
           path: target/dist
 
+  # The image is a file of the draft, so nothing is public before a maintainer has published that.
+  image:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - name: Build the image from the archive
+        run: |
+          version="${GITHUB_REF_NAME#v}"
+          echo "VERSION=$version" >>"$GITHUB_ENV"
+          docker build --pull --file server/deploy/Dockerfile --tag "tidemark:$version" dist
+          mkdir image
+          docker save "tidemark:$version" | gzip >"image/tidemark-$version-image.tar.gz"
+      - name: The SBOM of the image's Debian packages
+        uses: anchore/sbom-action@v0
+        with:
+          image: tidemark:${{ env.VERSION }}
+          output-file: image/tidemark-${{ env.VERSION }}-image.spdx.json
+          upload-artifact: false
+          upload-release-assets: false
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image
+          path: image
+
   draft:
-    needs: [test, build]
+    needs: [test, build, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -44,9 +77,11 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with:
-          name: dist
+          merge-multiple: true
+          pattern: "{dist,image}"
           path: dist
       - run: |
+          (cd dist && sha256sum -- *-image.* >>SHA256SUMS && sha256sum --check SHA256SUMS)
           awk '/^## / { section++; next } section == 1' CHANGELOG.md >notes.md
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md dist/*
         env:

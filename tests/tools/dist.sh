@@ -35,10 +35,9 @@ check_release() {
     grep -q "^## $RELEASE\b" CHANGELOG.md || die "CHANGELOG.md has no notes on $RELEASE"
 }
 
-# Replaces the libraries of an installation by the pinned ones, whose licences are known.
+# Replaces the libraries of an installation by the pinned ones in a directory, whose licences are known.
 bundle_rocksdb() {
-    local root="$1" pinned="$DIST/rocksdb" licenses="$1/share/doc/tidemark/licenses"
-    install_pinned "rocksdb=$ROCKSDB_VERSION" "$pinned" >&2
+    local root="$1" pinned="$2" licenses="$1/share/doc/tidemark/licenses"
     rm -rf "$root/lib"
     mkdir -p "$root/lib/tidemark" "$licenses"
     ROCKSDB_LIB_DIR="$pinned/lib" copy_libraries "$root/bin/tidemarkd" "$root/lib/tidemark"
@@ -48,7 +47,6 @@ bundle_rocksdb() {
     cp -r "$pinned/share/licenses" "$licenses/libraries"
     cp /usr/share/common-licenses/GPL-3 "$licenses/libraries/gcc-libs"
     cp "$(rustc --print sysroot)/share/doc/rust/COPYRIGHT-library.html" "$licenses/libraries/rust-std.html"
-    rm -rf "$pinned"
 }
 
 # Adds the completions, the deployment files, the documentation and the licences of the crates.
@@ -66,6 +64,18 @@ add_shared_files() {
         [[ ! -e $1/bin/tidemark-sql ]] ||
             python3 tests/tools/licenses.py "$doc/licenses/crates" "$SQL_MANIFEST" tidemark-sql
     } | sort -u >"$doc/licenses/crates.tsv"
+}
+
+# Lists the crates of both lock files, which include those that only tests use, and the libraries of a conda directory.
+write_sbom() {
+    local work="$DIST/sbom"
+    mkdir "$work"
+    cp --parents Cargo.lock "${SQL_MANIFEST%.toml}.lock" "$work"
+    cp -r "$1/conda-meta" "$work"
+    SYFT_CHECK_FOR_APP_UPDATE=false syft scan "dir:$work" \
+        --override-default-catalogers rust-cargo-lock-cataloger,conda-meta-cataloger --select-catalogers -file \
+        --source-name tidemark --source-version "$RELEASE" --output "spdx-json=$DIST/$ARCHIVE.spdx.json" >&2
+    rm -rf "$work"
 }
 
 build_wheel() {
@@ -86,18 +96,23 @@ run_dist() {
     grep -qF "\"$(rustc --version | cut -d ' ' -f 2)\"" rust-toolchain.toml ||
         die "a release needs the compiler in rust-toolchain.toml; run: rustup toolchain install"
     install_packages patchelf
+    install_checker syft=1.44.0
+    install_program helm kubernetes-helm "$HELM_VERSION"
     rm -rf "$DIST"
     local root
     root="$(realpath -m "$DIST/$ARCHIVE")"
     PATH="$PATH:$root/bin" ./x install --prefix "$root" --kafka --hbase "$@"
-    bundle_rocksdb "$root"
+    install_pinned "rocksdb=$ROCKSDB_VERSION" "$DIST/rocksdb" >&2
+    bundle_rocksdb "$root" "$DIST/rocksdb"
+    write_sbom "$DIST/rocksdb"
     add_shared_files "$root"
     (cd "$root" && find bin lib share -type f -print0 | sort -z | xargs -0 sha256sum >../SHA256SUMS)
     mv "$DIST/SHA256SUMS" "$root/share/doc/tidemark"
     tar --create --gzip --sort=name --owner=0 --group=0 --mode=go=u,go-w --file "$root.tar.gz" -C "$DIST" "$ARCHIVE"
-    rm -rf "$root"
+    rm -rf "$root" "$DIST/rocksdb"
     build_wheel
-    (cd "$DIST" && sha256sum -- *.tar.gz *.whl >SHA256SUMS)
+    helm package server/deploy/helm/tidemark --destination "$DIST" >&2
+    (cd "$DIST" && sha256sum -- *.tar.gz *.spdx.json *.tgz *.whl >SHA256SUMS)
     printf '%s\n' "$DIST"/*
 }
 
