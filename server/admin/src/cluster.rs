@@ -3,7 +3,10 @@
 //!
 //! A status request pings every node. One that does not respond in time is reported as not alive.
 
+use crate::console::activity::Reports;
+use crate::console::{backups, load};
 use crate::{health, probe};
+use futures::future::OptionFuture;
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, Command, NodeLiveness, NodeRecord, NodeState, RequestId};
 use tidemark_control::health::{Groups, describe_operation};
@@ -27,9 +30,20 @@ impl ClusterService {
         ClusterService { context }
     }
 
-    async fn status(&self, with_tablets: bool, time_max: Duration) -> v1::ClusterStatusResponse {
-        let observed = health::observe(&self.context, time_max).await;
-        status(&self.context, &observed, with_tablets)
+    async fn status(&self, request: v1::ClusterStatusRequest, time_max: Duration) -> v1::ClusterStatusResponse {
+        let context = &self.context;
+        let (observed, reports, backups) = tokio::join!(
+            health::observe(context, time_max),
+            OptionFuture::from(request.load.then(|| Reports::collect(context))),
+            OptionFuture::from(request.backups.then(|| backups::survey(context))),
+        );
+        let mut status = status(context, &observed, request.tablets || request.load);
+        status.load = reports.map(|reports| load::of_region(&status, &reports));
+        status.backups = backups;
+        if !request.tablets {
+            status.tablets.clear();
+        }
+        status
     }
 }
 
@@ -52,6 +66,8 @@ pub(crate) fn status(
             Vec::new()
         },
         catalog_leader: groups.catalog.leader.map_or(0, |node| node.0),
+        load: None,
+        backups: None,
     }
 }
 
@@ -98,7 +114,7 @@ tidemark_services::service!(
             let (metadata, _, message) = request.into_parts();
             // Pings get at most half of the remaining time: otherwise one powered-off host would fail the whole
             // request.
-            let work = |call: Call| async move { Ok(self.status(message.tablets, call.remaining() / 2).await) };
+            let work = |call: Call| async move { Ok(self.status(message, call.remaining() / 2).await) };
             handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
         }
 

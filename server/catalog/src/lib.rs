@@ -91,7 +91,7 @@ pub use placement::{Candidate, place, replica_count};
 pub use protection::{
     Claim, FailoverReport, MAX_RPO_MS_DEFAULT, Phase, Protection, ProtectionChange, Witness, WitnessRecord,
 };
-pub use record::{LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
+pub use record::{BackupRecord, LinkPhase, LinkRecord, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use recovery::{Recovery, TabletRecovery};
 pub use request_id::RequestId;
 pub use restore::{RestoreChange, RestoreRecord};

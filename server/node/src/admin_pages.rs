@@ -62,6 +62,7 @@ impl Backend for NodeBackend {
         match query {
             Query::Overview => console.overview().await,
             Query::History { seconds } => Ok(console.history(Duration::from_secs(seconds))),
+            Query::Backups => console.backups().await,
             Query::Dr => console.dr().await,
             Query::Tablets => console.tablets().await,
             Query::Tables => console.tables().await,

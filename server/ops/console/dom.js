@@ -39,6 +39,11 @@ export const empty = (text) => h('p.empty', {}, text);
 export const card = (title, tools, ...body) =>
   h('section.card', {}, h('div.card-head', {}, h('h2', {}, title), tools), body);
 
+// A question and its one-line answer, which is unknown without a `report`.
+export const answer = (question, report, href) => h(`section.answer.${report ? report.level : 'unknown'}`, {},
+  h('p.question', {}, question, href && h('a', { href }, 'Details')),
+  h('h1', {}, report ? report.summary : 'Unknown: there is no current data.'));
+
 // A heading that starts with `>` marks a column of numbers.
 export function table(headings, rows) {
   const kind = (index) => (headings[index].startsWith('>') ? '.number' : '');

@@ -3,16 +3,21 @@
 // A page is `{ element, refresh?, show? }`: `refresh()` fetches its own data, and `show(overview)` draws the region's.
 
 import { adoptToken, attempt, forgetToken, hasToken, setToken } from './api.js';
+import { backupsPage } from './backups.js';
 import { badge, card, empty, failure, fill, h, muted } from './dom.js';
 import { count, duration, sentence } from './format.js';
 import { nodesPage } from './nodes.js';
 import { overviewPage } from './overview.js';
+import { performancePage } from './performance.js';
 import { readingsPage } from './readings.js';
 import { tablesPage } from './tables.js';
 
 const POLL_MS = 2_000;
 const AGE_MAX_MS = 10_000;
-const PAGES = new Map([['', overviewPage], ['nodes', nodesPage], ['tables', tablesPage], ['table', readingsPage]]);
+const PAGES = new Map([
+  ['', overviewPage], ['performance', performancePage], ['backups', backupsPage], ['nodes', nodesPage],
+  ['tables', tablesPage], ['table', readingsPage],
+]);
 
 const main = document.querySelector('main');
 const slot = (id) => document.getElementById(id);

@@ -1,9 +1,11 @@
-// The first page: what would be lost if this region died now.
+// The first page: what would be lost if this region died now, why it is slow, and whether it is backed up.
 
 import { attempt } from './api.js';
+import { backupViews } from './backups.js';
 import { badge, card, choice, empty, failure, fill, findings, h, muted, table, tableLink } from './dom.js';
 import { failoverCard } from './failover.js';
 import { bound, bytes, count, duration } from './format.js';
+import { loadAnswer } from './performance.js';
 import { STEPS, plot } from './plot.js';
 import { regionsPicture } from './regions.js';
 
@@ -105,12 +107,13 @@ export function overviewPage() {
   const [top, picture, perTable, trouble] = Array.from({ length: 4 }, () => h('div', {}));
   const problems = h('div.problems', {});
   const [legend, frames] = [h('div.legend', {}), PLOTS.map(() => h('div.frame', {}))];
-  const failover = failoverCard();
+  const [failover, backups, load] = [failoverCard(), backupViews('#/backups'), h('div.fill', {})];
   let samples;
 
   async function refresh() {
     // Not awaited, because it may wait for a peer.
     failover.refresh();
+    backups.refresh();
     const seconds = spanSeconds;
     const { data, error } = await attempt('history', { seconds });
     if (seconds !== spanSeconds) return;
@@ -128,6 +131,8 @@ export function overviewPage() {
 
   function show(overview) {
     fill(top, verdict(overview));
+    fill(load, loadAnswer(overview, '#/performance'));
+    backups.show(overview);
     fill(picture, regionsPicture(overview));
     fill(problems, health(overview));
     fill(perTable, losses(overview.tables));
@@ -135,7 +140,7 @@ export function overviewPage() {
     plots.hidden = failover.element.hidden = overview.peers.length === 0;
     if (samples) drawHistory(samples, frames, legend);
   }
-  const element = h('div.page', {}, top,
+  const element = h('div.page', {}, top, h('div.columns', {}, load, backups.top),
     h('div.columns', {}, card('Regions', null, picture), card('Health', null, problems)),
     plots, card('Tables', null, perTable), failover.element);
   return { section: 'overview', element, refresh, show };

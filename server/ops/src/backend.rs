@@ -38,7 +38,7 @@ pub struct AccessRequest<'a> {
 /// A request for the console's data. Row keys and qualifiers are text in which `\xNN` stands for a byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// What a loss of the region would lose, and its links, nodes and problems.
+    /// What a loss of the region would lose, and its links, nodes, load and problems.
     Overview,
     /// Lag, RPO and backlog per peer.
     History {
@@ -47,6 +47,8 @@ pub enum Query {
     },
     /// Each replicated table's owner, and whether a failover is safe.
     Dr,
+    /// The last backup of each table.
+    Backups,
     /// Every tablet.
     Tablets,
     /// Every table with its families.
@@ -92,6 +94,7 @@ impl Query {
             "history" => Query::History {
                 seconds: parameters.get("seconds")?,
             },
+            "backups" => Query::Backups,
             "dr" => Query::Dr,
             "tablets" => Query::Tablets,
             "tables" => Query::Tables,
@@ -116,7 +119,8 @@ impl Query {
     /// The table whose cells the answer reveals.
     pub(crate) fn table(&self) -> Option<&str> {
         match self {
-            Query::Overview | Query::Dr | Query::History { .. } | Query::Tablets | Query::Tables => None,
+            Query::Overview | Query::Backups | Query::Dr | Query::History { .. } => None,
+            Query::Tablets | Query::Tables => None,
             Query::Rows { table, .. } | Query::Row { table, .. } | Query::Readings { table, .. } => Some(table),
         }
     }

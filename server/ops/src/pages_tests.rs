@@ -69,12 +69,13 @@ async fn get(secure: bool, path: &str, headers: &[(&str, &str)]) -> (u16, Header
 }
 
 /// Each protected page, and the only token that may see it.
-const PROTECTED: [(&str, &str); 10] = [
+const PROTECTED: [(&str, &str); 11] = [
     ("/metrics", "monitor"),
     ("/status", "monitor"),
     ("/api/overview", "monitor"),
     ("/api/history?seconds=60", "monitor"),
     ("/api/dr", "monitor"),
+    ("/api/backups", "monitor"),
     ("/api/tablets", "monitor"),
     ("/api/tables?table=t", "monitor"),
     ("/api/rows?table=t&prefix=", "t"),

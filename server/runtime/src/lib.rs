@@ -16,6 +16,7 @@
 //! fs        atomic, durable file replacement
 //! disk_calls  finds threads that hang in a read of the disk
 //! metrics   the metrics registry, with a cap on label sets and collection at scrape time
+//! recent    counts and percentiles of the last minute
 //! release   the release that this process runs, and its cluster versions
 //! coverage  counters of rare events that a test run must reach
 //! failpoint holds a process at a chosen moment, in debug builds only
@@ -38,6 +39,7 @@ pub mod hlc;
 mod manual_clock;
 pub mod metrics;
 pub mod mutants;
+pub mod recent;
 pub mod release;
 pub mod rng;
 pub mod tasks;

@@ -2,6 +2,8 @@
 
 use tidemark_base::{NodeId, RegionId};
 use tidemark_control::Pong;
+use tidemark_proto::v1::ResourceUsage;
+use tidemark_runtime::recent::Durations;
 
 /// Identifies this node, its cluster and its region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,4 +28,14 @@ pub struct NodeIdentity {
 pub trait NodeInfo: Send + Sync {
     /// Builds the response to a ping. Must be cheap: every other node pings about once a second.
     fn pong(&self) -> Pong;
+
+    /// The CPU and disk usage of the last minute.
+    fn usage(&self) -> ResourceUsage {
+        ResourceUsage::default()
+    }
+
+    /// The syncs of the Raft log in the last minute.
+    fn syncs(&self) -> Durations {
+        Durations::default()
+    }
 }

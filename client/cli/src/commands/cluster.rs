@@ -11,12 +11,21 @@ use tidemark_client::ClusterStatus;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Health(super::health::Health),
-    /// Show the status of the region's nodes or tablets
-    #[command(before_help = "Examples:\n  tidemark cluster status\n  tidemark cluster status --tablets")]
+    /// Show the status of the region's nodes, tablets, load or backups
+    #[command(
+        before_help = "Examples:\n  tidemark cluster status\n  tidemark cluster status --tablets\n  \
+        tidemark cluster status --load\n  tidemark cluster status --backups"
+    )]
     Status {
         /// List tablets instead of nodes
         #[arg(long)]
         tablets: bool,
+        /// Show the latency, CPU and disk of each node in the last minute; with --tablets, the busiest tablets
+        #[arg(long)]
+        load: bool,
+        /// Show the last complete backup of each table
+        #[arg(long, conflicts_with_all = ["tablets", "load"])]
+        backups: bool,
     },
     /// End an upgrade: enable the new release's features, and give up the rollback
     #[command(before_help = "Examples:\n  tidemark cluster finalize\n  tidemark cluster finalize --yes")]
@@ -49,7 +58,11 @@ pub(crate) enum Command {
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
         Command::Health(health) => health.run(context).await,
-        Command::Status { tablets } => show(tablets, context).await,
+        Command::Status { backups: true, .. } => show_backups(context).await,
+        Command::Status {
+            load: true, tablets, ..
+        } => show_load(tablets, context).await,
+        Command::Status { tablets, .. } => show(tablets, context).await,
         Command::Finalize { yes } => finalize(yes, context).await,
         Command::Recover(command) => super::recover::run(command, context).await,
         Command::ConfirmMove { yes: false } => Err(Failure::usage(
@@ -101,6 +114,65 @@ async fn show(tablets: bool, context: &Context) -> Result<()> {
     } else {
         print_nodes(&status, context)
     }
+}
+
+async fn show_backups(context: &Context) -> Result<()> {
+    let backups = context.admin().await?.backups().await?;
+    eprintln!("Backed up? {}", backups.summary);
+    let columns = [
+        "table",
+        "state",
+        "age_ms",
+        "region",
+        "backup",
+        "location",
+        "unknown_regions",
+    ];
+    print_report(context.format, &columns, backups.tables.iter().map(Record::of))
+}
+
+async fn show_load(tablets: bool, context: &Context) -> Result<()> {
+    let load = context.admin().await?.load().await?;
+    eprintln!("{}", load.summary);
+    for cause in &load.bottlenecks {
+        eprintln!("{}: {}\n  next: {}", cause.kind, cause.message, cause.action);
+    }
+    if tablets {
+        let columns = [
+            "tablet",
+            "table",
+            "leader",
+            "rows_written_per_second",
+            "reads_per_second",
+            "write_ms",
+        ];
+        let records = load.busiest_tablets.iter().map(|tablet| Record::of(tablet).rounded());
+        return print_report(context.format, &columns, records);
+    }
+    let columns = [
+        "node",
+        "write_p50_ms",
+        "write_p99_ms",
+        "read_p50_ms",
+        "read_p99_ms",
+        "sync_p99_ms",
+        "cpu_cores",
+        "cpu_limit_cores",
+        "cpu_throttled_ratio",
+    ];
+    let records = load.nodes.iter().map(|node| {
+        let latencies = node.latencies.unwrap_or_default();
+        Record::default()
+            .with("node", node.node)
+            .with("throttled_writes_per_second", node.throttled_writes_per_second)
+            .with_part("write_", latencies.writes.as_ref())
+            .with_part("read_", latencies.reads.as_ref())
+            .with_part("scan_", latencies.scans.as_ref())
+            .with_part("sync_", node.syncs.as_ref())
+            .with_part("", node.usage.as_ref())
+            .rounded()
+    });
+    print_report(context.format, &columns, records)
 }
 
 fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {

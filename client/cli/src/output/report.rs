@@ -43,6 +43,14 @@ impl Record {
         self
     }
 
+    /// Rounds the fractional numbers to two decimals.
+    pub(crate) fn rounded(mut self) -> Record {
+        for value in self.0.values_mut().filter(|value| value.is_f64()) {
+            *value = value.as_f64().map(|number| (number * 100.0).round() / 100.0).into();
+        }
+        self
+    }
+
     /// Removes a field.
     pub(crate) fn without(mut self, name: &str) -> Record {
         self.0.remove(name);

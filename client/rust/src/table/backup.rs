@@ -9,6 +9,7 @@ use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
 use crate::table::Table;
 use bytes::Bytes;
+use std::time::Duration;
 use tidemark_base::RowRange;
 use tidemark_proto::v1;
 
@@ -154,6 +155,23 @@ impl LoadBatch {
 }
 
 impl Table {
+    /// Reports a complete backup of the table with this `history`, for [`crate::Admin::backups`]. It has the writes
+    /// that the region had `age` ago. Everyone who may monitor the region sees the location.
+    pub async fn record_backup(&self, history: &str, (id, location): (&str, &str), age: Duration) -> Result<()> {
+        let reported_at = tokio::time::Instant::now();
+        let attempt = |target: Target| {
+            let request = target.request(v1::RecordBackupRequest {
+                table: self.name.to_string(),
+                history: history.to_owned(),
+                backup: id.to_owned(),
+                location: location.to_owned(),
+                age_ms: (age + reported_at.elapsed()).as_millis() as u64,
+            });
+            async move { Ok(target.data().record_backup(request).await.map(drop)?) }
+        };
+        self.shared.call(self.call(None, Idempotency::ReadOnly), attempt).await
+    }
+
     /// Reads the first page of `range`: all cells, or the changes since a mark. Use a handle that is pinned to the
     /// region in which `table` was read. Fails with `TABLE_NOT_FOUND` if the table has been dropped since.
     pub async fn read_backup_page(

@@ -8,10 +8,10 @@ use tidemark_proto::internal as wire;
 use tidemark_services::context::ServiceContext;
 
 /// The reports of the nodes; `None` for one that has not responded.
-pub(super) struct Reports(Vec<Option<wire::ActivityResponse>>);
+pub(crate) struct Reports(BTreeMap<NodeId, Option<wire::ActivityResponse>>);
 
 impl Reports {
-    pub(super) async fn collect(context: &ServiceContext) -> Reports {
+    pub(crate) async fn collect(context: &ServiceContext) -> Reports {
         let nodes: Vec<NodeId> = context.catalog.view().nodes.keys().copied().collect();
         let ask = |node: NodeId| async move {
             if node == context.identity.node {
@@ -20,11 +20,20 @@ impl Reports {
                 context.nodes.activity(node).await.ok()
             }
         };
-        Reports(join_all(nodes.into_iter().map(ask)).await)
+        let reports = join_all(nodes.iter().copied().map(ask)).await;
+        Reports(nodes.into_iter().zip(reports).collect())
+    }
+
+    pub(super) fn of_node(&self, node: u64) -> Option<&wire::ActivityResponse> {
+        self.0.get(&NodeId(node))?.as_ref()
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &wire::ActivityResponse> {
+        self.0.values().flatten()
     }
 
     pub(super) fn of_table(&self, table: TableId) -> Value {
-        let parts = || self.0.iter().flatten().filter_map(|report| report.tables.get(&table.0));
+        let parts = || self.all().filter_map(|report| report.tables.get(&table.0));
         let mut kinds: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
         for rejection in parts().flat_map(|part| &part.rejections) {
             let (age_ms, count) = kinds
@@ -41,7 +50,7 @@ impl Reports {
             "rows_per_second": parts().fold(0.0, |sum, part| sum + part.rows_per_second),
             "memory_bytes": parts().map(|part| part.memory_bytes).sum::<u64>(),
             "rejections": rejections.collect::<Value>(),
-            "is_complete": self.0.iter().all(Option::is_some),
+            "is_complete": self.0.values().all(Option::is_some),
         })
     }
 }

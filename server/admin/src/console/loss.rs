@@ -212,7 +212,7 @@ fn caveat(tables: &[TableLoss]) -> String {
 }
 
 /// Rounds up, because the result is a bound.
-fn duration(ms: u64) -> String {
+pub(super) fn duration(ms: u64) -> String {
     match ms {
         ..1_000 => format!("{ms} ms"),
         1_000..10_000 => format!("{:.1} s", ms.div_ceil(100) as f64 / 10.0),

@@ -8,15 +8,20 @@
 //! | `history` | Lag, RPO and backlog over the last day. Pure |
 //! | `snapshot` | One survey of the region, which all open consoles share |
 //! | `activity` | What each table has received lately |
-//! | `dr` | Whether a failover is safe, from a survey of all regions |
+//! | `load`, `bottlenecks` | Latency, CPU, disk and the busiest tablets, and what limits the region. Pure |
+//! | `backups` | The last backup of each table |
+//! | `regions` | The surveys that wait for peers: of backups, and whether a failover is safe |
 //! | `cells` | Row keys, the newest cells of a row, and downsampled readings |
 //! | `text` | Arbitrary bytes as text, and back |
 
-mod activity;
+pub(crate) mod activity;
+pub(crate) mod backups;
+mod bottlenecks;
 mod cells;
-mod dr;
 mod history;
+pub(crate) mod load;
 mod loss;
+mod regions;
 mod snapshot;
 mod text;
 
@@ -45,8 +50,8 @@ pub struct Console {
     context: ServiceContext,
     history: Arc<Mutex<History>>,
     snapshot: Arc<tokio::sync::Mutex<Option<Arc<Snapshot>>>>,
-    /// The latest disaster recovery status, and its time on the monotonic clock.
-    dr: Arc<tokio::sync::Mutex<Option<(Duration, Value)>>>,
+    dr: regions::Cached,
+    backups: regions::Cached,
     reads: Arc<Semaphore>,
 }
 
@@ -58,6 +63,7 @@ impl Console {
             history: Arc::default(),
             snapshot: Arc::default(),
             dr: Arc::default(),
+            backups: Arc::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),
         }
     }
@@ -74,7 +80,7 @@ impl Console {
         reports.into_iter().map(link_health).collect()
     }
 
-    /// What a loss of the region would lose, and its links, nodes and problems.
+    /// What a loss of the region would lose, and its links, nodes, load and problems.
     pub async fn overview(&self) -> Result<Value> {
         self.part(|snapshot| &snapshot.overview).await
     }

@@ -66,6 +66,7 @@ pub(super) async fn take(context: &ServiceContext) -> Snapshot {
         "operations": survey.health.operations,
         "nodes": status.nodes.iter().map(|status| node(status, &listed)).collect::<Value>(),
         "tablets": status.tablets.len(),
+        "load": super::load::of_region(&status, &activity),
         "replication_factor": survey.health.replication_factor,
     });
     Snapshot {

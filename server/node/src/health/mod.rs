@@ -5,4 +5,5 @@ pub(crate) mod metrics;
 pub(crate) mod probe;
 pub(crate) mod process;
 pub mod status;
+mod usage;
 pub(crate) mod watchdog;

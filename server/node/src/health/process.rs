@@ -44,8 +44,8 @@ impl ProcessMetrics {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
         let seconds = |field| stat_field(&stat, field).map(|ticks| ticks / TICKS_PER_SECOND);
-        if let Some((user, system)) = seconds(USER_TICKS).zip(seconds(SYSTEM_TICKS)) {
-            self.cpu.set(&[], user + system);
+        if let Some(total) = cpu_seconds(&stat) {
+            self.cpu.set(&[], total);
         }
         let started_at = || Some(named_value(&read("/proc/stat"), "btime")? + seconds(START_TICKS)?);
         self.start.set_known(*self.started_at.get_or_init(started_at));
@@ -57,6 +57,11 @@ impl ProcessMetrics {
         let limit = getrlimit(Resource::Nofile).current;
         self.open_files_max.set_known(limit.map(|limit| limit as f64));
     }
+}
+
+/// The user and system time in `/proc/self/stat`.
+pub(super) fn cpu_seconds(stat: &str) -> Option<f64> {
+    Some((stat_field(stat, USER_TICKS)? + stat_field(stat, SYSTEM_TICKS)?) / TICKS_PER_SECOND)
 }
 
 /// A field of `/proc/self/stat` from the third on. The second is the program's name, which may contain anything.

@@ -2,6 +2,7 @@
 
 use crate::certificates::TlsReport;
 use crate::health::disk::DiskGauge;
+use crate::health::usage::Usage;
 use crate::layers::Layers;
 use crate::settings::Settings;
 use parking_lot::Mutex;
@@ -18,7 +19,9 @@ use tidemark_control::health::{CatchUp, check_serving};
 use tidemark_control::watchdog::Verdict;
 use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
+use tidemark_proto::v1::ResourceUsage;
 use tidemark_runtime::coverage::CoverageMark;
+use tidemark_runtime::recent::{Durations, RecentDurations};
 use tidemark_runtime::{ClockVerdict, SharedClock};
 use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong};
 use tidemark_tablet::{ReplicationState, Tablet};
@@ -54,6 +57,8 @@ pub struct NodeStatus {
     /// The last result of [`describe_backlog`]. Cached because every write that a full disk rejects includes it.
     backlog: Mutex<String>,
     tls: Mutex<TlsReport>,
+    usage: Mutex<Usage>,
+    syncs: RecentDurations,
 }
 
 impl NodeStatus {
@@ -65,6 +70,8 @@ impl NodeStatus {
         (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
     ) -> NodeStatus {
         NodeStatus {
+            usage: Mutex::new(Usage::new(&settings.raw.node.data_dir)),
+            syncs: layers.syncs.clone(),
             settings,
             catalog: layers.catalog.clone(),
             registry: layers.registry.clone(),
@@ -130,6 +137,11 @@ impl NodeStatus {
     /// Records the state of the certificates.
     pub(crate) fn set_tls(&self, report: TlsReport) {
         *self.tls.lock() = report;
+    }
+
+    /// Samples the CPU and disk usage, if that is due.
+    pub(crate) fn sample_usage(&self) {
+        self.usage.lock().sample(self.clock.monotonic());
     }
 
     /// Updates the cached tablet sizes and backlogs.
@@ -423,6 +435,14 @@ impl Readiness for NodeStatus {
 }
 
 impl NodeInfo for NodeStatus {
+    fn usage(&self) -> ResourceUsage {
+        self.usage.lock().report(self.clock.monotonic())
+    }
+
+    fn syncs(&self) -> Durations {
+        self.syncs.get(self.clock.monotonic())
+    }
+
     fn pong(&self) -> Pong {
         let all = self.registry.all();
         let bytes = self.tablet_bytes.lock();

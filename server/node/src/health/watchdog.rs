@@ -33,6 +33,10 @@ impl Monitor {
             .await
             .is_some()
         {
+            // A simulated node has no probe, and no process of its own.
+            if self.probe.has_succeeded() {
+                self.status.sample_usage();
+            }
             let verdict = watchdog.observe(self.inputs());
             self.status.set_verdict(verdict.clone());
             match (

@@ -4,7 +4,7 @@ use super::Replicator;
 use crate::call::{FromReply, PeerCall, PeerReply};
 use crate::dr::status::report::{Observation, table_facts};
 use crate::dr::status::{Assessment, Response, Survey};
-use crate::peer_check::check_peer;
+use crate::peer_check::{check_peer, known_peer};
 use crate::protocol::RegionIdentity;
 use crate::status::lag::millis_up;
 use futures::future::{join_all, select_ok};
@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{CatalogView, PeerRecord, TableRecord};
-use tidemark_proto::replication::{FactsRequest, Outage, RegionFacts, TableFacts};
+use tidemark_proto::replication::{FactsRequest, Outage, RegionFacts, StatusRequest, TableFacts};
 use tidemark_proto::v1::{Candidate, TableDrStatus};
 use tokio::time::timeout;
 
@@ -45,6 +45,16 @@ struct Verdict {
 }
 
 impl Replicator {
+    /// A peer's record of the table with this name, if it has one. The caller limits the wait.
+    pub async fn table_in_peer(&self, peer: &str, table: &str) -> Result<Option<TableRecord>> {
+        let request = StatusRequest {
+            table: table.to_owned(),
+            ..StatusRequest::default()
+        };
+        let (view, call) = (self.inner.catalog.view(), PeerCall::RoundStatus(request));
+        Ok(self.inner.admin.ask(&view, known_peer(&view, peer)?, call).await?.table)
+    }
+
     /// Reports each table's owner, and whether its other regions could take over now. No names select every table that
     /// has an owner. It takes a few seconds if a peer does not respond or an owner lacks a leader.
     ///

@@ -1,4 +1,5 @@
-//! What each table has received on this node lately, for the console: rows written, and rows rejected.
+//! This node's recent load, for the console: the rows that each table has received or rejected, and the requests of
+//! each tablet.
 //!
 //! A rejection has its reason and its column, but no message, which could reveal a key or a value.
 
@@ -6,8 +7,9 @@ use crate::context::ServiceContext;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, TableId};
+use tidemark_base::{Error, ErrorKind, Reason, TableId, TabletId};
 use tidemark_proto::internal as wire;
+use tidemark_runtime::recent::{self, Durations, Window};
 
 /// The rate is the mean over this time, which covers agents that flush every 10 s.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
@@ -35,12 +37,43 @@ struct Rejection {
 
 /// The activity of all tables. Times are on the monotonic clock.
 #[derive(Debug, Default)]
-pub struct Activity(Mutex<BTreeMap<TableId, TableActivity>>);
+pub struct Activity {
+    tables: Mutex<BTreeMap<TableId, TableActivity>>,
+    tablets: Mutex<Window<BTreeMap<TabletId, wire::TabletActivity>>>,
+}
 
 impl Activity {
+    /// Counts a write that the tablet's leader on this node has just committed.
+    pub(crate) fn written_to_tablet(&self, tablet: TabletId, rows: u64, started_at: Duration, now: Duration) {
+        let mut tablets = self.tablets.lock();
+        let counts = tablets.current(now).entry(tablet).or_default();
+        counts.rows_written += rows;
+        counts.writes += 1;
+        counts.write_micros += now.saturating_sub(started_at).as_micros() as u64;
+    }
+
+    /// Counts a read that this node's replica has served.
+    pub(crate) fn read_from_tablet(&self, tablet: TabletId, now: Duration) {
+        self.tablets.lock().current(now).entry(tablet).or_default().reads += 1;
+    }
+
+    fn report_tablets(&self, now: Duration) -> BTreeMap<u64, wire::TabletActivity> {
+        // Copied first, because every request waits for the lock.
+        let steps: Vec<_> = self.tablets.lock().values(now).cloned().collect();
+        let mut sums: BTreeMap<u64, wire::TabletActivity> = BTreeMap::new();
+        for (tablet, step) in steps.iter().flatten() {
+            let sum = sums.entry(tablet.0).or_default();
+            sum.rows_written += step.rows_written;
+            sum.reads += step.reads;
+            sum.writes += step.writes;
+            sum.write_micros += step.write_micros;
+        }
+        sums
+    }
+
     /// Counts rows that a tablet which this node leads has committed.
     pub(crate) fn written(&self, table: TableId, rows: u64, now: Duration) {
-        let mut tables = self.0.lock();
+        let mut tables = self.tables.lock();
         let steps = &mut tables.entry(table).or_default().steps;
         match steps.back_mut() {
             Some((start, count)) if now < *start + RATE_STEP => *count += rows,
@@ -60,7 +93,7 @@ impl Activity {
             error.reason(),
             error.object_name().strip_prefix("column ").unwrap_or_default(),
         );
-        let mut tables = self.0.lock();
+        let mut tables = self.tables.lock();
         let all = &mut tables.entry(table).or_default().rejections;
         let at = all.iter().position(|it| it.reason == reason && it.column == column);
         let earlier = at
@@ -79,7 +112,7 @@ impl Activity {
 
     /// Also forgets the tables that `exists` does not know.
     fn report(&self, now: Duration, exists: impl Fn(TableId) -> bool) -> BTreeMap<u64, wire::TableActivity> {
-        let mut tables = self.0.lock();
+        let mut tables = self.tables.lock();
         tables.retain(|table, _| exists(*table));
         let report = |(table, activity): (&TableId, &TableActivity)| {
             let steps = activity.steps.iter().filter(|(start, _)| *start + RATE_WINDOW > now);
@@ -108,7 +141,7 @@ impl Activity {
     }
 }
 
-/// This node's part of every table's activity.
+/// This node's part of the region's activity.
 pub fn report(context: &ServiceContext) -> wire::ActivityResponse {
     let view = context.catalog.view();
     let exists = |table| view.table_by_id(table).is_some();
@@ -121,8 +154,21 @@ pub fn report(context: &ServiceContext) -> wire::ActivityResponse {
     {
         tables.entry(tablet.descriptor().table.0).or_default().memory_bytes += tablet.unflushed_bytes();
     }
+    let (now, calls) = (context.clock.monotonic(), context.calls.recent());
+    let encode = |durations: Durations| wire::Durations {
+        counts: durations.counts.into_iter().collect(),
+        failed: durations.failed,
+    };
     wire::ActivityResponse {
         tables: tables.into_iter().collect(),
+        window_ms: recent::covered(now).as_millis() as u64,
+        writes: Some(encode(calls.writes.get(now))),
+        reads: Some(encode(calls.reads.get(now))),
+        scans: Some(encode(calls.scans.get(now))),
+        syncs: Some(encode(context.node_info.syncs())),
+        tablets: context.activity.report_tablets(now).into_iter().collect(),
+        throttled_writes: context.admission.recently_throttled(now),
+        usage: Some(context.node_info.usage()),
     }
 }
 
@@ -142,7 +188,7 @@ mod tests {
         (0..=30).for_each(|flush| activity.written(TABLE, 1_000, Duration::from_secs(flush * 10)));
         assert!((95.0..115.0).contains(&at(&activity, 305).rows_per_second));
         assert_eq!(at(&activity, 361).rows_per_second, 0.0);
-        assert!(activity.0.lock()[&TABLE].steps.len() <= 12);
+        assert!(activity.tables.lock()[&TABLE].steps.len() <= 12);
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod partition;
 pub mod peer_wait;
 pub mod query;
 pub mod read;
+mod record_backup;
 mod resend;
 pub mod scan;
 pub mod scan_message;
@@ -104,6 +105,15 @@ crate::service!(
             let (metadata, message) = authorize(request).await?;
             let work = |call| async move { single_row::read_modify_write(&self.context, &call, message).await };
             handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
+        }
+
+        async fn record_backup(
+            &self,
+            request: Request<v1::RecordBackupRequest>,
+        ) -> RpcResult<v1::RecordBackupResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| record_backup::record_backup(&self.context, message);
+            handle(&self.context, "Data.RecordBackup", &metadata, DATA_TIMEOUT, work).await
         }
 
         async fn wait_for_peer(&self, request: Request<v1::WaitForPeerRequest>) -> RpcResult<v1::PeerStatus> {

@@ -74,6 +74,7 @@ pub async fn check_and_mutate(
     let local = |tablet: Tablet| {
         let operation = operation.clone();
         async move {
+            let started_at = context.clock.monotonic();
             context.admission.check_disk()?;
             context
                 .admission
@@ -82,6 +83,7 @@ pub async fn check_and_mutate(
             tablet.throttle(WriteKind::Conditional).await?;
             let admitted = context.replicator.admit_conditional(&tablet).await?;
             let matched = tablet.check_and_mutate(operation).await?;
+            count_write(context, &tablet, started_at);
             context.replicator.check_committed(&tablet, admitted).await?;
             Ok(matched)
         }
@@ -146,12 +148,14 @@ async fn mutate_if_unchanged(
     let local = |tablet: Tablet| {
         let (operation, names, row) = (operation.clone(), &names, &request.row);
         async move {
+            let started_at = context.clock.monotonic();
             context.admission.check_disk()?;
             let cost = Admission::write_cost(bytes, expanded);
             context.admission.pace(&context.clock, cost).await?;
             tablet.throttle(WriteKind::Conditional).await?;
             let admitted = context.replicator.admit_conditional(&tablet).await?;
             let outcome = tablet.mutate_if_unchanged(operation).await?;
+            count_write(context, &tablet, started_at);
             context.replicator.check_committed(&tablet, admitted).await?;
             Ok(match outcome {
                 Unchanged::Changed => (false, None),
@@ -221,6 +225,7 @@ pub async fn read_modify_write(
     let local = |tablet: Tablet| {
         let (operation, names, row) = (operation.clone(), &names, &request.row);
         async move {
+            let started_at = context.clock.monotonic();
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
             let admitted = context.replicator.admit_conditional(&tablet).await?;
@@ -232,6 +237,7 @@ pub async fn read_modify_write(
                 wire_written_cell
             };
             let written = tablet.read_modify_write(operation).await?;
+            count_write(context, &tablet, started_at);
             context.replicator.check_committed(&tablet, admitted).await?;
             Ok(wire_row(row, &written, names, encode))
         }
@@ -274,4 +280,9 @@ fn make_request_id(context: &ServiceContext) -> [u8; limits::REQUEST_ID_BYTES] {
     let mut request_id = [0; limits::REQUEST_ID_BYTES];
     context.rng_source.fill(&mut request_id);
     request_id
+}
+
+fn count_write(context: &ServiceContext, tablet: &Tablet, started_at: std::time::Duration) {
+    let (tablet, now) = (tablet.descriptor().tablet, context.clock.monotonic());
+    context.activity.written_to_tablet(tablet, 1, started_at, now);
 }

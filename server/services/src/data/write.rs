@@ -73,6 +73,20 @@ pub async fn write(
     call: &Call,
     request: v1::WriteRequest,
 ) -> Result<v1::WriteResponse, Failure> {
+    let (calls, clock) = (&context.calls, &context.clock);
+    let timer = (!call.forwarded).then(|| calls.time_write(clock, clock.monotonic()));
+    let outcome = admit_and_write(context, call, request).await;
+    if let Some(timer) = timer {
+        timer.end(&outcome);
+    }
+    outcome
+}
+
+async fn admit_and_write(
+    context: &ServiceContext,
+    call: &Call,
+    request: v1::WriteRequest,
+) -> Result<v1::WriteResponse, Failure> {
     let bytes = request.encoded_len();
     let budget = context.admission.write(bytes)?;
     let mut plan = plan(context, &request).await?;
@@ -388,6 +402,7 @@ impl TabletWrite<'_> {
             let batch = sub_batch.batch.clone();
             let signal = signal.and_then(|signal| signal.lock().take());
             async move {
+                let started_at = self.context.clock.monotonic();
                 self.context.admission.check_disk()?;
                 tablet.throttle(WriteKind::Plain).await?;
                 let cost = Admission::write_cost(batch.bytes().len(), batch.expanded_bytes());
@@ -404,9 +419,9 @@ impl TabletWrite<'_> {
                 }
                 let failures = outcome.failures.into_iter();
                 let rows = sub_batch.batch.rows_len().saturating_sub(failures.len()) as u64;
-                self.context
-                    .activity
-                    .written(self.table.id, rows, self.context.clock.monotonic());
+                let (activity, now) = (&self.context.activity, self.context.clock.monotonic());
+                activity.written(self.table.id, rows, now);
+                activity.written_to_tablet(self.tablet, rows, started_at, now);
                 Ok(failures
                     .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))
                     .collect())

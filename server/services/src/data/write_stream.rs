@@ -202,6 +202,8 @@ impl<'a> WriteStream<'a> {
         // A forwarded write is a part of one that its first node counts.
         if !self.metadata.contains_key(FORWARDED) {
             self.context.calls.count_streamed_write(kind, elapsed);
+            let timer = self.context.calls.time_write(&self.context.clock, completed.started_at);
+            timer.end(&completed.outcome);
         }
         let hint = completed
             .outcome

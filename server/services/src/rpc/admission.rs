@@ -196,6 +196,11 @@ impl Admission {
         self.throttle.lock().set_rate(bytes_per_second);
     }
 
+    /// How many writes [`Admission::pace`] has delayed or rejected in the last minute.
+    pub(crate) fn recently_throttled(&self, now: Duration) -> u64 {
+        self.throttle.lock().delayed.values(now).sum()
+    }
+
     /// The total time that [`Admission::pace`] has delayed writes.
     pub fn throttled(&self) -> Duration {
         self.throttle.lock().waited

@@ -349,7 +349,12 @@ async fn round(
             Err(error) => Err(error),
         };
         match served.map_err(|error| name_peers(context, &replica, error)) {
-            Ok(()) => return Ok(Round::Served(None)),
+            Ok(()) => {
+                if policy.idempotency == Idempotency::ReadOnly {
+                    context.activity.read_from_tablet(tablet.id, context.clock.monotonic());
+                }
+                return Ok(Round::Served(None));
+            }
             Err(error) if error.reason() == Reason::ReplicaDamaged && !call.forwarded => {
                 return Ok(Round::Damaged(context.identity.node, error));
             }

@@ -4,7 +4,8 @@
 //! dropped before either was cancelled. No label value comes from the caller: a path that the protocols do not define
 //! is counted as `unknown`.
 
-use crate::rpc::errors::{from_status, kind_of_code};
+use crate::rpc::call::FORWARDED;
+use crate::rpc::errors::{Failure, from_status, kind_of_code};
 use crate::rpc::{FLIGHT_METHODS, FLIGHT_PATH, HttpService};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -19,6 +20,8 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tidemark_base::ErrorKind;
+use tidemark_proto::v1::WriteResponse;
+use tidemark_runtime::recent::RecentDurations;
 use tidemark_runtime::{BUCKETS_SECONDS, Counter, CounterFamily, Histogram, HistogramFamily, Metrics, SharedClock};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -65,10 +68,63 @@ struct Methods {
     by_path: BTreeMap<&'static str, Arc<Method>>,
     unknown: Arc<Method>,
     streamed_write: Arc<Method>,
+    recent: RecentCalls,
+}
+
+/// The requests of the last minute that clients sent to this node. A forwarded one counts on its first node.
+#[derive(Default)]
+pub(crate) struct RecentCalls {
+    pub(crate) writes: RecentDurations,
+    pub(crate) reads: RecentDurations,
+    pub(crate) scans: RecentDurations,
+}
+
+impl RecentCalls {
+    /// Batches are timed by [`WriteTimer`], which also sees those of streams and of other protocols.
+    fn of_method(&self, label: &str) -> Option<RecentDurations> {
+        match label {
+            "Data.CheckAndMutate" | "Data.ReadModifyWrite" => Some(self.writes.clone()),
+            "Data.Read" => Some(self.reads.clone()),
+            "Data.Scan" | "Data.Aggregate" | "Data.Count" | "FlightService.DoGet" => Some(self.scans.clone()),
+            _ => None,
+        }
+    }
+}
+
+fn is_server_fault(kind: &str) -> bool {
+    SERVER_FAULTS.iter().any(|fault| fault.name() == kind)
+}
+
+/// Times a batch. One that is dropped before its end, as at its deadline, has failed.
+pub(crate) struct WriteTimer<'a> {
+    writes: &'a RecentDurations,
+    clock: &'a SharedClock,
+    started_at: Duration,
+    has_failed: bool,
+}
+
+impl WriteTimer<'_> {
+    pub(crate) fn end(mut self, outcome: &Result<WriteResponse, Failure>) {
+        self.has_failed = match outcome {
+            Ok(response) => {
+                let mut errors = response.failures.iter().flat_map(|failure| &failure.error);
+                errors.any(|error| is_server_fault(&error.kind))
+            }
+            Err(failure) => is_server_fault(failure.error.kind().name()),
+        };
+    }
+}
+
+impl Drop for WriteTimer<'_> {
+    fn drop(&mut self) {
+        self.writes
+            .record(self.started_at, self.clock.monotonic(), self.has_failed);
+    }
 }
 
 struct Method {
     label: &'static str,
+    recent: Option<RecentDurations>,
     requests: CounterFamily,
     seconds: HistogramFamily,
     /// The counter of successes and the histogram. Looking them up by label would cost more than updating them.
@@ -90,6 +146,7 @@ impl CallMetrics {
             &["method"],
             BUCKETS_SECONDS,
         );
+        let recent = RecentCalls::default();
         let method = |label: &'static str| {
             if label.starts_with("Data.") {
                 for kind in SERVER_FAULTS {
@@ -98,6 +155,7 @@ impl CallMetrics {
             }
             Arc::new(Method {
                 label,
+                recent: recent.of_method(label),
                 requests: requests.clone(),
                 seconds: seconds.clone(),
                 series: OnceLock::new(),
@@ -109,7 +167,21 @@ impl CallMetrics {
             by_path: by_path.collect(),
             unknown: method("unknown"),
             streamed_write: method("Data.WriteStream.Write"),
+            recent,
         }))
+    }
+
+    pub(crate) fn recent(&self) -> &RecentCalls {
+        &self.0.recent
+    }
+
+    pub(crate) fn time_write<'a>(&'a self, clock: &'a SharedClock, started_at: Duration) -> WriteTimer<'a> {
+        WriteTimer {
+            writes: &self.0.recent.writes,
+            clock,
+            started_at,
+            has_failed: true,
+        }
     }
 
     /// Records one write of a `WriteStream`, whose failure does not end the stream. `kind` is `None` on success.
@@ -158,6 +230,7 @@ impl tower::Service<Request<Body>> for Counting {
             clock: self.clock.clone(),
             started_at: self.clock.monotonic(),
             kind: CANCELLED,
+            is_forwarded: request.headers().contains_key(FORWARDED),
         };
         let response = self.inner.call(request);
         Box::pin(async move {
@@ -178,6 +251,7 @@ struct OpenCall {
     clock: SharedClock,
     started_at: Duration,
     kind: &'static str,
+    is_forwarded: bool,
 }
 
 impl OpenCall {
@@ -188,8 +262,13 @@ impl OpenCall {
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        let elapsed = self.clock.monotonic().saturating_sub(self.started_at);
-        self.method.count(self.kind, elapsed);
+        let now = self.clock.monotonic();
+        self.method.count(self.kind, now.saturating_sub(self.started_at));
+        if let Some(recent) = &self.method.recent
+            && !self.is_forwarded
+        {
+            recent.record(self.started_at, now, is_server_fault(self.kind));
+        }
     }
 }
 

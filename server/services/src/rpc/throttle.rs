@@ -4,9 +4,11 @@
 //! Unlike a token bucket, it keeps its debt as time: a drop in the rate must not lengthen the waits already granted.
 
 use std::time::Duration;
+use tidemark_runtime::recent::Window;
 
 /// A write that would wait longer is rejected instead.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+const WAIT_NOTICEABLE: Duration = Duration::from_millis(10);
 /// The most that one write delays the next. The rate may have risen long before a large batch is paid for.
 const COST_MAX: Duration = Duration::from_secs(1);
 
@@ -18,6 +20,8 @@ pub(crate) struct Throttle {
     free_at: Duration,
     /// The sum of all waits.
     pub(crate) waited: Duration,
+    /// Counts the writes that waited noticeably, or were rejected.
+    pub(crate) delayed: Window<u64>,
 }
 
 impl Throttle {
@@ -32,6 +36,9 @@ impl Throttle {
             return Some(Duration::ZERO);
         };
         let wait = self.free_at.saturating_sub(now);
+        if wait >= WAIT_NOTICEABLE {
+            *self.delayed.current(now) += 1;
+        }
         if wait > WAIT_MAX {
             return None;
         }
@@ -63,6 +70,7 @@ mod tests {
         );
         let after_a_pause = [250; 2].map(|bytes| throttle.admit(ms(60_000), bytes));
         assert_eq!(after_a_pause, [Some(ms(0)), Some(ms(250))], "a pause earns no burst");
+        assert_eq!(throttle.delayed.values(ms(60_000)).sum::<u64>(), 1);
         throttle.set_rate(None);
         assert_eq!(throttle.admit(ms(60_000), 500), Some(ms(0)));
     }

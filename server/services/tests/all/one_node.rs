@@ -683,7 +683,10 @@ async fn peers_are_registered_and_cluster_status_is_reported() {
 
     let status = node
         .cluster()
-        .cluster_status(v1::ClusterStatusRequest { tablets: true })
+        .cluster_status(v1::ClusterStatusRequest {
+            tablets: true,
+            ..Default::default()
+        })
         .await
         .unwrap()
         .into_inner();

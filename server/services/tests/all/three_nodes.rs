@@ -247,7 +247,10 @@ async fn writes_resume_through_any_node_after_the_leader_died() {
     assert_eq!(format_cells(&rows), ["a=before", "b0=after", "b1=after"]);
     let status = alive[0]
         .cluster()
-        .cluster_status(v1::ClusterStatusRequest { tablets: true })
+        .cluster_status(v1::ClusterStatusRequest {
+            tablets: true,
+            ..Default::default()
+        })
         .await
         .unwrap()
         .into_inner();

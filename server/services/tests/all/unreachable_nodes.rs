@@ -44,7 +44,10 @@ async fn cluster_status_responds_in_time_despite_an_unresponsive_node() {
         supported: Default::default(),
     };
     node.context.catalog.execute(register).await.unwrap();
-    let mut request = tonic::Request::new(tidemark_proto::v1::ClusterStatusRequest { tablets: false });
+    let mut request = tonic::Request::new(tidemark_proto::v1::ClusterStatusRequest {
+        tablets: false,
+        ..Default::default()
+    });
     // Equal to the default ping timeout.
     request.set_timeout(Duration::from_secs(1));
     // Call the service directly: its own timers fire in order however slow the machine is, unlike a client's.

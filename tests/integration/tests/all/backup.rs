@@ -398,6 +398,9 @@ async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
         west.rejected(&create[..5], 1, &["COPY_INCOMPLETE", "--allow-incomplete"])
             .await?;
         west.ok(&create).await?;
+        // INV-145.
+        let status = ["cluster", "status", "--backups"];
+        ensure!(serde_json::from_str::<Value>(&west.ok(&status).await?)?["state"] == "never");
         let restore = ["backup", "restore", "--from", &url, "--table", "copy"];
         west.rejected(&restore, 1, &["no complete backup"]).await?;
 
@@ -407,6 +410,8 @@ async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
         })
         .await?;
         ensure!(location.create(&west, "full").await?["cells"] == 64);
+        let last: Value = serde_json::from_str(&east.ok(&status).await?)?;
+        ensure!(last["state"] == "recent" && last["region"] == "west", "{last}");
         ensure!(location.states(&west).await? == ["partial", "complete"]);
         Ok(())
     })

@@ -120,6 +120,35 @@ async fn healthy_pages(browser: &Browser) -> Result<()> {
     browser.screenshot("tables").await
 }
 
+async fn performance(browser: &Browser, east: &Client) -> Result<()> {
+    browser.click("Performance").await?;
+    write_readings(east, "device-90").await?;
+    browser.wait_text(".answer", "At p99: writes").await?;
+    browser.wait_text("td", "tablet-").await?;
+    browser.wait_text("td", "All nodes").await?;
+    let cpu_bars = "return document.querySelectorAll('progress').length === 3";
+    browser.wait_until(cpu_bars).await?;
+    browser.screenshot("performance").await
+}
+
+/// A backup that was taken in the peer counts.
+async fn backups(browser: &Browser, world: &World) -> Result<()> {
+    browser.click("Backups").await?;
+    browser
+        .wait_text(".answer.danger", "telemetry has never been backed up")
+        .await?;
+    let options = ClientOptions::builder().region("west", world.regions[1].addresses());
+    let west = Client::connect(options.tls(world.certs()?.admin()).build()?).await?;
+    let (history, table) = (west.admin().get_table(TABLE).await?.history, west.table(TABLE));
+    let age = Duration::from_secs(9_000);
+    retry("a report", || table.record_backup(&history, ("b1", HOSTILE), age)).await?;
+    browser.wait_text(".answer.ok", "at most 3 h old").await?;
+    browser.wait_text("td", "west").await?;
+    browser.wait_text("td code", HOSTILE).await?;
+    browser.screenshot("backups").await?;
+    browser.click("Tables").await
+}
+
 async fn readings(browser: &Browser, east: &Client) -> Result<()> {
     browser.click("Browse rows").await?;
     browser.wait_text(".keys .failure", "Permission denied").await?;
@@ -164,6 +193,7 @@ async fn broken_states(browser: &Browser, world: &mut World, east: &Client) -> R
         .await?;
     browser.wait_text(".findings", "LINK_BLOCKED").await?;
     browser.wait_text(".verdict", "assumes that west is intact").await?;
+    browser.wait_text(".answer.unknown", "west cannot be asked").await?;
     // The first copy has shaded the start of the plot.
     let is_recent = "(span) => span.getBBox().x > span.ownerSVGElement.clientWidth / 2";
     let shaded = format!("return [...document.querySelectorAll('.span.disturbed')].some({is_recent})");
@@ -176,6 +206,12 @@ async fn broken_states(browser: &Browser, world: &mut World, east: &Client) -> R
     browser.click("Nodes").await?;
     browser.wait_text(".replica.silent", "n3").await?;
     browser.screenshot("node-down").await?;
+    browser.click("Performance").await?;
+    browser.wait_text(".findings", "n3 does not respond").await?;
+    let row_of_n3 = "[...document.querySelectorAll('tr')].findLast((row) => row.cells[0].textContent === 'n3')";
+    let is_unknown = format!("return {row_of_n3}.textContent === 'n3' + 'unknown'.repeat(8)");
+    browser.wait_until(&is_unknown).await?;
+    browser.screenshot("performance-node-down").await?;
 
     browser.click("Overview").await?;
     world.region("east")?.node(2)?.kill()?;
@@ -211,6 +247,8 @@ async fn the_console_shows_healthy_and_broken_regions() -> Result<()> {
 
     sign_in(&browser, &url, &east).await?;
     healthy_pages(&browser).await?;
+    performance(&browser, &east).await?;
+    backups(&browser, &world).await?;
     readings(&browser, &east).await?;
     frozen_node(&browser, &mut world).await?;
     broken_states(&browser, &mut world, &east).await?;
