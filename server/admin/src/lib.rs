@@ -7,7 +7,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`tables`] | `Tables`, with `existing_columns`, `split` and `scrub` |
+//! | [`tables`] | `Tables`, with `existing_columns`, `split`, `scrub` and `erase` |
 //! | `replication` | `Replication`, with `probe` and `verify` |
 //! | `dr` | `DisasterRecovery` |
 //! | `review` | `Review`: late writes, salvaged cells and the quarantine |
@@ -19,6 +19,7 @@ mod access;
 pub mod cluster;
 pub mod console;
 mod dr;
+mod erase;
 mod existing_columns;
 mod health;
 mod mode;

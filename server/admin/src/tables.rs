@@ -309,6 +309,12 @@ tidemark_services::service!(
             handle(&self.context, "Tables.ScrubTable", &metadata, ADMIN_TIMEOUT, work).await
         }
 
+        async fn erase_rows(&self, request: Request<v1::EraseRowsRequest>) -> RpcResult<v1::EraseRowsResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |_| crate::erase::poll(&self.context, message);
+            handle(&self.context, "Tables.EraseRows", &metadata, ADMIN_TIMEOUT, work).await
+        }
+
         async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
             let (metadata, message) = authorize(request).await?;
             let work = |_| async move {

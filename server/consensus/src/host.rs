@@ -308,6 +308,16 @@ impl Host {
         &self.inner.log
     }
 
+    /// Removes the purged and truncated entries of all groups from the disk (INV-151). The caller bounds the wait.
+    pub fn rewrite_log(&self) -> BoxFuture<'_, Result<(), crate::LogError>> {
+        Box::pin(crate::log::rewrite::run(self.inner.log.clone()))
+    }
+
+    /// The groups with a checkpoint that is being sent or received, or kept for that. Blocks.
+    pub fn groups_with_snapshot_files(&self) -> std::io::Result<Vec<GroupId>> {
+        self.inner.snapshots.groups_on_disk()
+    }
+
     /// Reports the free disk space beyond the node's reserve. Retained log gives way as it shrinks.
     pub fn set_spare_disk_bytes(&self, bytes: u64) {
         self.inner.retention.set_spare_disk_bytes(bytes);

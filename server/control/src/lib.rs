@@ -18,6 +18,7 @@
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
 //! | `scrub` | verifies files and compares replicas, in the background and on request |
+//! | `erase` | erases deleted rows from the replicas and the log of this node |
 //! | [`watchdog`] | whether this node's disk, replicas and routes to peers work, and when the node exits |
 //! | `split` | requests splits by size and load, and carries out reserved ones |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
@@ -26,6 +27,7 @@ mod clock_step;
 mod clock_trust;
 mod controller;
 mod damage;
+mod erase;
 pub mod health;
 mod leader_balance;
 mod liveness;
@@ -42,6 +44,7 @@ pub mod watchdog;
 pub use clock_step::SavedTime;
 pub use controller::Controller;
 pub use damage::Healer;
+pub use erase::{EraseProgress, EraseStage, Eraser, Erasure};
 pub use liveness::Liveness;
 pub use mover::Mover;
 pub use planner::PlannerSettings;

@@ -35,6 +35,10 @@ pub trait TabletDirectory: Send + Sync {
     fn scrubber(&self) -> Option<&tidemark_control::Scrubber> {
         None
     }
+    /// Their eraser, if there is one.
+    fn eraser(&self) -> Option<&tidemark_control::Eraser> {
+        None
+    }
 }
 
 /// The dependencies of the services. Clones share all state.
@@ -172,6 +176,13 @@ impl ServiceContext {
         self.tablets
             .scrubber()
             .ok_or_else(|| Error::internal("this node has no scrubber"))
+    }
+
+    /// The eraser of this node's replicas.
+    pub fn eraser(&self) -> Result<&tidemark_control::Eraser> {
+        self.tablets
+            .eraser()
+            .ok_or_else(|| Error::internal("this node has no eraser"))
     }
 
     /// Fails with `CLOCK_SKEW`, like a write, while the local clock is untrusted (R8).

@@ -24,6 +24,7 @@
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, quarantine replay and garbage collection |
 //! | `expiry` | dropping expired partitions of series families |
+//! | `erase` | erasing deleted rows from the files and the log |
 //! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
 //! | `retirement` | the split that has ended a tablet |
@@ -67,6 +68,7 @@ mod conditional;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod descriptor;
+mod erase;
 mod error;
 mod expiry;
 mod fence;
@@ -94,6 +96,7 @@ pub use command::operation::record_backup::BackupRecord;
 pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
+pub use erase::Rewritten;
 pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
@@ -122,5 +125,5 @@ pub use retirement::Split;
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::entry_batch::EntryBatch;
 pub use tidemark_engine::read::digest::cell_hashes;
-pub use tidemark_engine::{Access, CancelCheck, EntryPage, FeedRecord, Fingerprint, RangeDigest, Undone};
+pub use tidemark_engine::{Access, CancelCheck, EntryPage, FeedRecord, Fingerprint, RangeDigest, RowSet, Undone};
 pub use tidemark_records::CopyProgress;

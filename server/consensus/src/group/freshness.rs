@@ -93,6 +93,17 @@ impl Group {
         })
     }
 
+    /// Waits until this replica has applied every write that was acknowledged before the call.
+    pub fn catch_up(&self) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async move {
+            match self.leader() {
+                Some(leader) if leader == self.inner.node => self.confirm_quietly().await,
+                Some(leader) => self.catch_up_with(leader).await,
+                None => Err(ReadError::NotLeader { leader: None }),
+            }
+        })
+    }
+
     /// Responds to a follower's refresh with the commit index.
     pub(super) async fn handle_read_index(&self) -> Result<Bytes, HandleError> {
         let confirmed = self.confirm_quietly().await;
@@ -129,11 +140,7 @@ impl Group {
             return Ok(());
         }
         let began = freshness.now();
-        match self.leader() {
-            Some(leader) if leader == self.inner.node => self.confirm_quietly().await?,
-            Some(leader) => self.catch_up_with(leader).await?,
-            None => return Err(ReadError::NotLeader { leader: None }),
-        }
+        self.catch_up().await?;
         *freshness.proved_at.lock() = Some(began);
         Ok(())
     }

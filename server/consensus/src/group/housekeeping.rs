@@ -18,7 +18,22 @@ impl Group {
                 .await
                 .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
             self.inner.machine.refresh_durable();
-            self.purge().await
+            self.purge(0).await
+        })
+    }
+
+    /// Purges the log through `index` as far as it is flushed and no other member needs it. Returns true once all of
+    /// that is gone; call it again until then.
+    pub fn purge_through(&self, index: u64) -> futures::future::BoxFuture<'_, Result<bool, ConsensusError>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            inner.machine.refresh_durable();
+            self.purge(index).await?;
+            Ok(inner
+                .log
+                .state(inner.id)
+                .purged
+                .is_some_and(|purged| purged.index >= index))
         })
     }
 
@@ -47,21 +62,24 @@ impl Group {
             // The result only shows whether the thread ran. A fault appears in the status.
             let _ = tidemark_runtime::spawn_blocking(move || machine.request_flush()).await;
         }
-        if let Err(error) = self.purge().await {
+        if let Err(error) = self.purge(0).await {
             tracing::debug!(group = %inner.id, %error, "log not purged in this round");
         }
         inner.publish();
         self.maybe_quiesce().await;
     }
 
-    async fn purge(&self) -> Result<(), ConsensusError> {
+    /// Keeps the usual tail only beyond `wanted`.
+    async fn purge(&self, wanted: u64) -> Result<(), ConsensusError> {
         let inner = &self.inner;
         let Some(durable) = inner.machine.durable_index() else {
             return Ok(());
         };
         let (entries, bytes) = (inner.settings.snapshot_lag_entries, inner.settings.snapshot_lag_bytes);
         let kept_from = inner.log.tail_start(inner.id, durable, entries, bytes);
-        let upto = self.limit_purge(kept_from.saturating_sub(1).min(durable)).await;
+        let upto = self
+            .limit_purge(kept_from.saturating_sub(1).max(wanted).min(durable))
+            .await;
         let status = self.status();
         if upto == 0 || status.purged_index.is_some_and(|purged| purged >= upto) {
             return Ok(());

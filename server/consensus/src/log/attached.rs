@@ -153,7 +153,7 @@ pub(super) fn remove_orphans<'a>(
     Ok(live.last().map_or(1, |last| last + 1))
 }
 
-fn file_number(path: &Path) -> Option<u64> {
+pub(super) fn file_number(path: &Path) -> Option<u64> {
     let (hex, _) = path.file_name()?.to_str()?.strip_prefix("file-")?.split_once('-')?;
     u64::from_str_radix(hex, 16).ok()
 }

@@ -605,3 +605,27 @@ fn a_failed_read_truncates_nothing() {
         assert_eq!(open(dir.path()).unwrap().state(G).last, Some(at(1, count - 1)));
     }
 }
+
+/// INV-151.
+#[tokio::test]
+async fn a_rewrite_removes_purged_entries_and_keeps_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_on_disk = |text: &[u8]| {
+        let has_it = |path: &PathBuf| fs::read(path).unwrap().windows(text.len()).any(|bytes| bytes == text);
+        segments(dir.path()).iter().any(has_it)
+    };
+    let (log, other) = (open(dir.path()).unwrap(), GroupId(6));
+    append(&*log, G, entries(4_711, 0..6));
+    append(&*log, other, entries(2, 0..3));
+    save_vote(&*log, G, VOTE);
+    log.purge(G, at(4_711, 3)).unwrap();
+    assert!(is_on_disk(b"4711:3"));
+    let rewritten = tokio::time::timeout(TIMEOUT, super::rewrite::run(log.clone())).await;
+    rewritten.unwrap().unwrap();
+    assert!(!is_on_disk(b"4711:3") && is_on_disk(b"4711:4"));
+    log.close();
+    let log = open(dir.path()).unwrap();
+    assert_eq!(log.read(G, 0, 9, usize::MAX).unwrap(), entries(4_711, 4..6));
+    assert_eq!(log.read(other, 0, 9, usize::MAX).unwrap(), entries(2, 0..3));
+    assert_eq!(log.state(G).vote, Some(VOTE));
+}

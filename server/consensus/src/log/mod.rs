@@ -22,6 +22,7 @@ mod memory;
 mod reclaim;
 pub(crate) mod record;
 mod recovery;
+pub(crate) mod rewrite;
 mod segment;
 mod writer;
 
@@ -34,6 +35,7 @@ pub use disk::{LogDisk, LogFile, SystemDisk};
 pub use file::{FileLog, FileLogOptions, LogWriter};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryLog;
+pub use rewrite::Rewrite;
 
 use crate::types::{Entry, LogPosition, Vote};
 use std::path::{Path, PathBuf};
@@ -171,6 +173,16 @@ pub trait LogStore: Send + Sync + 'static {
     /// The error of the last read that found an attached file of the group damaged or missing. It is returned once.
     fn take_damage(&self, _group: GroupId) -> Option<String> {
         None
+    }
+
+    /// Makes the next writes start a new file and empty all older ones of their live entries. Blocks.
+    fn begin_rewrite(&self) -> Result<Rewrite, LogError> {
+        Ok(Rewrite::default())
+    }
+
+    /// A file that `rewrite` has yet to remove. Blocks.
+    fn left_by(&self, _rewrite: Rewrite) -> Result<Option<PathBuf>, LogError> {
+        Ok(None)
     }
 
     /// The semaphore that bounds the write queue, with one permit per KiB of entries. Appenders acquire permits before

@@ -7,6 +7,7 @@ use super::LogError;
 use super::attached::record_payload;
 use super::file::GroupLog;
 use super::record;
+use super::segment::Segment;
 use super::writer::{Writer, Written};
 use crate::codec;
 use crate::types::{Entry, LogPosition};
@@ -45,16 +46,23 @@ impl Writer {
         }
     }
 
+    /// True if a rewrite of the whole log has begun since the segment was created.
+    pub(super) fn must_go(&self, segment: &Segment) -> bool {
+        segment.number < self.shared.rewrite_below.load(Ordering::Relaxed)
+    }
+
     /// Schedules a rewrite of the oldest segment when a few live entries (of a lagging or idle group) pin much garbage.
     pub(super) fn plan_move(&mut self) {
-        if !self.moving.is_empty() || self.moving_disabled || self.segments.len() < 3 {
+        if !self.moving.is_empty() || self.moving_disabled || self.segments.len() < 2 {
             return;
         }
         let sealed = self.segments.iter().take(self.segments.len() - 1);
         let (size, live) = sealed.fold((0, 0), |(size, live), segment| {
             (size + segment.size(), live + segment.live())
         });
-        if size <= self.shared.options.rewrite_above_bytes || live > size / 2 {
+        let is_worthwhile =
+            self.segments.len() > 2 && size > self.shared.options.rewrite_above_bytes && live <= size / 2;
+        if !is_worthwhile && !self.must_go(&self.segments[0]) {
             return;
         }
         let oldest = self.segments[0].clone();

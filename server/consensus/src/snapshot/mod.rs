@@ -118,6 +118,17 @@ impl NodeSnapshots {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// The groups that have a directory here. Blocks.
+    pub(crate) fn groups_on_disk(&self) -> io::Result<Vec<GroupId>> {
+        let mut groups = Vec::new();
+        for entry in std::fs::read_dir(&self.root)? {
+            let name = entry?.file_name();
+            let group = name.to_str().and_then(|name| name.split('-').nth(1)?.parse().ok());
+            groups.extend(group.map(GroupId));
+        }
+        Ok(groups)
+    }
+
     /// Names a new directory without creating it.
     fn new_dir(&self, direction: &str, group: GroupId) -> SnapshotDir {
         SnapshotDir::new(self.root.join(format!("{direction}-{}-{}", group.0, self.next_id())))

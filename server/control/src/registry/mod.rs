@@ -70,6 +70,8 @@ pub struct TabletRegistry {
     vacated: Mutex<BTreeSet<TabletId>>,
     /// The tablets that had files at startup, until those are deleted. A clone has files before it has a log.
     stored: Mutex<BTreeSet<TabletId>>,
+    /// The running tablets that the next round is to stop and start.
+    restarts: Mutex<BTreeSet<TabletId>>,
     /// This process has completed a catalog barrier, so its view is not older than any that an earlier process had.
     has_current_view: AtomicBool,
     /// The node is shutting down, so a start may fail without anything being wrong.
@@ -94,6 +96,7 @@ impl TabletRegistry {
             running: RwLock::default(),
             failures: RwLock::default(),
             vacated: Mutex::default(),
+            restarts: Mutex::default(),
             has_current_view: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             round_requested: tokio::sync::Notify::new(),
@@ -102,6 +105,16 @@ impl TabletRegistry {
 
     pub(crate) fn deps(&self) -> &TabletDeps {
         &self.deps
+    }
+
+    pub(crate) fn view(&self) -> Arc<CatalogView> {
+        self.catalog.view()
+    }
+
+    /// Makes the next round stop and start a replica.
+    pub(crate) fn request_restart(&self, tablet: TabletId) {
+        self.restarts.lock().insert(tablet);
+        self.wake();
     }
 
     /// True if these nodes have registered the same release.
@@ -201,7 +214,7 @@ impl TabletRegistry {
             })
             .await;
         futures::stream::iter(self.all())
-            .for_each_concurrent(START_CONCURRENCY, |tablet| self.restart_if_renamed(&view, tablet))
+            .for_each_concurrent(START_CONCURRENCY, |tablet| self.restart_if_due(&view, tablet))
             .await;
         self.failures.write().retain(|id, _| placed.contains(id));
         self.vacated
@@ -349,13 +362,14 @@ impl TabletRegistry {
         }
     }
 
-    /// A running replica keeps the table's name in its metric labels and messages.
-    async fn restart_if_renamed(&self, view: &CatalogView, tablet: Tablet) {
+    /// On request, and after a rename: a running replica keeps the table's name in its metric labels and messages.
+    async fn restart_if_due(&self, view: &CatalogView, tablet: Tablet) {
         let descriptor = tablet.descriptor();
         let table = view.table_by_id(descriptor.table);
         let is_renamed = table.is_some_and(|table| table.name != descriptor.table_name);
+        let is_due = self.restarts.lock().remove(&descriptor.tablet) || is_renamed;
         let record = view.tablets.get(&descriptor.tablet);
-        let Some(record) = record.filter(|record| is_renamed && record.is_on(self.deps.node)) else {
+        let Some(record) = record.filter(|record| is_due && record.is_on(self.deps.node)) else {
             return;
         };
         // A restore ends with a rename. A replay would add its last files again, and compaction would rewrite them.

@@ -12,6 +12,8 @@
 mod compare;
 mod schedule;
 
+pub(crate) use schedule::may_name_row;
+
 use crate::damage::Stage;
 use crate::registry::TabletRegistry;
 use bytes::Bytes;

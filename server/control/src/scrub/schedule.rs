@@ -50,6 +50,11 @@ impl Progress {
     }
 }
 
+/// True if a note may have a row key, in the cursor of a comparison.
+pub(crate) fn may_name_row(note: &str) -> bool {
+    Progress::from_note(note).is_none_or(|progress| progress.is_comparing)
+}
+
 /// The delay of a replica's first scrub. Fibonacci hashing spreads consecutive IDs over the interval.
 fn first_delay_ms(id: TabletId, interval_ms: u64) -> u64 {
     let fraction = id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -1,6 +1,6 @@
 //! [`Maintenance`]: the background work on a tablet's storage, and the sizes that decide when it runs.
 
-use super::EngineError;
+use super::{EngineError, OldFiles, RowSet};
 use std::time::Duration;
 use tidemark_base::{CommitTs, RowRange};
 
@@ -130,6 +130,23 @@ pub trait Maintenance {
 
     /// True if [`Self::settle`] has finished for `id` or a greater one since the engine was opened. Never blocks.
     fn is_settled(&self, id: u64) -> bool;
+
+    /// The commit timestamp of the newest stored tombstone over any of the rows. Blocks.
+    fn newest_delete(&self, _rows: &RowSet) -> Result<Option<CommitTs>, EngineError> {
+        Err(EngineError::Invalid("this engine has no files".to_owned()))
+    }
+
+    /// Drops the garbage of these rows, fails if any entry of theirs is left, and rewrites all files. Blocks the
+    /// caller; reads and writes continue. Reopen the engine afterwards, and call [`Self::confirm_erased`].
+    fn erase(&self, _rows: &RowSet, _safe_point: GcSafePoint) -> Result<OldFiles, EngineError> {
+        Err(EngineError::Invalid("this engine has no files".to_owned()))
+    }
+
+    /// Succeeds only if none of the old files exists, and the rows have no entries (INV-150). It does not look at the
+    /// feed or at state records. Blocks.
+    fn confirm_erased(&self, _rows: &RowSet, _old: &OldFiles) -> Result<(), EngineError> {
+        Err(EngineError::Invalid("this engine has no files".to_owned()))
+    }
 
     /// The approximate size of the flushed entries of these rows. May read from disk.
     fn row_bytes(&self, rows: &RowRange) -> u64;

@@ -15,6 +15,7 @@
 //! durable atomically with the row entries.
 
 pub(crate) mod cursor;
+mod erase;
 pub(crate) mod error;
 mod feed;
 mod files;
@@ -23,6 +24,7 @@ mod rows;
 pub(crate) mod write_batch;
 
 pub use cursor::{CancelCheck, CellCursor, CellVisitor, RangeDigest};
+pub use erase::{OldFiles, RowSet};
 pub use error::EngineError;
 pub use feed::{Feed, FeedRecord};
 pub use files::{BlockFiles, BuiltFile, InlineCheck, Origins};

@@ -20,7 +20,8 @@ use super::series::TabletIterator;
 use super::view::ReadMode;
 use crate::api::{
     Access, BlockFiles, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport,
-    GcSafePoint, InlineCheck, Maintenance, OnVerified, RowReader, RowRequest, WriteBatch, is_durable_key,
+    GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, RowReader, RowRequest, RowSet, WriteBatch,
+    is_durable_key,
 };
 use crate::entry_batch::{EntryBatch, EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
@@ -467,6 +468,18 @@ impl Maintenance for RocksEngine {
 
     fn next_expiry_micros(&self) -> Option<i64> {
         self.known_expiry_micros()
+    }
+
+    fn newest_delete(&self, rows: &RowSet) -> Result<Option<CommitTs>, EngineError> {
+        self.find_newest_delete(rows)
+    }
+
+    fn erase(&self, rows: &RowSet, safe_point: GcSafePoint) -> Result<OldFiles, EngineError> {
+        self.erase_rows(rows, safe_point)
+    }
+
+    fn confirm_erased(&self, rows: &RowSet, old: &OldFiles) -> Result<(), EngineError> {
+        self.confirm_rows_erased(rows, old)
     }
 
     fn row_bytes(&self, rows: &RowRange) -> u64 {

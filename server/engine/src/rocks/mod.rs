@@ -30,6 +30,7 @@ mod aggregate;
 mod batch;
 mod db;
 mod engine;
+mod erase;
 mod error;
 mod feed;
 mod filter;

@@ -53,6 +53,11 @@ impl RocksEngine {
         Ok(())
     }
 
+    /// The rows that the last split has left to this tablet.
+    pub(super) fn own_rows(&self) -> RowRange {
+        self.extent.lock().rows.clone()
+    }
+
     /// Implements [`crate::Engine::narrow`].
     pub(super) fn narrow_to(&self, rows: &RowRange) -> Result<(), EngineError> {
         self.check()?;

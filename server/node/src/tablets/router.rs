@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
-use tidemark_control::{Scrubber, TabletRegistry};
+use tidemark_control::{Eraser, Scrubber, TabletRegistry};
 use tidemark_replication::{NodeReport, TabletAccess, TabletCall, TabletReply, tablet_call};
 use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::Tablet;
@@ -20,6 +20,8 @@ pub(crate) struct TabletRouter {
     pub(crate) registry: Arc<TabletRegistry>,
     /// Their scrubber.
     pub(crate) scrubber: Arc<Scrubber>,
+    /// Their eraser.
+    pub(crate) eraser: Eraser,
     /// RPC clients of the other nodes.
     pub(crate) peers: Arc<NodeClients>,
     /// The catalog, for the list of nodes.
@@ -136,6 +138,10 @@ impl TabletDirectory for TabletRouter {
 
     fn scrubber(&self) -> Option<&Scrubber> {
         Some(&self.scrubber)
+    }
+
+    fn eraser(&self) -> Option<&Eraser> {
+        Some(&self.eraser)
     }
 
     fn all(&self) -> Vec<Tablet> {

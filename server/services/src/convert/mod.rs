@@ -6,6 +6,7 @@
 pub mod access;
 pub mod aggregate;
 pub(crate) mod clock;
+pub mod erase;
 mod filter;
 mod mutation;
 pub(crate) mod pong;

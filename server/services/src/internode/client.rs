@@ -6,6 +6,7 @@
 //! large batch.
 
 mod address;
+mod erase;
 mod scrub;
 
 use crate::convert::{clock, quarantine};

@@ -3,7 +3,7 @@
 //! These handlers never forward. A request for a tablet that this node does not lead fails with `NOT_LEADER`.
 
 use crate::context::ServiceContext;
-use crate::convert::{quarantine, region_id, scrub};
+use crate::convert::{erase, quarantine, region_id, scrub};
 use crate::internode::coalesce::coalesce;
 use crate::internode::raft_stream::{is_one_way, is_snapshot};
 use crate::internode::recovery::{order_from, serve_inspect};
@@ -227,6 +227,19 @@ crate::service!(
                 Ok(scrub::reply_to_wire(reply))
             };
             handle(&self.context, "Internode.Scrub", &metadata, ADMIN_TIMEOUT, work).await
+        }
+
+        async fn erase(&self, request: Request<wire::EraseRequest>) -> RpcResult<wire::EraseResponse> {
+            let (metadata, _, message) = request.into_parts();
+            let work = |_| async move {
+                self.check_header(message.header)?;
+                let table = tidemark_base::TableId(message.table);
+                let (erasure, stage) = erase::erasure(table, &message.erasure.unwrap_or_default())?;
+                Ok(erase::progress_to_wire(
+                    self.context.eraser()?.poll(erasure, stage).await,
+                ))
+            };
+            handle(&self.context, "Internode.Erase", &metadata, ADMIN_TIMEOUT, work).await
         }
 
         async fn apply_remote(

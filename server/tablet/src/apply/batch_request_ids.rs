@@ -61,6 +61,10 @@ impl KeyInterval {
         matches!(row, RowRef::Mutation { row: key, .. } if *self.first <= **key && **key <= *self.last)
     }
 
+    pub(crate) fn ends(&self) -> [&[u8]; 2] {
+        [&self.first, &self.last]
+    }
+
     pub(crate) fn lies_in(&self, range: &RowRange) -> bool {
         range.contains(&self.first) && range.contains(&self.last)
     }

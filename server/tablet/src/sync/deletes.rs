@@ -188,6 +188,11 @@ impl Deletes {
         self.buckets.is_empty() && self.ranges.is_empty()
     }
 
+    /// The only row keys in the summary are the bounds of these.
+    pub(crate) fn row_ranges(&self) -> impl Iterator<Item = &RowRange> {
+        self.ranges.iter().map(|item| &item.rows)
+    }
+
     /// Adds a tombstone and returns the part that changed.
     pub(crate) fn add_tombstone(&mut self, tombstone: &TombstoneRef<'_>) -> Part {
         let columns = match tombstone.scope {

@@ -1,6 +1,7 @@
 //! `tidemark table`: creates, lists, describes, alters, splits, renames and drops tables.
 
 mod alter;
+mod erase;
 mod scrub;
 mod split;
 
@@ -39,6 +40,7 @@ pub(crate) enum Command {
     },
     Alter(alter::Alter),
     Scrub(scrub::Scrub),
+    Erase(erase::Erase),
     Split(split::Split),
     Rename(Rename),
     Drop(Drop),
@@ -141,6 +143,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             describe(context, &info)
         }
         Command::Alter(alter) => describe(context, &alter::run(alter, context).await?),
+        Command::Erase(erase) => erase::run(erase, context).await,
         Command::Scrub(scrub) => scrub::run(scrub, context).await,
         Command::Split(split) => describe(context, &split::run(split, context).await?),
         Command::Rename(Rename { table, new }) => {

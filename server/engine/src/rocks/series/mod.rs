@@ -17,6 +17,7 @@
 //! expiry           drops and examines whole partitions         options           merge operators, compaction filters
 //! state            the cycles, heads and locks in memory       latest            skips slices for latest values
 //! files/           builds and ingests files of imported blocks
+//! erase            drops what an erasure cannot search
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
@@ -24,6 +25,7 @@ mod blocks;
 #[cfg(test)]
 mod cost_tests;
 mod edits;
+mod erase;
 mod expiry;
 mod files;
 mod head;

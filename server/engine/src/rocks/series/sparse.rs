@@ -18,7 +18,7 @@ const SPARSE_PARTITION_BYTES: u64 = 16 << 10;
 /// Larger tablets stay as they are, because spills and imports wait for a move.
 const MOVED_BYTES_MAX: u64 = 128 << 20;
 /// After all block keys, which begin with a family and a partition.
-const KEYS_END: [u8; 13] = [u8::MAX; 13];
+pub(super) const KEYS_END: [u8; 13] = [u8::MAX; 13];
 
 impl RocksEngine {
     pub(super) fn load_sparse(&self) -> Result<(), EngineError> {

@@ -76,6 +76,11 @@ pub trait EngineFactory: Send + Sync + 'static {
         Ok(())
     }
 
+    /// True if the tablet has data here besides its live engine: set aside, replaced, or partly cloned or removed.
+    fn has_other_copy(&self, _tablet: TabletId) -> Result<bool, EngineError> {
+        Ok(false)
+    }
+
     /// Memtable memory of all tablets in bytes, as (used, limit). `(0, 0)` if the factory does not track it.
     fn write_memory(&self) -> (u64, u64) {
         (0, 0)
@@ -104,6 +109,11 @@ impl ReplicaFiles<'_> {
     /// See [`EngineFactory::stored`].
     pub fn stored(&self) -> Result<BTreeSet<TabletId>, String> {
         self.0.stored().map_err(|error| error.to_string())
+    }
+
+    /// See [`EngineFactory::has_other_copy`].
+    pub fn has_other_copy(&self, tablet: TabletId) -> Result<bool, String> {
+        self.0.has_other_copy(tablet).map_err(|error| error.to_string())
     }
 
     /// See [`EngineFactory::destroy`].

@@ -175,6 +175,11 @@ impl EngineFactory for RocksFactory {
         self.slots(tablet).delete_set_aside()
     }
 
+    fn has_other_copy(&self, tablet: TabletId) -> Result<bool, EngineError> {
+        self.engines.lock().sweep();
+        self.slots(tablet).has_other_copy()
+    }
+
     fn write_memory(&self) -> (u64, u64) {
         (self.shared.memtables_bytes(), self.shared.memtables_bytes_max())
     }

@@ -219,6 +219,23 @@ impl Slots {
         self.dir.join(CURRENT)
     }
 
+    /// True if there is more than the live slot.
+    pub(crate) fn has_other_copy(&self) -> Result<bool, EngineError> {
+        for path in [REMOVED, SET_ASIDE, CLONING].map(|extension| self.dir.with_extension(extension)) {
+            if path.try_exists().map_err(|e| failed("look for", &path, &e))? {
+                return Ok(true);
+            }
+        }
+        let live = self.current()?;
+        for entry in fs::read_dir(&self.dir).map_err(|e| failed("list", &self.dir, &e))? {
+            let name = entry.map_err(|e| failed("list", &self.dir, &e))?.file_name();
+            if name.to_str().and_then(parse).is_some_and(|slot| Some(slot) != live) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn path(&self, slot: u64) -> PathBuf {
         self.dir.join(format!("{PREFIX}{slot}"))
     }

@@ -5,6 +5,7 @@ mod canary;
 mod clocks;
 mod credentials;
 mod drill;
+mod erase;
 mod failback;
 mod failover;
 mod freeze;

@@ -397,3 +397,85 @@ fn a_raised_ttl_revives_no_summary() {
         world.check(&ReadSpec::default(), &AggregateSpec::default());
     }
 }
+
+impl World {
+    fn erase(&self, rows: &crate::RowSet) -> Result<crate::OldFiles, EngineError> {
+        self.engine().flush().unwrap();
+        let safe_point = crate::GcSafePoint::without_expiry(commit_ts(self.commits));
+        self.engine().erase(rows, safe_point)
+    }
+
+    fn runs_name(&self, row: u8) -> bool {
+        let mut runs = self.engine().run_cursor();
+        let mut next = runs.seek(FamilyId(0), i64::MIN, &[]).unwrap();
+        while let Some(run) = next {
+            let mut keys = run.held.iter().chain([&run.rows.start]).chain(&run.rows.end);
+            if keys.any(|key| key[..] == [row]) {
+                return true;
+            }
+            next = runs.next().unwrap();
+        }
+        false
+    }
+}
+
+/// INV-150.
+#[test]
+fn an_erasure_is_confirmed_only_without_entries_and_old_files() {
+    let mut world = World::new();
+    world.put_block(0);
+    world.engine().seal_all().unwrap();
+    let rows = crate::RowSet::new(vec![RowRange::row(&[3])]).unwrap();
+    let fails_with = |error: Option<EngineError>, text| assert!(error.unwrap().to_string().contains(text));
+    fails_with(world.erase(&rows).err(), "still has entries");
+    assert!(world.runs_name(3));
+    world.delete(3, Scope::Row, TimestampRange::ALL);
+    let newest = world.engine().newest_delete(&rows).unwrap();
+    assert_eq!(newest, Some(commit_ts(world.commits)));
+    let old = world.erase(&rows).unwrap();
+    fails_with(world.engine().confirm_erased(&rows, &old).err(), "MANIFEST");
+    world.crash();
+    world.engine().confirm_erased(&rows, &old).unwrap();
+    world.put([reading(3, 0, 10)]);
+    fails_with(world.engine().confirm_erased(&rows, &old).err(), "still has entries");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// INV-150. The rows may be those that a split has given away.
+    #[test]
+    fn an_erasure_changes_no_other_row(
+        steps in prop::collection::vec(any_step(), 0..20),
+        erased in prop::collection::btree_set(0..ROWS, 1..4),
+    ) {
+        let mut world = World::new();
+        [0, 1, 3, 4].into_iter().for_each(|block| world.put_block(block));
+        world.engine().seal_all().unwrap();
+        world.engine().flush().unwrap();
+        steps.iter().for_each(|step| world.apply(step));
+        for &row in &erased {
+            if world.rows.contains(&[row]) {
+                world.delete(row, Scope::Row, TimestampRange::ALL);
+            }
+        }
+        let cells = |world: &World| {
+            let (mut cursor, mut cells) = (world.engine().read(&ReadSpec::default(), END).unwrap(), Vec::new());
+            while cursor.advance().unwrap() {
+                cells.push(format!("{:?}", cursor.cell()));
+            }
+            cells
+        };
+        let before = cells(&world);
+        let rows = crate::RowSet::new(erased.iter().map(|row| RowRange::row(&[*row])).collect()).unwrap();
+        let old = world.erase(&rows).unwrap();
+        world.crash();
+        world.engine().confirm_erased(&rows, &old).unwrap();
+        for step in [Step::Spill, Step::Seal] {
+            world.apply(&step);
+            world.check(&ReadSpec::default(), &AggregateSpec::default());
+            assert_eq!(cells(&world), before);
+            assert!(!erased.iter().any(|row| world.runs_name(*row)));
+        }
+    }
+}

@@ -8,7 +8,7 @@
 
 use super::late::LateRecords;
 use super::{KIND_GAPS, KIND_RUN, Run, RunCursor, SUMMARY_KINDS, State, block_times};
-use crate::api::EngineError;
+use crate::api::{EngineError, RowSet};
 use crate::key;
 use crate::range_entry::RangeTombstone;
 use crate::read::plan::Plan;
@@ -245,6 +245,33 @@ impl RocksEngine {
             let is_summarized = matches!(run.state, State::Summarized(_));
             (is_summarized && !run.is_within(kept)).then_some(State::Pending)
         })
+    }
+
+    /// Replaces the runs that contain erased rows, or end at one, with pending runs whose bounds are other rows.
+    pub(in crate::rocks) fn merge_runs_of(&self, rows: &RowSet) -> Result<(), EngineError> {
+        let _editing = self.series.editing.lock();
+        let (mut runs, mut batch) = (self.run_cursor(), rocksdb::WriteBatch::default());
+        let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
+        let mut merged_start = None;
+        while let Some(mut run) = next {
+            let ends_at_row = run.rows.end.as_ref().is_some_and(|end| rows.contains(end));
+            if ends_at_row {
+                // INV-125: the runs of a time block cover all rows, so the next one starts at this end.
+                for kind in SUMMARY_KINDS.into_iter().chain([KIND_RUN]) {
+                    batch.delete_cf(self.runs_cf(), run.key(kind));
+                }
+                merged_start.get_or_insert(run.rows.start);
+            } else if rows.overlaps(&run.rows) {
+                if let Some(start) = merged_start.take() {
+                    run.rows.start = start;
+                }
+                run.held = Default::default();
+                run.state = State::Pending;
+                self.put_unsummarized(&mut batch, &run);
+            }
+            next = runs.next()?;
+        }
+        self.write_edits(batch)
     }
 
     /// Discards the summaries that may include cells which a tombstone covers.
