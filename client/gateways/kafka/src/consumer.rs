@@ -2,11 +2,13 @@
 
 use crate::client_log::Log;
 use crate::failure::{Failure, Positions, is_corrupt};
+use crate::oauth;
 use crate::offsets::start;
 use crate::pipeline::{Pipeline, Watermarks};
 use crate::run::Run;
 use crate::topics;
 use parking_lot::Mutex;
+use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -44,6 +46,7 @@ pub(crate) fn consume(
         .set_log_level(RDKafkaLogLevel::Debug)
         .create_with_context(member)
         .map_err(|error| Failure::Setup(format!("cannot create the Kafka consumer: {error}")))?;
+    oauth::start(&run.config, &consumer);
     let member = consumer.context();
     let result = poll(&consumer, &run.arguments.topics, outcome);
     member.end(result.err());
@@ -249,6 +252,12 @@ fn names(partitions: &TopicPartitionList) -> String {
 }
 
 impl ClientContext for Member {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, config: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        oauth::token(config)
+    }
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         // librdkafka has no event for an offset that is out of range.
         if matches!(level, RDKafkaLogLevel::Warning) && facility == "OFFSET" && text.contains("offset reset") {

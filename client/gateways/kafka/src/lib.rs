@@ -9,6 +9,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `arguments`, `properties` | The command line, and the settings of librdkafka |
+//! | `oauth` | The tokens of SASL OAUTHBEARER |
 //! | `service`, `run` | Starts runs until the process is stopped |
 //! | `destination` | The region and table that take the writes, and changes to them |
 //! | `topics` | Checks that topics exist, and notices when one is replaced |
@@ -29,6 +30,7 @@ mod decoder;
 mod destination;
 mod failure;
 mod metrics;
+mod oauth;
 mod offsets;
 mod peek;
 mod pipeline;

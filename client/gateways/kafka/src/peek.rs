@@ -3,6 +3,7 @@
 use crate::arguments::Arguments;
 use crate::client_log::Log;
 use crate::failure::{Failure, Positions, is_corrupt};
+use crate::oauth;
 use crate::offsets::start::offsets_at;
 use crate::reader::MessageReader;
 use crate::topics::{self, REQUEST_TIMEOUT};
@@ -23,7 +24,9 @@ const TICK: Duration = Duration::from_millis(25);
 
 pub(crate) fn connect(config: &ClientConfig) -> KafkaResult<BaseConsumer<Log>> {
     let mut config = config.clone();
-    config.set("enable.partition.eof", "true").create_with_context(Log)
+    let consumer = config.set("enable.partition.eof", "true").create_with_context(Log)?;
+    oauth::start(&config, &consumer);
+    Ok(consumer)
 }
 
 /// Those of `positions` at which the next batch is corrupt. The `rdkafka` crate does not name the partition of an

@@ -1,6 +1,7 @@
 //! The settings of librdkafka: our defaults, then the file, then `-X`.
 
 use crate::arguments::Arguments;
+use crate::oauth;
 use anyhow::{Context, Result, anyhow, ensure};
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
@@ -75,7 +76,10 @@ fn read(path: Option<&Path>) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-fn checked(config: ClientConfig) -> Result<ClientConfig> {
+fn checked(mut config: ClientConfig) -> Result<ClientConfig> {
+    oauth::configure(&mut config, |name| {
+        std::env::var(name).ok().filter(|value| !value.is_empty())
+    })?;
     config.create_native_config().map_err(|error| match error {
         // Its own text would include the value, which may be a password.
         KafkaError::ClientConfig(_, cause, key, _) => anyhow!("the Kafka property {key} is invalid: {cause}"),
