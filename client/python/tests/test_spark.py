@@ -19,6 +19,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import tidemark
 import tidemark.spark
+from tidemark._spark_source import TidemarkDataSource
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 FAMILY = "m:type=float64,type.starts=int64,type.status=string,layout=series"
@@ -147,20 +148,20 @@ def test_a_replayed_micro_batch_changes_nothing(spark: SparkSession, node: Node,
 
 def test_mistakes_are_rejected(options: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="unknown option 'prefx'"):
-        tidemark.spark.TidemarkDataSource({**options, "prefx": "a"}).schema()
+        TidemarkDataSource({**options, "prefx": "a"}).schema()
     with pytest.raises(ValueError, match="1980 to 2199"):
-        tidemark.spark.TidemarkDataSource({**options, "since": "1701011200000"}).schema()
+        TidemarkDataSource({**options, "since": "1701011200000"}).schema()
     with pytest.raises(ValueError, match="needs a time zone"):
-        tidemark.spark.TidemarkDataSource({**options, "until": "2026-01-01 03:00"}).schema()
+        TidemarkDataSource({**options, "until": "2026-01-01 03:00"}).schema()
     with pytest.raises(ValueError, match="ambiguous"):
-        tidemark.spark.TidemarkDataSource({**options, "rows": "pump,id=8"}).schema()
+        TidemarkDataSource({**options, "rows": "pump,id=8"}).schema()
     with pytest.raises(ValueError, match="'table' is required"):
-        tidemark.spark.TidemarkDataSource({"address": options["address"]}).schema()
+        TidemarkDataSource({"address": options["address"]}).schema()
     for where in ["t > 1 or t < 0", "t > 1 and", "t > 007", "t = on", "t > 1e"]:
         with pytest.raises(ValueError, match="cannot parse"):
-            tidemark.spark.TidemarkDataSource({**options, "where": where}).schema()
+            TidemarkDataSource({**options, "where": where}).schema()
     with pytest.raises(ValueError, match="append"):
-        tidemark.spark.TidemarkDataSource(options).writer(from_arrow_schema(READINGS.schema), overwrite=True)
+        TidemarkDataSource(options).writer(from_arrow_schema(READINGS.schema), overwrite=True)
 
 
 def test_the_guide_runs(spark: SparkSession, options: dict[str, str], node: Node) -> None:

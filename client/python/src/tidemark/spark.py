@@ -1,233 +1,76 @@
-"""The Spark data source ``tidemark``. It needs pyspark 4.1 or later, and this package on every executor.
+"""Reads and writes tables with Spark 3.5 or later. Every executor needs this package.
 
 .. code-block:: python
 
-    tidemark.spark.register(spark)
-    readings = spark.read.format("tidemark").options(address="db-1:7311", table="telemetry").load()
-    hourly.write.format("tidemark").options(address="db-1:7311", table="hourly").mode("append").save()
+    readings = tidemark.spark.read(spark, address="db-1:7311", table="telemetry", since="-1d")
+    tidemark.spark.write(hourly, address="db-1:7311", table="hourly")
 
-docs/guides/spark.md lists the options.
+From Spark 4.1 on, `register` also adds the format ``tidemark``. docs/guides/spark.md lists the options.
 """
 
 from __future__ import annotations
 
-import ast
-import contextlib
-import itertools
 import json
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Mapping
 
 import pyarrow as pa
-from pyspark.sql import datasource as api
-from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
-from pyspark.sql.types import StructType
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_type
+from pyspark.sql.types import DataType, TimestampType
 
-from ._client import Client, Table, connect
-from ._connection_string import is_connection_string
-from ._convert import Condition, parse_time
+from ._client import Written
+from ._spark_tasks import READ, WRITE, Options, partitions, read_schema, read_task, write_task
 
-if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
+__all__ = ["read", "register", "write"]
 
-__all__ = ["TidemarkDataSource", "register"]
 
-_CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
-_FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "columns", "families", "where"}
-_COUNTS = {"latest", "limit"}
-_READ = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
-_WRITE = {"wait_for_peer", "allow_1970", "create"}
-# Spark passes these options of a streaming query on to the sink.
-_SPARK = {"checkpointlocation", "queryname"}
-_CONDITION = re.compile(
-    r"""\s*(`[^`]+`|[\w:.]+)?\s*(<=|>=|!=|=|<|>)\s*
-    ('(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?)
-    (?:\s+and\s+(?=\S)|\s*$)""",
-    re.IGNORECASE | re.VERBOSE,
-)
+def read(spark: SparkSession, **options: object) -> DataFrame:
+    """A frame with one partition per tablet. The servers apply the filters among the options."""
+    checked = Options(_as_text(options), READ)
+    fields = from_arrow_schema(read_schema(checked))
+    schema = pa.schema([(field.name, _arrow_type(field.dataType)) for field in fields])
+    parts = partitions(checked, schema)
+
+    def task(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            for number in batch.column(0).to_pylist():
+                yield from read_task(checked, schema, parts[number])
+
+    return spark.range(len(parts), numPartitions=len(parts)).mapInArrow(task, fields)
+
+
+def write(frame: DataFrame, **options: object) -> Written:
+    """Stores a frame with the fields `row`, `timestamp` and one per column, and returns when it is durable."""
+    if frame.isStreaming:
+        raise ValueError("the frame is a stream; call write for each batch, with writeStream.foreachBatch")
+    checked, names = Options(_as_text(options), WRITE).with_table(), frame.columns
+
+    def task(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        written = write_task(checked, (batch.rename_columns(names) for batch in batches))
+        yield pa.record_batch({"records": [written.records], "cells": [written.cells]})
+
+    # mapInArrow would take a dot in a name for the field of a struct.
+    numbered = frame.toDF(*(f"c{number}" for number in range(len(names))))
+    counts = numbered.mapInArrow(task, "records long, cells long").collect()
+    return Written(sum(count.records for count in counts), sum(count.cells for count in counts))
 
 
 def register(spark: SparkSession) -> None:
-    """Adds the format ``tidemark`` to a session."""
+    """Adds the format ``tidemark`` to a session of Spark 4.1 or later."""
+    if [int(part) for part in spark.version.split(".")[:2]] < [4, 1]:
+        advice = "use tidemark.spark.read and tidemark.spark.write"
+        raise RuntimeError(f"the format needs Spark 4.1, and this is {spark.version}; {advice}")
+    from ._spark_source import TidemarkDataSource
+
     spark.dataSource.register(TidemarkDataSource)
 
 
-class TidemarkDataSource(api.DataSource):
-    """Reads a table with one partition per tablet, and writes batches and streams."""
-
-    @classmethod
-    def name(cls) -> str:
-        return "tidemark"
-
-    def schema(self) -> StructType:
-        options = _Options(self.options, _READ)
-        with options.connect() as client:
-            return from_arrow_schema(options.table(client).scan(**options.selection()).schema)
-
-    def reader(self, schema: StructType) -> api.DataSourceReader:
-        return _Reader(_Options(self.options, _READ), to_arrow_schema(schema, timezone="UTC"))
-
-    def writer(self, schema: StructType, overwrite: bool) -> api.DataSourceArrowWriter:
-        if overwrite:
-            raise ValueError('Tidemark cannot overwrite a table; use mode("append"), which replaces equal coordinates')
-        return _BatchWriter(_Options(self.options, _WRITE).with_table())
-
-    def streamWriter(self, schema: StructType, overwrite: bool) -> api.DataSourceStreamArrowWriter:
-        if overwrite:
-            raise ValueError('Tidemark cannot overwrite a table; use outputMode("append") or outputMode("update")')
-        return _StreamWriter(_Options(self.options, _WRITE | _SPARK).with_table())
+def _arrow_type(kind: DataType) -> pa.DataType:
+    """For a time, Spark 4 requires an argument with the zone, which Spark 3.5 does not take."""
+    return pa.timestamp("us", "UTC") if isinstance(kind, TimestampType) else to_arrow_type(kind)
 
 
-class _Options:
-    """Validated options. A misspelled one is an error, because ignoring it would select other data."""
-
-    def __init__(self, options: Mapping[str, str], allowed: set[str]) -> None:
-        self.values = {name.lower(): value for name, value in options.items()}
-        known = _CONNECTION | allowed
-        if unknown := sorted(self.values.keys() - known):
-            raise ValueError(f"unknown option {unknown[0]!r}; use one of: {', '.join(sorted(known - _SPARK))}")
-        for name in ("address", "table"):
-            if not self.values.get(name):
-                raise ValueError(f"the option {name!r} is required")
-
-    def table(self, client: Client) -> Table:
-        return client.table(self.values["table"], **self.pick("family"))
-
-    def with_table(self) -> _Options:
-        """Creates the table if the option `create` has its families, separated by spaces."""
-        if families := self.values.get("create"):
-            with self.connect() as client:
-                client.create_table(self.values["table"], families.split(), if_not_exists=True)
-        return self
-
-    def pick(self, *names: str) -> dict[str, Any]:
-        return {name: self.values[name] for name in names if name in self.values}
-
-    def seconds(self, name: str) -> dict[str, Any]:
-        try:
-            return {name: float(text) for text in self.pick(name).values()}
-        except ValueError:
-            raise ValueError(f"the option {name!r} must be a number of seconds") from None
-
-    def connect(self) -> Client:
-        arguments = self.pick("token", "ca", "cert", "key") | self.seconds("timeout")
-        return connect(_addresses(self.values["address"]), **arguments)
-
-    def selection(self) -> dict[str, Any]:
-        selection = self.pick(*_READ)
-        for name in selection.keys() & {"rows", "columns", "families"}:
-            selection[name] = _names(name, selection[name])
-        for name in selection.keys() & {"since", "until", "as_of"}:
-            # Spark SQL would use the session's zone, which a data source cannot see.
-            if isinstance(time := parse_time(selection[name]), datetime) and not time.tzinfo:
-                raise ValueError(f"the option {name!r} needs a time zone, as in {time.isoformat()}Z or +05:30")
-        for name in selection.keys() & _COUNTS:
-            if not selection[name].isdecimal():
-                raise ValueError(f"the option {name!r} must be a positive integer")
-            selection[name] = int(selection[name])
-        if "reverse" in selection:
-            if selection["reverse"].lower() not in ("true", "false"):
-                raise ValueError("the option 'reverse' must be true or false")
-            selection["reverse"] = selection["reverse"].lower() == "true"
-        if "where" in selection:
-            selection["where"] = _conditions(selection["where"])
-        return selection
-
-
-def _split(text: str, separator: str = ",") -> list[str]:
-    return [part.strip() for part in text.split(separator) if part.strip()]
-
-
-def _names(option: str, text: str) -> list[str]:
-    """Parses a JSON array, a Python list, which Spark has turned into text, or plain names."""
-    if not text.startswith("["):
-        # Row keys often contain commas, as do those from line protocol.
-        if option == "rows" and "," in text:
-            raise ValueError("a comma in the option 'rows' is ambiguous; pass a list or a JSON array of keys")
-        return [text] if option == "rows" else _split(text)
-    for parse in (json.loads, ast.literal_eval):
-        with contextlib.suppress(ValueError, SyntaxError):
-            return list(parse(text))
-    raise ValueError(f"cannot parse the option {option!r}; pass a list or a JSON array of strings")
-
-
-def _addresses(text: str) -> str | list[str] | dict[str, list[str]]:
-    """Parses ``HOST:PORT,...`` or ``REGION=HOST:PORT,...;REGION=...``. A connection string stays as it is."""
-    if is_connection_string(text):
-        return text
-    if "=" not in text:
-        return _split(text)
-    regions = (region.partition("=") for region in _split(text, ";"))
-    return {name.strip(): _split(addresses) for name, _, addresses in regions}
-
-
-def _conditions(text: str) -> list[Condition]:
-    """Parses `COLUMN OP VALUE and ...`."""
-    conditions: list[Condition] = []
-    position = 0
-    while position < len(text):
-        if not (found := _CONDITION.match(text, position)):
-            raise ValueError(f"cannot parse the option 'where' at {text[position:]!r}; use: t > 20 and status = 'on'")
-        column, operator, literal = found.groups()
-        value = literal[1:-1].replace("''", "'") if literal.startswith("'") else json.loads(literal.lower())
-        conditions.append((column and column.strip("`"), operator, value))
-        position = found.end()
-    return conditions
-
-
-class _Reader(api.DataSourceReader):
-    """It has no `pushFilters` on purpose (ADR 55).
-
-    Spark keeps one reader per `load()`. The filters of one query would therefore also remove records from the other
-    queries on that frame, and from the other side of a union or join.
-    """
-
-    def __init__(self, options: _Options, schema: pa.Schema) -> None:
-        self.options, self.schema = options, schema
-
-    def partitions(self) -> Sequence[api.InputPartition]:
-        selection = self.options.selection()
-        columns = [name for name in self.schema.names if name not in ("row", "timestamp")]
-        if columns and selection.get("form", "wide") == "wide":
-            # The schema has fixed the columns, so the server need not search for them again.
-            selection |= {"columns": columns, "families": None}
-        with self.options.connect() as client:
-            parts = self.options.table(client).scan(**selection).partitions()
-        # Spark needs at least one partition.
-        return [api.InputPartition(part) for part in parts] or [api.InputPartition(None)]
-
-    def read(self, partition: api.InputPartition) -> Iterator[pa.RecordBatch]:
-        if partition.value is None:
-            return
-        with self.options.connect() as client:
-            for batch in client.read(partition.value):
-                if batch.num_rows:
-                    yield batch.select(self.schema.names).cast(self.schema)
-
-
-def _write(options: _Options, batches: Iterator[pa.RecordBatch]) -> api.WriterCommitMessage:
-    """Every cell has its own timestamp, so a task that runs again stores the same cells, and no commit is needed."""
-    if (first := next(batches, None)) is not None:
-        arguments = options.seconds("wait_for_peer")
-        arguments["allow_1970"] = options.values.get("allow_1970", "").lower() == "true"
-        with options.connect() as client:
-            options.table(client).write(itertools.chain([first], batches), **arguments)
-    return api.WriterCommitMessage()
-
-
-class _BatchWriter(api.DataSourceArrowWriter):
-    def __init__(self, options: _Options) -> None:
-        self.options = options
-
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> api.WriterCommitMessage:
-        return _write(self.options, iterator)
-
-
-class _StreamWriter(api.DataSourceStreamArrowWriter):
-    def __init__(self, options: _Options) -> None:
-        self.options = options
-
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> api.WriterCommitMessage:
-        return _write(self.options, iterator)
+def _as_text(options: Mapping[str, object]) -> dict[str, str]:
+    """The options as a data source gets them."""
+    given = {name: value for name, value in options.items() if value is not None}
+    return {name: json.dumps(it) if isinstance(it, list | tuple) else str(it) for name, it in given.items()}

@@ -1,0 +1,164 @@
+"""The options and the tasks of reads and writes in Spark. It does not import pyspark."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import itertools
+import json
+import re
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from typing import Any
+
+import pyarrow as pa
+
+from ._client import Client, Partition, Table, Written, connect
+from ._connection_string import is_connection_string
+from ._convert import Condition, parse_time
+
+_CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
+_FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "columns", "families", "where"}
+_COUNTS = {"latest", "limit"}
+READ = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
+WRITE = {"wait_for_peer", "allow_1970", "create"}
+# Spark passes these options of a streaming query on to the sink.
+SPARK = {"checkpointlocation", "queryname"}
+_CONDITION = re.compile(
+    r"""\s*(`[^`]+`|[\w:.]+)?\s*(<=|>=|!=|=|<|>)\s*
+    ('(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?)
+    (?:\s+and\s+(?=\S)|\s*$)""",
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+class Options:
+    """Validated options. A misspelled one is an error, because ignoring it would select other data."""
+
+    def __init__(self, options: Mapping[str, str], allowed: set[str]) -> None:
+        self.values = {name.lower(): value for name, value in options.items()}
+        known = _CONNECTION | allowed
+        if unknown := sorted(self.values.keys() - known):
+            raise ValueError(f"unknown option {unknown[0]!r}; use one of: {', '.join(sorted(known - SPARK))}")
+        for name in ("address", "table"):
+            if not self.values.get(name):
+                raise ValueError(f"the option {name!r} is required")
+
+    def table(self, client: Client) -> Table:
+        return client.table(self.values["table"], **self.pick("family"))
+
+    def with_table(self) -> Options:
+        """Creates the table if the option `create` has its families, separated by spaces."""
+        if families := self.values.get("create"):
+            with self.connect() as client:
+                client.create_table(self.values["table"], families.split(), if_not_exists=True)
+        return self
+
+    def pick(self, *names: str) -> dict[str, Any]:
+        return {name: self.values[name] for name in names if name in self.values}
+
+    def seconds(self, name: str) -> dict[str, Any]:
+        try:
+            return {name: float(text) for text in self.pick(name).values()}
+        except ValueError:
+            raise ValueError(f"the option {name!r} must be a number of seconds") from None
+
+    def connect(self) -> Client:
+        arguments = self.pick("token", "ca", "cert", "key") | self.seconds("timeout")
+        return connect(_addresses(self.values["address"]), **arguments)
+
+    def selection(self) -> dict[str, Any]:
+        selection = self.pick(*READ)
+        for name in selection.keys() & {"rows", "columns", "families"}:
+            selection[name] = _names(name, selection[name])
+        for name in selection.keys() & {"since", "until", "as_of"}:
+            # Spark SQL would use the session's zone, which a data source cannot see.
+            if isinstance(time := parse_time(selection[name]), datetime) and not time.tzinfo:
+                raise ValueError(f"the option {name!r} needs a time zone, as in {time.isoformat()}Z or +05:30")
+        for name in selection.keys() & _COUNTS:
+            if not selection[name].isdecimal():
+                raise ValueError(f"the option {name!r} must be a positive integer")
+            selection[name] = int(selection[name])
+        if "reverse" in selection:
+            if selection["reverse"].lower() not in ("true", "false"):
+                raise ValueError("the option 'reverse' must be true or false")
+            selection["reverse"] = selection["reverse"].lower() == "true"
+        if "where" in selection:
+            selection["where"] = _conditions(selection["where"])
+        return selection
+
+
+def _split(text: str, separator: str = ",") -> list[str]:
+    return [part.strip() for part in text.split(separator) if part.strip()]
+
+
+def _names(option: str, text: str) -> list[str]:
+    """Parses a JSON array, a Python list, which Spark has turned into text, or plain names."""
+    if not text.startswith("["):
+        # Row keys often contain commas, as do those from line protocol.
+        if option == "rows" and "," in text:
+            raise ValueError("a comma in the option 'rows' is ambiguous; pass a list or a JSON array of keys")
+        return [text] if option == "rows" else _split(text)
+    for parse in (json.loads, ast.literal_eval):
+        with contextlib.suppress(ValueError, SyntaxError):
+            return list(parse(text))
+    raise ValueError(f"cannot parse the option {option!r}; pass a list or a JSON array of strings")
+
+
+def _addresses(text: str) -> str | list[str] | dict[str, list[str]]:
+    """Parses ``HOST:PORT,...`` or ``REGION=HOST:PORT,...;REGION=...``. A connection string stays as it is."""
+    if is_connection_string(text):
+        return text
+    if "=" not in text:
+        return _split(text)
+    regions = (region.partition("=") for region in _split(text, ";"))
+    return {name.strip(): _split(addresses) for name, _, addresses in regions}
+
+
+def _conditions(text: str) -> list[Condition]:
+    """Parses `COLUMN OP VALUE and ...`."""
+    conditions: list[Condition] = []
+    position = 0
+    while position < len(text):
+        if not (found := _CONDITION.match(text, position)):
+            raise ValueError(f"cannot parse the option 'where' at {text[position:]!r}; use: t > 20 and status = 'on'")
+        column, operator, literal = found.groups()
+        value = literal[1:-1].replace("''", "'") if literal.startswith("'") else json.loads(literal.lower())
+        conditions.append((column and column.strip("`"), operator, value))
+        position = found.end()
+    return conditions
+
+
+def read_schema(options: Options) -> pa.Schema:
+    with options.connect() as client:
+        return options.table(client).scan(**options.selection()).schema
+
+
+def partitions(options: Options, schema: pa.Schema) -> list[Partition | None]:
+    """One per tablet. Spark needs at least one, so an empty selection has `None`."""
+    selection = options.selection()
+    columns = [name for name in schema.names if name not in ("row", "timestamp")]
+    if columns and selection.get("form", "wide") == "wide":
+        # The schema has fixed the columns, so the server need not search for them again.
+        selection |= {"columns": columns, "families": None}
+    with options.connect() as client:
+        return [*options.table(client).scan(**selection).partitions()] or [None]
+
+
+def read_task(options: Options, schema: pa.Schema, partition: Partition | None) -> Iterator[pa.RecordBatch]:
+    if partition is None:
+        return
+    with options.connect() as client:
+        for batch in client.read(partition):
+            if batch.num_rows:
+                yield batch.select(schema.names).cast(schema)
+
+
+def write_task(options: Options, batches: Iterator[pa.RecordBatch]) -> Written:
+    """Every cell has its own timestamp, so a task that runs again stores the same cells, and no commit is needed."""
+    if (first := next(batches, None)) is None:
+        return Written(0, 0)
+    arguments = options.seconds("wait_for_peer")
+    arguments["allow_1970"] = options.values.get("allow_1970", "").lower() == "true"
+    with options.connect() as client:
+        return options.table(client).write(itertools.chain([first], batches), **arguments)
