@@ -122,8 +122,8 @@ pub use admin::{
 };
 #[cfg(feature = "admin")]
 pub use admin::{
-    Admin, Compression, DisableOutcome, Family, FamilyChange, Layout, LinkOptions, Peer, RecoveredTablet, Recovery,
-    ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
+    Admin, Compression, DisableOutcome, Erasure, Family, FamilyChange, Layout, LinkOptions, Peer, RecoveredTablet,
+    Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
 };
 #[cfg(feature = "admin")]
 pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, Witness};
@@ -166,10 +166,11 @@ pub use tidemark_base::{ErrorKind, Reason, RowRange};
 #[cfg(feature = "admin")]
 pub use tidemark_proto::v1::{
     Candidate, ClusterHealthResponse as Health, ClusterStatusResponse as ClusterStatus, Difference,
-    DrStatusResponse as DrStatus, EnableReplicationResponse as EnableOutcome, FailoverReport, Finding, LinkStatus,
-    ListNodesResponse as NodeList, ListRequestsResponse as RequestList, NodeLiveness, NodePlacement, NodeState,
-    NodeStatus, Protection, ResyncReplicationResponse as ResyncPlan, RunningRequest, StreamState, StreamStatus,
-    SyncPhase, SyncStatus, TableDrStatus, TabletStatus, VerifyTotals,
+    DrStatusResponse as DrStatus, EnableReplicationResponse as EnableOutcome, EraseRowsResponse, EraseStage,
+    FailoverReport, Finding, LinkStatus, ListNodesResponse as NodeList, ListRequestsResponse as RequestList,
+    NodeLiveness, NodePlacement, NodeState, NodeStatus, Protection, RegionBackups, RegionLoad,
+    ResyncReplicationResponse as ResyncPlan, RunningRequest, StreamState, StreamStatus, SyncPhase, SyncStatus,
+    TableDrStatus, TabletStatus, VerifyTotals,
 };
 #[cfg(feature = "dialer")]
 pub use tidemark_proto::{ByteStream, Dial, Dialer};

@@ -671,6 +671,249 @@ impl Encoding {
         }
     }
 }
+/// The load of the last minute, or since a node started.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionLoad {
+    /// "ok", "warning", "danger" or "unknown".
+    #[prost(string, tag = "1")]
+    pub level: ::prost::alloc::string::String,
+    /// One sentence that names the most likely cause of slow requests, if there is one.
+    #[prost(string, tag = "2")]
+    pub summary: ::prost::alloc::string::String,
+    /// The most likely first.
+    #[prost(message, repeated, tag = "3")]
+    pub bottlenecks: ::prost::alloc::vec::Vec<Bottleneck>,
+    /// Over the nodes that responded.
+    #[prost(message, optional, tag = "4")]
+    pub latencies: ::core::option::Option<Latencies>,
+    #[prost(message, repeated, tag = "5")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeLoad>,
+    /// At most 20, by rows written plus reads.
+    #[prost(message, repeated, tag = "6")]
+    pub busiest_tablets: ::prost::alloc::vec::Vec<TabletLoad>,
+}
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Bottleneck {
+    /// Such as "CPU_THROTTLED".
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub action: ::prost::alloc::string::String,
+}
+/// Requests of clients, each measured once, on the node that received it.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct Latencies {
+    /// Batches and conditional writes, over any protocol.
+    #[prost(message, optional, tag = "1")]
+    pub writes: ::core::option::Option<Latency>,
+    /// Data.Read.
+    #[prost(message, optional, tag = "2")]
+    pub reads: ::core::option::Option<Latency>,
+    /// Scans, aggregates and counts, until the client has received their end.
+    #[prost(message, optional, tag = "3")]
+    pub scans: ::core::option::Option<Latency>,
+}
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct Latency {
+    #[prost(double, tag = "1")]
+    pub per_second: f64,
+    /// Within 5 % of the exact percentile.
+    #[prost(double, optional, tag = "2")]
+    pub p50_ms: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "3")]
+    pub p99_ms: ::core::option::Option<f64>,
+    /// Those that failed, in whole or in part, through no fault of the caller.
+    #[prost(double, tag = "4")]
+    pub failed_per_second: f64,
+}
+/// Only `node` is set if the node did not respond.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct NodeLoad {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    #[prost(message, optional, tag = "2")]
+    pub latencies: ::core::option::Option<Latencies>,
+    /// Syncs of the Raft log, for which every write waits.
+    #[prost(message, optional, tag = "3")]
+    pub syncs: ::core::option::Option<Latency>,
+    #[prost(message, optional, tag = "4")]
+    pub usage: ::core::option::Option<ResourceUsage>,
+    /// Writes that were delayed or rejected because storage was behind.
+    #[prost(double, optional, tag = "5")]
+    pub throttled_writes_per_second: ::core::option::Option<f64>,
+}
+/// What the operating system reports. Only Linux does.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct ResourceUsage {
+    /// The CPU time of the node's process per second.
+    #[prost(double, optional, tag = "1")]
+    pub cpu_cores: ::core::option::Option<f64>,
+    /// The cores that it may run on, or the CPU limit of its cgroup if that is lower.
+    #[prost(double, optional, tag = "2")]
+    pub cpu_limit_cores: ::core::option::Option<f64>,
+    /// The share of scheduling periods in which that cgroup reached its limit. Absent without a limit.
+    #[prost(double, optional, tag = "3")]
+    pub cpu_throttled_ratio: ::core::option::Option<f64>,
+    /// How busy the host's cores are, with any process.
+    #[prost(double, optional, tag = "4")]
+    pub host_cpu_ratio: ::core::option::Option<f64>,
+    /// Of the block device of the data directory, by any process.
+    #[prost(double, optional, tag = "5")]
+    pub disk_read_bytes_per_second: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "6")]
+    pub disk_written_bytes_per_second: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "7")]
+    pub disk_operations_per_second: ::core::option::Option<f64>,
+    /// The mean duration of those operations.
+    #[prost(double, optional, tag = "8")]
+    pub disk_wait_ms: ::core::option::Option<f64>,
+}
+/// Summed over the nodes that served the tablet.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TabletLoad {
+    #[prost(uint64, tag = "1")]
+    pub tablet: u64,
+    #[prost(string, tag = "2")]
+    pub table: ::prost::alloc::string::String,
+    /// 0 = none.
+    #[prost(uint64, tag = "3")]
+    pub leader: u64,
+    #[prost(double, tag = "4")]
+    pub rows_written_per_second: f64,
+    /// A scan or aggregate counts whenever it opens the tablet, however much it reads.
+    #[prost(double, tag = "5")]
+    pub reads_per_second: f64,
+    /// The mean time that the leader took for a write.
+    #[prost(double, optional, tag = "6")]
+    pub write_ms: ::core::option::Option<f64>,
+}
+/// The backups that have been reported with Data.RecordBackup. Their stores are not checked.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionBackups {
+    /// As in RegionLoad.
+    #[prost(string, tag = "1")]
+    pub level: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub summary: ::prost::alloc::string::String,
+    /// The worst first.
+    #[prost(message, repeated, tag = "3")]
+    pub tables: ::prost::alloc::vec::Vec<TableBackup>,
+}
+/// The newest complete backup of a table, taken in this region or in a peer.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TableBackup {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// "recent" up to an age of 36 hours, then "overdue", or "never". "unknown" if a region that could not be asked may
+    /// have a recent one.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// The backup has the writes that its region had this long ago.
+    #[prost(uint64, optional, tag = "3")]
+    pub age_ms: ::core::option::Option<u64>,
+    /// These three are empty if no backup is known.
+    #[prost(string, tag = "4")]
+    pub backup: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub location: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub region: ::prost::alloc::string::String,
+    /// The peers that did not respond, and this region if it has no quorum.
+    #[prost(string, repeated, tag = "7")]
+    pub unknown_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EraseRowsRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// The rows: 1 to 10,000 ranges, the same in all calls of an erasure.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<RowRange>,
+    /// A random number other than 0 that names the erasure. A node runs one erasure at a time, and abandons it after a
+    /// minute without a call.
+    #[prost(fixed64, tag = "3")]
+    pub id: u64,
+    #[prost(enumeration = "EraseStage", tag = "4")]
+    pub stage: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseRowsResponse {
+    /// Every node of the region has finished the stage.
+    #[prost(bool, tag = "1")]
+    pub done: bool,
+    /// The table's replicas in the region, and how many have finished the stage.
+    #[prost(uint32, tag = "2")]
+    pub replicas: u32,
+    #[prost(uint32, tag = "3")]
+    pub replicas_done: u32,
+    /// The size of their files.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// What nodes are doing or waiting for.
+    #[prost(string, repeated, tag = "5")]
+    pub waiting: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The nodes that did not respond. A later call may succeed.
+    #[prost(string, repeated, tag = "6")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why the erasure cannot succeed, each with the next step. Start another afterwards.
+    #[prost(string, repeated, tag = "7")]
+    pub failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keys among the rows that stay on disk as the bounds of ranges, such as split keys.
+    #[prost(string, repeated, tag = "8")]
+    pub remains: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The stages of an erasure, in order. Finish each in every region of the table before asking any for the next: a
+/// region that is ahead may still receive the rows from one that is behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum EraseStage {
+    Unspecified = 0,
+    /// The rows have no cells, and garbage collection may remove their tombstones. Changes nothing.
+    Check = 1,
+    /// Every replica of the table removes what it has of the rows, and rewrites all its files.
+    Rewrite = 2,
+    /// One node after the other reopens its replicas and rewrites its Raft log.
+    Reopen = 3,
+    /// Every node checks that it has no older file and no newer entry of the rows.
+    Confirm = 4,
+}
+impl EraseStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ERASE_STAGE_UNSPECIFIED",
+            Self::Check => "ERASE_STAGE_CHECK",
+            Self::Rewrite => "ERASE_STAGE_REWRITE",
+            Self::Reopen => "ERASE_STAGE_REOPEN",
+            Self::Confirm => "ERASE_STAGE_CONFIRM",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ERASE_STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ERASE_STAGE_CHECK" => Some(Self::Check),
+            "ERASE_STAGE_REWRITE" => Some(Self::Rewrite),
+            "ERASE_STAGE_REOPEN" => Some(Self::Reopen),
+            "ERASE_STAGE_CONFIRM" => Some(Self::Confirm),
+            _ => None,
+        }
+    }
+}
 /// A column family. A table has at most 64.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Family {
@@ -1720,9 +1963,13 @@ pub struct Finding {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterStatusRequest {
-    /// Include the status of each tablet.
+    /// Each includes the field of that name in the response.
     #[prost(bool, tag = "1")]
     pub tablets: bool,
+    #[prost(bool, tag = "2")]
+    pub load: bool,
+    #[prost(bool, tag = "3")]
+    pub backups: bool,
 }
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1744,6 +1991,10 @@ pub struct ClusterStatusResponse {
     /// The formats that the region uses. Finalize raises it.
     #[prost(uint32, tag = "7")]
     pub cluster_version: u32,
+    #[prost(message, optional, tag = "8")]
+    pub load: ::core::option::Option<RegionLoad>,
+    #[prost(message, optional, tag = "9")]
+    pub backups: ::core::option::Option<RegionBackups>,
 }
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2345,6 +2596,31 @@ pub mod tables_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.Tables", "ScrubTable"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Starts or continues a stage of erasing deleted rows from the disks. Repeat the call until it is `done`.
+        pub async fn erase_rows(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EraseRowsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::EraseRowsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Tables/EraseRows",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Tables", "EraseRows"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a table and its data. Replication of the table must be disabled first.
@@ -3253,6 +3529,24 @@ pub struct BackupPosition {
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub after: ::core::option::Option<::prost::bytes::Bytes>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordBackupRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// Table.history. If the name now belongs to other data, the request fails with TABLE_NOT_FOUND.
+    #[prost(string, tag = "2")]
+    pub history: ::prost::alloc::string::String,
+    /// The backup's ID and its location, for display: at most 512 bytes each, and without credentials.
+    #[prost(string, tag = "3")]
+    pub backup: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub location: ::prost::alloc::string::String,
+    /// The backup has the writes that the region had this long ago. An age, so that the caller's clock may be wrong.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordBackupResponse {}
 /// Cells of a backup for one tablet. `cells` and `blocks` together have at most 16 MiB.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {
@@ -3979,7 +4273,7 @@ pub struct DigestResponse {
     #[prost(bool, tag = "6")]
     pub complete: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UndoRequest {
     #[prost(string, tag = "1")]
     pub table: ::prost::alloc::string::String,
@@ -4003,10 +4297,16 @@ pub struct UndoRequest {
     /// As in WriteRequest.
     #[prost(uint32, tag = "8")]
     pub epoch: u32,
+    /// Undo the puts of the interval too: delete the cells that they added, and restore those that they replaced.
+    #[prost(bool, tag = "9")]
+    pub writes: bool,
+    /// Only these families, columns and timestamps. Other conditions are refused.
+    #[prost(message, optional, tag = "10")]
+    pub filter: ::core::option::Option<Filter>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UndoResponse {
-    /// The rows with restored cells, ascending. A row may continue in the next page.
+    /// The rows with changed cells, ascending. A row may continue in the next page.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub rows: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The number of those cells.
@@ -4466,6 +4766,31 @@ pub mod data_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tidemark.v1.Data", "ReadBackupPage"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reports a complete backup, for ClusterStatus. The region keeps the one with the newest data. Safe to retry.
+        pub async fn record_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Data/RecordBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Data", "RecordBackup"));
             self.inner.unary(req, path, codec).await
         }
         /// Stores a backup's cells in a table that has never had peers or deletes. Safe to retry, and to send in any order.

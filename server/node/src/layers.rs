@@ -12,8 +12,9 @@ use tidemark_access::AccessControl;
 use tidemark_base::{GroupId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, FileLogOptions, Host, HostOptions, LogError, LogStore};
-use tidemark_control::{Scrubber, TabletDeps, TabletRegistry};
+use tidemark_control::{Eraser, Scrubber, TabletDeps, TabletRegistry};
 use tidemark_replication::{Replicator, ReplicatorOptions};
+use tidemark_runtime::recent::RecentDurations;
 use tidemark_runtime::{BUCKETS_SECONDS, ByteBudget, RngSource, SharedClock, TimeKind};
 use tidemark_services::{NodeClients, NodeIdentity, RegionClients};
 use tidemark_tablet::EngineFactory;
@@ -30,6 +31,8 @@ pub(crate) struct Layers {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<NodeClients>,
     pub(crate) log: Arc<FileLog>,
+    /// The recent syncs of the log.
+    pub(crate) syncs: RecentDurations,
     pub(crate) engines: Arc<dyn EngineFactory>,
     pub(crate) host: Host,
     pub(crate) catalog: Catalog,
@@ -56,7 +59,7 @@ impl Layers {
         let generations = crate::saved_generation::load(data, shared.system_clock.now_micros() as u64)?;
         let (seeds, dialer) = (settings.seeds.clone(), shared.dialer.clone());
         let peers = NodeClients::new(identity.clone(), seeds, dialer, gate, generations);
-        let log = open_log(settings, data, shared).await?;
+        let (log, syncs) = open_log(settings, data, shared).await?;
         let host = Host::open(HostOptions {
             node: settings.node,
             log: log.clone() as Arc<dyn LogStore>,
@@ -92,6 +95,7 @@ impl Layers {
         let registry = TabletRegistry::new(deps, catalog.clone());
         let router = Arc::new(TabletRouter {
             scrubber: Scrubber::new(registry.clone(), peers.clone(), shared.layer_settings.scrub.clone()),
+            eraser: Eraser::new(registry.clone()),
             registry: registry.clone(),
             peers: peers.clone(),
             catalog: catalog.clone(),
@@ -124,19 +128,21 @@ impl Layers {
             registry,
             router,
             replicator,
+            syncs,
         })
     }
 }
 
 /// Opens the Raft log and creates it on disk before any group runs. The catalog's group votes as soon as it starts, and
 /// no vote may be sent unless the next start would notice its loss.
-async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Arc<FileLog>> {
+async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<(Arc<FileLog>, RecentDurations)> {
     let help = "Duration of the Raft log's syncs to disk, which every write waits for";
     let syncs = shared
         .metrics
         .histogram("tidemark_raft_log_sync_seconds", help, &[], BUCKETS_SECONDS);
+    let recent = RecentDurations::default();
     let options = FileLogOptions {
-        sync_timer: Some((syncs.unlabelled(), shared.clock.clone())),
+        sync_timer: Some((syncs.unlabelled(), recent.clone(), shared.clock.clone())),
         ..shared.storage.log_options(settings)
     };
     let log = FileLog::open(&data.join("log"), options).map_err(|e| match e {
@@ -145,7 +151,7 @@ async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> R
         _ => anyhow!("cannot open the Raft log: {e}"),
     })?;
     create_log(data, &log).await?;
-    Ok(log)
+    Ok((log, recent))
 }
 
 /// Creates the Raft log on disk and records that in the identity file. From then on a directory without its log is

@@ -15,6 +15,7 @@ use tidemark_proto::v1::{self, LinkStatus};
 mod access;
 mod convert;
 mod dr;
+mod erase;
 pub mod failback;
 mod nodes;
 mod procedure;
@@ -33,6 +34,7 @@ pub use access::{
     RevokedCertificate, TokenInfo, WhoAmI,
 };
 pub use dr::{FailoverOptions, FailoverOutcome, SwitchoverOutcome, Witness};
+pub use erase::Erasure;
 pub use procedure::{ProcedureError, ProcedureErrorKind};
 pub use recover::{RecoveredTablet, Recovery};
 pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
@@ -324,7 +326,32 @@ impl Admin {
 
     /// Returns the status of the region's nodes. `tablets` adds the status of each tablet.
     pub async fn cluster_status(&self, tablets: bool) -> Result<v1::ClusterStatusResponse> {
-        let request = v1::ClusterStatusRequest { tablets };
+        let request = v1::ClusterStatusRequest {
+            tablets,
+            ..Default::default()
+        };
+        self.request_status(request).await
+    }
+
+    /// Returns the latency, CPU, disk and busiest tablets of the last minute, and what limits the region.
+    pub async fn load(&self) -> Result<v1::RegionLoad> {
+        let request = v1::ClusterStatusRequest {
+            load: true,
+            ..Default::default()
+        };
+        Ok(self.request_status(request).await?.load.unwrap_or_default())
+    }
+
+    /// Returns the last complete backup of each table, taken in this region or in a peer.
+    pub async fn backups(&self) -> Result<v1::RegionBackups> {
+        let request = v1::ClusterStatusRequest {
+            backups: true,
+            ..Default::default()
+        };
+        Ok(self.request_status(request).await?.backups.unwrap_or_default())
+    }
+
+    async fn request_status(&self, request: v1::ClusterStatusRequest) -> Result<v1::ClusterStatusResponse> {
         let status = |t: Target, r| async move { Ok(t.cluster().cluster_status(t.request(r)).await?.into_inner()) };
         self.execute(Idempotency::ReadOnly, request, status).await
     }

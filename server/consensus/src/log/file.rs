@@ -16,7 +16,7 @@ use super::index::{GroupIndex, Released};
 use super::recovery;
 use super::segment::Segment;
 use super::writer::{self, Writer};
-use super::{ADMISSION_KIB_MAX, Completion, LogError, LogState, LogStore};
+use super::{ADMISSION_KIB_MAX, Completion, LogError, LogState, LogStore, Rewrite};
 use crate::types::{Entry, LogPosition, Payload, Vote};
 use crate::{attachments, codec};
 use bytes::Bytes;
@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::thread::JoinHandle;
 use tidemark_base::GroupId;
+use tidemark_runtime::recent::RecentDurations;
 use tidemark_runtime::{Histogram, SharedClock};
 use tokio::sync::{Notify, Semaphore};
 
@@ -55,7 +56,7 @@ pub struct FileLogOptions {
     /// How the writer runs.
     pub writer: LogWriter,
     /// Records the duration of each sync, measured with this clock.
-    pub sync_timer: Option<(Histogram, SharedClock)>,
+    pub sync_timer: Option<(Histogram, RecentDurations, SharedClock)>,
 }
 
 /// How the log's writer runs.
@@ -177,7 +178,9 @@ pub(crate) struct Shared {
     pub(crate) segments: AtomicU64,
     pub(crate) syncs: AtomicU64,
     /// The number of the next entry's attached files.
-    next_files: AtomicU64,
+    pub(super) next_files: AtomicU64,
+    /// The segments with lower numbers are to be removed, however much of them is live.
+    pub(super) rewrite_below: AtomicU64,
     /// See [`LogStore::offer_file`].
     pub(crate) offered: Mutex<BTreeMap<u128, PathBuf>>,
     /// See [`LogStore::take_damage`].
@@ -254,6 +257,7 @@ impl FileLog {
             segments: AtomicU64::new(recovered.segments.len() as u64),
             syncs: AtomicU64::new(0),
             next_files: AtomicU64::new(next_files),
+            rewrite_below: AtomicU64::new(0),
             offered: Mutex::default(),
             damage: Mutex::default(),
             options,
@@ -633,6 +637,14 @@ impl LogStore for FileLog {
     fn bytes_after(&self, group: GroupId, index: u64) -> u64 {
         self.group(group)
             .map_or(0, |group| group.index.lock().bytes_after(index))
+    }
+
+    fn begin_rewrite(&self) -> Result<Rewrite, LogError> {
+        self.shared.begin_rewrite()
+    }
+
+    fn left_by(&self, rewrite: Rewrite) -> Result<Option<PathBuf>, LogError> {
+        self.shared.left_by(rewrite)
     }
 
     fn admission(&self) -> &Arc<Semaphore> {

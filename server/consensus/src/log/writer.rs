@@ -222,7 +222,7 @@ impl Writer {
         let roll = self
             .segments
             .back()
-            .is_none_or(|current| current.size() >= self.shared.options.segment_bytes);
+            .is_none_or(|current| current.size() >= self.shared.options.segment_bytes || self.must_go(current));
         let number = self
             .segments
             .back()
@@ -252,10 +252,12 @@ impl Writer {
     /// Syncs the written frame and records the locations of its entries.
     fn commit_frame(&mut self, frame: &Frame, segment: &Arc<Segment>) -> Result<(), LogError> {
         let timer = self.shared.options.sync_timer.as_ref();
-        let began = timer.map(|(_, clock)| clock.monotonic());
+        let began = timer.map(|(_, _, clock)| clock.monotonic());
         self.sync(segment, frame.roll)?;
-        if let Some(((durations, clock), began)) = timer.zip(began) {
-            durations.observe_duration(clock.monotonic().saturating_sub(began));
+        if let Some(((durations, recent, clock), began)) = timer.zip(began) {
+            let now = clock.monotonic();
+            durations.observe_duration(now.saturating_sub(began));
+            recent.record(began, now, false);
         }
         self.next_frame += 1;
         let offset = segment.size();

@@ -88,10 +88,14 @@ inspect! { m;
     v1::GetRoutingRequest | v1::ListReviewRequest => table(&m.table),
     v1::WaitForPeerRequest | v1::ResendRequest | v1::TrackWritesRequest => table(&m.table),
     v1::ReadBackupPageRequest => table(&m.table).read_at(m.as_of_micros),
+    v1::RecordBackupRequest => table(&m.table).action(json!({
+        "backup": format!("{:.128}", m.backup),
+        "age_ms": m.age_ms,
+    })),
     v1::DigestRequest | v1::LoadRequest => table(&m.table),
     v1::UndoRequest => table(&m.table).action_if(
         m.resume_token.is_empty() && !m.dry_run,
-        json!({"from_micros": m.from_micros, "to_micros": m.to_micros, "force": m.force}),
+        json!({"from_micros": m.from_micros, "to_micros": m.to_micros, "writes": m.writes, "force": m.force}),
     ),
     v1::GetTableRequest => table(&m.name),
     v1::ReplicationStatusRequest => if m.table.is_empty() { cluster() } else { table(&m.table) },
@@ -119,6 +123,11 @@ inspect! { m;
     v1::RenameTableRequest => cluster().action(json!({"id": m.id, "name": m.name})),
     // These two take thousands of calls. Those that only read are recorded once.
     v1::ScrubTableRequest => table(&m.name).action_if(m.position.is_none(), json!({})),
+    // The audit log must not get the keys. Each call is recorded, because any of them may start the work.
+    v1::EraseRowsRequest => table(&m.table).action_if(
+        m.stage() != v1::EraseStage::Check,
+        json!({"id": m.id, "ranges": m.ranges.len(), "stage": m.stage().as_str_name()}),
+    ),
     v1::VerifyReplicationRequest => table(&m.table).action_if(
         m.resume_token.is_empty() || !m.repair_from.is_empty(),
         json!({"peer": m.peer, "repair_from": m.repair_from}),

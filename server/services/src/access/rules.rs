@@ -85,7 +85,8 @@ rules! {
     "tidemark.v1" Data {
         Write | WaitForPeer | Resend | TrackWrites => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
-        Read => on_table(&[READ]),
+        // Whoever can take a backup can report it.
+        Read | RecordBackup => on_table(&[READ]),
         Scan | Aggregate | Count | DigestRanges | ReadBackupPage => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
@@ -96,7 +97,7 @@ rules! {
     "tidemark.v1" Tables {
         ListTables => only(Need::AnyGrant),
         GetTable | GetRouting => on_table(&[Need::Describe]),
-        CreateTable | AlterTable | SplitTable | ScrubTable | DropTable => TABLE_ADMIN,
+        CreateTable | AlterTable | SplitTable | ScrubTable | EraseRows | DropTable => TABLE_ADMIN,
         // It moves data from the grants of one name to those of another.
         RenameTable => CLUSTER_ACTION,
     }
@@ -138,7 +139,7 @@ rules! {
     }
     "tidemark.internal.v1" Internode {
         Join | RaftStream | Ping | ReplicationReport | ProposeCatalog | ApplyRemote | CallTablet | Scrub => NODE,
-        Activity | SetSchema | Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,
+        Activity | SetSchema | Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader | Erase => NODE,
     }
     "tidemark.region.v1" Region {
         Clock => only(Need::Peer),

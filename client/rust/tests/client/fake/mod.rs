@@ -651,6 +651,13 @@ impl v1::data_server::Data for Node {
         Ok(Response::new(tokio_stream::iter(messages)))
     }
 
+    async fn record_backup(
+        &self,
+        _: Request<v1::RecordBackupRequest>,
+    ) -> Result<Response<v1::RecordBackupResponse>, Status> {
+        Err(Status::unimplemented("record_backup"))
+    }
+
     async fn read_backup_page(
         &self,
         _: Request<v1::ReadBackupPageRequest>,
@@ -791,6 +798,9 @@ impl v1::tables_server::Tables for Node {
         Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn scrub_table(&self, _: Request<v1::ScrubTableRequest>) -> Result<Response<v1::ScrubTableResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+    async fn erase_rows(&self, _: Request<v1::EraseRowsRequest>) -> Result<Response<v1::EraseRowsResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
     async fn split_table(&self, _: Request<v1::SplitTableRequest>) -> Result<Response<v1::Table>, Status> {

@@ -53,6 +53,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),
+    ("Data", "RecordBackup", READERS),
     ("Data", "Load Undo", TABLE_ADMINS),
     (
         "Data",
@@ -63,7 +64,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ("Tables", "GetTable GetRouting", &[ADMINS, TABLE_USERS]),
     (
         "Tables",
-        "CreateTable AlterTable SplitTable ScrubTable DropTable",
+        "CreateTable AlterTable SplitTable ScrubTable EraseRows DropTable",
         TABLE_ADMINS,
     ),
     ("Tables", "RenameTable", &[ADMINS]),
@@ -113,7 +114,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ),
     (
         "Internode",
-        "Scrub SetSchema Quarantine DiscardQuarantine InspectReplicas ForceLeader",
+        "Scrub Erase SetSchema Quarantine DiscardQuarantine InspectReplicas ForceLeader",
         &[&[OwnNode]],
     ),
     ("Region", "Clock", &[PEERS]),
