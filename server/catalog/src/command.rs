@@ -267,6 +267,21 @@ pub enum Command {
         /// Identifies the issuing process, and differs at every start.
         process: u64,
     },
+    /// Adds or renews a [hold](crate::TableRecord::history_holds), unless [`crate::TableRecord::needs_hold`] is false.
+    HoldHistory {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// The time to keep, in milliseconds since the Unix epoch.
+        as_of_ms: u64,
+    },
+    /// Records a complete backup, unless the table has one with newer data.
+    RecordBackup {
+        /// The table's name.
+        table: String,
+        /// The backup.
+        backup: crate::BackupRecord,
+    },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
     /// Follows a change of a peer's nodes. No effect if the peer's record is no longer `old`.
@@ -397,6 +412,8 @@ impl Command {
             Command::AddColumns { .. } => "add_columns",
             Command::RenameTable { .. } => "rename_table",
             Command::SaveBookmark { .. } => "save_bookmark",
+            Command::HoldHistory { .. } => "hold_history",
+            Command::RecordBackup { .. } => "record_backup",
             Command::PutPeer(_) => "put_peer",
             Command::UpdatePeerAddresses { .. } => "update_peer_addresses",
             Command::ConfirmMove => "confirm_move",

@@ -239,6 +239,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
         history: "h".into(),
         signing_key: None,
         resync: round % 2 == 0,
+        keeps_history: false,
         request: None,
         ownership: crate::Ownership::default()
             .next(RegionId(1), Default::default(), (RegionId(1), "east"), false)

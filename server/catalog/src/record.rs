@@ -249,6 +249,9 @@ pub struct TableRecord {
     /// When `history_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history_stamp: Stamp,
+    /// For each time that readers in this region keep in the history, when that ends; both in milliseconds.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub history_holds: BTreeMap<u64, u64>,
     /// Set if the nodes fill the table with the statistics of another.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub rollup: Option<Rollup>,
@@ -286,9 +289,30 @@ pub struct TableRecord {
     /// Set from its creation until a restore has loaded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<crate::RestoreRecord>,
+    /// The newest backup that was taken in this region. Ask [`TableRecord::last_backup`] instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupRecord>,
+}
+
+/// A complete backup, as the client that took it has reported it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRecord {
+    /// Its ID.
+    pub id: String,
+    /// Where it is stored.
+    pub location: String,
+    /// The table's history when it was taken.
+    pub history: String,
+    /// It has the writes that the region had at this time, in milliseconds since the Unix epoch.
+    pub data_ms: u64,
 }
 
 impl TableRecord {
+    /// The newest backup that was taken in this region, unless the table has had another history since (INV-145).
+    pub fn last_backup(&self) -> Option<&BackupRecord> {
+        self.backup.as_ref().filter(|backup| backup.history == self.history)
+    }
+
     /// The live family with that name.
     pub fn family(&self, name: &str) -> Option<&FamilyRecord> {
         self.families.iter().find(|family| family.settings.name == name)
@@ -347,12 +371,16 @@ impl TableRecord {
             max_future_micros: self.max_future_micros,
             precision: self.precision,
             history_ms: NonZeroU64::new(self.history_micros.unsigned_abs() / 1_000),
+            history_holds: (self.history_holds.iter())
+                .map(|(&as_of_ms, &until_ms)| tidemark_base::schema::HistoryHold { as_of_ms, until_ms })
+                .collect(),
             peers,
             links: self.live_links().map(|(_, link)| (link.peer, link.link)).collect(),
             sync: self.unfinished_round().map(|round| SyncRound {
                 id: round.id,
                 // INV-90: no region prevails in `enable`, so its result is the same wherever it runs.
                 coordinator: round.coordinator == region && round.plan.resync,
+                keeps_history: round.plan.keeps_history,
             }),
             families: self.families.iter().map(|family| family.settings.clone()).collect(),
             dropped: self.dropped_families(),

@@ -84,6 +84,9 @@ pub struct RoundPlan {
     /// True for a resync: the coordinator's family settings win, and a rebuilt member is bound to its new cluster.
     #[serde(default)]
     pub resync: bool,
+    /// See [`tidemark_base::SyncRound::keeps_history`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_history: bool,
     /// Identifies the client's request, so that its retry does not start another round.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<u64>,

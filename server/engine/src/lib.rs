@@ -44,13 +44,13 @@ pub mod series;
 
 pub use api::{
     Access, BlockFiles, BuiltFile, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord,
-    GcReport, GcSafePoint, InlineCheck, Maintenance, OnVerified, Origins, RangeDigest, RowReader, RowRequest, Verified,
-    WriteBatch, WriteSize,
+    GcReport, GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, Origins, RangeDigest, RowReader, RowRequest,
+    RowSet, Verified, WriteBatch, WriteSize,
 };
 pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryEngine;
 pub use read::blocks::{BlockCursor, BlockPosition, BlockRead, BlockSink, VisibleBlock};
 pub use read::fingerprint::{Fingerprint, FingerprintCursor};
-pub use read::undo::{DeletedRows, Undone};
+pub use read::undo::{DeletedRows, Undone, find_writes};
 pub use rocks::{RocksEngine, RocksSettings, RocksShared, RocksStats};

@@ -5,7 +5,7 @@ use crate::generated::{self, table_schema as stored};
 use std::num::NonZeroU64;
 use tidemark_base::codec::Malformed;
 use tidemark_base::column_types::{AddedType, Encoding};
-use tidemark_base::schema::{Compression, Layout, LeaseRule};
+use tidemark_base::schema::{Compression, HistoryHold, Layout, LeaseRule};
 use tidemark_base::{ClusterVersion, TableVersions};
 use tidemark_base::{
     ColumnTypes, FamilyId, FamilySettings, Precision, ReplicationMode, SyncRound, TableSchema, ValueType, Writer,
@@ -38,13 +38,18 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
         peers: peers.collect(),
         families: schema.families.iter().map(store_family).collect(),
         dropped: schema.dropped.iter().map(|id| id.0).collect(),
-        sync: schema
-            .sync
-            .map(|SyncRound { id, coordinator }| stored::SyncRound { id, coordinator }),
+        sync: schema.sync.map(|round| stored::SyncRound {
+            id: round.id,
+            coordinator: round.coordinator,
+            keeps_history: round.keeps_history,
+        }),
         writer: schema.writer.as_ref().map(store_writer),
         throttle_rpo_ms: schema.throttle_rpo_ms.map_or(0, NonZeroU64::get),
         has_millisecond_precision: schema.precision == Precision::Milliseconds,
         history_ms: schema.history_ms.map_or(0, NonZeroU64::get),
+        history_holds: (schema.history_holds.iter())
+            .map(|&HistoryHold { as_of_ms, until_ms }| stored::HistoryHold { as_of_ms, until_ms })
+            .collect(),
         restore: schema.restore.as_ref().map(|restore| stored::Restore {
             temporary_name: restore.temporary_name.clone(),
             loaded_from_micros: restore.loaded_from_micros,
@@ -85,9 +90,11 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         max_future_micros: record.max_future_micros,
         families: record.families.into_iter().map(load_family).collect::<Result<_, _>>()?,
         dropped: record.dropped.into_iter().map(FamilyId).collect(),
-        sync: record
-            .sync
-            .map(|stored::SyncRound { id, coordinator }| SyncRound { id, coordinator }),
+        sync: record.sync.map(|round| SyncRound {
+            id: round.id,
+            coordinator: round.coordinator,
+            keeps_history: round.keeps_history,
+        }),
         writer: record.writer.map(load_writer).transpose()?,
         throttle_rpo_ms: NonZeroU64::new(record.throttle_rpo_ms),
         precision: if record.has_millisecond_precision {
@@ -96,6 +103,9 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
             Precision::Microseconds
         },
         history_ms: NonZeroU64::new(record.history_ms),
+        history_holds: (record.history_holds.into_iter())
+            .map(|stored::HistoryHold { as_of_ms, until_ms }| HistoryHold { as_of_ms, until_ms })
+            .collect(),
         lease: record.lease.map(load_lease).transpose()?,
         restore: record.restore.map(|restore| tidemark_base::Restore {
             temporary_name: restore.temporary_name,

@@ -31,6 +31,7 @@ fn sample() -> TableSchema {
         sync: Some(SyncRound {
             id: 9,
             coordinator: true,
+            keeps_history: false,
         }),
         writer: Some(Writer {
             mode: ReplicationMode::ActivePassive,

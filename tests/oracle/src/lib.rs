@@ -221,6 +221,15 @@ impl Oracle {
         cells
     }
 
+    /// R26: the cells that are visible after an undo of the clients' puts and deletes in `undone`.
+    pub fn without(&self, undone: Range<Hlc>, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
+        let stays = |entry: &&RowEntry| {
+            matches!(entry, RowEntry::Limit(_)) || is_expiry(entry) || !undone.contains(&hlc_of(entry))
+        };
+        let entries = self.entries.iter().filter(stays).cloned().collect();
+        Oracle { entries }.visible(schema, now_micros)
+    }
+
     /// The digest of the visible cells in a range.
     pub fn digest(&self, range: &RowRange, schema: &TableSchema, now_micros: i64) -> Digest {
         let mut visible = self.visible(schema, now_micros);

@@ -1,10 +1,10 @@
-//! `tidemark undo`: brings back the cells that were deleted in an interval.
+//! `tidemark undo`: takes back the deletes of an interval, or all its writes.
 
-use crate::confirm::quote;
+use crate::confirm::{confirm, quote};
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::print_record;
-use crate::syntax::selection::Selection;
+use crate::syntax::selection::{CellSelection, Selection};
 use crate::syntax::time::{format_time, time_arg};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -30,25 +30,26 @@ const CONNECTION_OPTIONS: [&str; 9] = [
     "--token-file",
 ];
 
-/// Bring back the cells that were deleted in an interval, in all regions
+/// Take back the deletes of an interval, or all its writes, in all regions
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
 Examples:
   tidemark undo telemetry --from -15m --dry-run
-  tidemark undo telemetry --from 2026-03-01T14:05:00Z --to 2026-03-01T14:06:00Z --prefix device-",
+  tidemark undo telemetry --from 2026-03-01T14:05:00Z --to 2026-03-01T14:06:00Z --prefix device-
+  tidemark undo telemetry --writes --from -2h --to -90m --column m:pressure",
     after_help = "\
 The table must have kept history since before --from: see tidemark table alter --history. The times are those at \
-which the deletes were made, not the timestamps of the cells. A cell stays as it is if it has been written again, \
+which the changes were made, not the timestamps of the cells. A cell stays as it is if it has been written again, \
 has expired, or was also deleted outside the interval. The command is safe to repeat."
 )]
 pub(crate) struct Undo {
     /// Table name
     table: String,
-    /// Undo the deletes at or after this time
+    /// Undo the changes at or after this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     from: Timestamp,
-    /// Undo the deletes before this time [default: now]
+    /// Undo the changes before this time [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     to: Option<Timestamp>,
     /// Only in rows whose key starts with this prefix
@@ -60,14 +61,26 @@ pub(crate) struct Undo {
     /// End key (exclusive)
     #[arg(long)]
     end: Option<String>,
+    /// Only this family or column; repeatable
+    #[arg(long = "column", visible_alias = "family", value_name = "FAMILY[:QUALIFIER]")]
+    columns: Vec<String>,
+    /// Only cells with a timestamp at or after this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
+    since: Option<Timestamp>,
+    /// Only cells with a timestamp before this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
+    until: Option<Timestamp>,
+    /// Undo the puts too: delete the cells that they added, and restore those that they replaced
+    #[arg(long)]
+    writes: bool,
     /// Count the cells, and write nothing
     #[arg(long)]
     dry_run: bool,
     /// Proceed although another region's writes may be missing; its corrections of the restored cells are then lost
     #[arg(long)]
     force: bool,
-    /// Accepted for scripts; an undo does not ask
-    #[arg(long, hide = true)]
+    /// Do not ask for confirmation of --writes
+    #[arg(long)]
     yes: bool,
 }
 
@@ -83,17 +96,34 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
     if committed.is_empty() {
         return Err(Failure::usage("the interval is empty: --to must be after --from"));
     }
+    let exact = |time: Timestamp| format_time(time.as_micros());
     let selection = Selection {
-        prefix: undo.prefix,
-        start: undo.start,
-        end: undo.end,
+        prefix: undo.prefix.clone(),
+        start: undo.start.clone(),
+        end: undo.end.clone(),
+        cells: CellSelection {
+            columns: undo.columns.clone(),
+            since: undo.since.map(exact),
+            until: undo.until.map(exact),
+            ..CellSelection::default()
+        },
         ..Selection::default()
     };
     let request = tidemark_client::Undo::new(committed.clone())
+        .filter(&selection.cells.filter()?)
+        .writes(undo.writes)
         .dry_run(undo.dry_run)
         .force(undo.force);
     let (rows, client) = (selection.range()?, context.client().await?);
     let (table, info) = (client.table(&undo.table), client.admin().get_table(&undo.table).await?);
+    if undo.writes && !undo.dry_run {
+        let (from, to) = (exact(committed.start), exact(committed.end));
+        let consequences = [
+            format!("every write to the selected cells from {from} to {to} is taken back, good readings too"),
+            "to count the cells first, add --dry-run".to_owned(),
+        ];
+        confirm(&format!("undoing writes in {}", undo.table), &consequences, undo.yes)?;
+    }
     let parts = by_tablet(&rows, &info.split_at).map(|rows| {
         let mut last_row = None;
         table.undo(request.clone().rows(&rows)).map_ok(move |mut page| {
@@ -104,13 +134,14 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
     });
     let mut pages = stream::iter(parts).flatten_unordered(CONCURRENCY);
     let (mut totals, mut shown) = (Totals::default(), Instant::now());
-    let verb = if undo.dry_run { "found" } else { "restored" };
+    let verb = if undo.dry_run { "found" } else { "changed" };
     while let Some(page) = pages.next().await {
         if page.is_err() && totals.cells > 0 && !undo.dry_run {
             eprintln!(
-                "restored {} cells so far; to continue: {}",
+                "changed {} cells so far; to continue: {}{}",
                 totals.cells,
-                command(&undo.table, &selection, &committed)
+                command(&undo.table, &selection, &committed),
+                if undo.writes { " --writes" } else { "" }
             );
         }
         let page = page?;
@@ -121,13 +152,18 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
             shown = Instant::now();
         }
     }
-    if undo.to.is_some() && !undo.dry_run {
+    if undo.to.is_some() && !undo.dry_run && !undo.writes {
         report_later_deletes(&table, &selection, committed.start).await;
     }
-    if totals.cells == 0 {
+    report(&undo, &committed, totals, context)
+}
+
+fn report(undo: &Undo, committed: &Range<Timestamp>, totals: Totals, context: &Context) -> Result<()> {
+    if totals.cells == 0 && !undo.writes {
         eprintln!(
             "no cell is hidden by these deletes alone; if the rows were deleted twice, the interval must cover both"
         );
+        eprintln!("to take back puts too, add --writes");
     }
     let fields = [
         ("table", undo.table.as_str().into()),
@@ -146,12 +182,14 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
 
 /// A delete that was run twice has printed two commands, of which neither brings anything back.
 async fn report_later_deletes(table: &Table, selection: &Selection, from: Timestamp) {
-    let (Ok(rows), since) = (selection.range(), from..Timestamp::now()) else {
+    let (Ok(rows), Ok(filter)) = (selection.range(), selection.cells.filter()) else {
         return;
     };
+    let since = from..Timestamp::now();
     let pages = table.undo(
         tidemark_client::Undo::new(since.clone())
             .rows(&rows)
+            .filter(&filter)
             .dry_run(true)
             .force(true),
     );
@@ -186,9 +224,12 @@ pub(super) fn command(table: &str, rows: &Selection, committed: &Range<Timestamp
         ("--prefix", &rows.prefix),
         ("--start", &rows.start),
         ("--end", &rows.end),
+        ("--since", &rows.cells.since),
+        ("--until", &rows.cells.until),
     ] {
         words.extend(key.as_ref().map(|key| format!("{flag}={key}")));
     }
+    words.extend(rows.cells.columns.iter().map(|column| format!("--column={column}")));
     let mut given = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
     while let Some(argument) = given.next() {
         match argument.split_once('=') {

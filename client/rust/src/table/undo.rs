@@ -1,8 +1,8 @@
-//! Undoes the deletes of an interval, in a table that keeps history.
+//! Undoes the deletes or all writes of an interval, in a table that keeps history.
 
 use super::Table;
 use crate::error::{ClientError, Result};
-use crate::model::filter::wire_range;
+use crate::model::filter::{Filter, wire_range};
 use crate::model::timestamp::Timestamp;
 use crate::rpc::call::Call;
 use crate::rpc::retry::Idempotency;
@@ -33,6 +33,19 @@ impl Undo {
         self
     }
 
+    /// Only in these families, columns and timestamps. A filter with other conditions is refused.
+    pub fn filter(mut self, filter: &Filter) -> Undo {
+        self.0.filter = Some(filter.to_wire());
+        self
+    }
+
+    /// Undoes the puts of the interval too, whoever made them: deletes the cells that they added, and restores those
+    /// that they replaced.
+    pub fn writes(mut self, writes: bool) -> Undo {
+        self.0.writes = writes;
+        self
+    }
+
     /// Reports the cells, and writes nothing.
     pub fn dry_run(mut self, dry_run: bool) -> Undo {
         self.0.dry_run = dry_run;
@@ -51,7 +64,7 @@ impl Undo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UndoPage {
-    /// The rows with restored cells, ascending. A row may continue in the next page.
+    /// The rows with changed cells, ascending. A row may continue in the next page.
     pub rows: Vec<Bytes>,
     /// The number of those cells. It omits those of an attempt whose response was lost.
     pub cells: u64,
@@ -61,7 +74,8 @@ pub struct UndoPage {
 
 impl Table {
     /// Writes the cells again that only these deletes hide, with their timestamps. Later puts and deletes stay in
-    /// force. It is complete when the stream ends without an error, and it is safe to repeat.
+    /// force. The history stays while it runs. It is complete when the stream ends without an error, and it is safe
+    /// to repeat.
     ///
     /// # Errors
     ///

@@ -49,12 +49,23 @@ pub struct TableSchema {
     pub precision: Precision,
     /// Deleted and overwritten cells are kept for this many milliseconds (R26).
     pub history_ms: Option<NonZeroU64>,
+    /// The times that running reads and undos keep in the history, beyond its length (R26).
+    pub history_holds: Vec<HistoryHold>,
     /// Set while a standby may take over by itself. Restricted writes then need its lease (R27).
     pub lease: Option<LeaseRule>,
     /// The formats that the tablet may use.
     pub versions: crate::TableVersions,
     /// Set from the table's creation until a restore has loaded it. Tablets keep all tombstones meanwhile.
     pub restore: Option<Restore>,
+}
+
+/// Keeps a table's history window from passing a time. Both times are in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryHold {
+    /// Reads as of this time stay possible.
+    pub as_of_ms: u64,
+    /// When the hold ends.
+    pub until_ms: u64,
 }
 
 /// How far a restore has loaded a table. It takes the newest timestamps first.
@@ -85,6 +96,8 @@ pub struct SyncRound {
     pub id: u64,
     /// True in the region that started a resync. Its writes are kept even if a peer's purged delete may cover them.
     pub coordinator: bool,
+    /// True in all regions of a resync whose history has the same length. The round then leaves it in place.
+    pub keeps_history: bool,
 }
 
 impl TableSchema {
@@ -104,6 +117,7 @@ impl TableSchema {
             throttle_rpo_ms: None,
             precision: Precision::default(),
             history_ms: None,
+            history_holds: Vec::new(),
             lease: None,
             versions: crate::TableVersions::default(),
             restore: None,

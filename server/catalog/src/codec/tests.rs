@@ -147,6 +147,20 @@ fn golden_of_peers() -> Vec<(Command, &'static str)> {
             r#"{"save_bookmark":{"table":3,"process":7}}"#,
         ),
         (
+            Command::RecordBackup {
+                table: "t".into(),
+                backup: Default::default(),
+            },
+            r#"{"record_backup":{"table":"t","backup":{"id":"","location":"","history":"","data_ms":0}}}"#,
+        ),
+        (
+            Command::HoldHistory {
+                table: TableId(3),
+                as_of_ms: 7,
+            },
+            r#"{"hold_history":{"table":3,"as_of_ms":7}}"#,
+        ),
+        (
             Command::PutPeer(PeerRecord {
                 name: "west".into(),
                 region: RegionId(2),
@@ -319,6 +333,7 @@ fn join() -> Command {
             history: String::new(),
             signing_key: None,
             resync: false,
+            keeps_history: false,
             request: None,
             ownership: None,
             members,

@@ -1,4 +1,4 @@
-//! The length of a table's history, and the changes that it rules out (R26).
+//! The length of a table's history, the holds that extend it, and the changes that it rules out (R26).
 
 use crate::families::spec::FamilyChange;
 use crate::record::TableRecord;
@@ -7,6 +7,11 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 
 /// From 1 second to 30 days.
 const LENGTH_MICROS: RangeInclusive<i64> = 1_000_000..=30 * 24 * 3_600_000_000;
+/// A hold lasts as long as the history, within these bounds. Readers renew it in its second half.
+const HOLD_MS: RangeInclusive<u64> = 30_000..=3_600_000;
+/// No reader keeps garbage for longer than 90 days.
+const HELD_AGE_MS_MAX: u64 = 90 * 24 * 3_600_000;
+const HOLDS_MAX: usize = 16;
 
 pub(crate) fn check_length(micros: i64) -> Result<()> {
     if micros == 0 || LENGTH_MICROS.contains(&micros) {
@@ -19,6 +24,36 @@ pub(crate) fn check_length(micros: i64) -> Result<()> {
 }
 
 impl TableRecord {
+    fn history_ms(&self) -> u64 {
+        self.history_micros.unsigned_abs() / 1_000
+    }
+
+    fn hold_ms(&self) -> u64 {
+        self.history_ms().clamp(*HOLD_MS.start(), *HOLD_MS.end())
+    }
+
+    /// True if the window could pass this time before the next request of its reader (INV-140).
+    pub fn needs_hold(&self, as_of_ms: u64, now_ms: u64) -> bool {
+        let held_until = self.history_holds.range(..=as_of_ms).map(|(_, until)| *until);
+        let kept_until = held_until.fold(as_of_ms.saturating_add(self.history_ms()), u64::max);
+        let is_recent = now_ms.saturating_sub(as_of_ms) <= HELD_AGE_MS_MAX;
+        self.history_micros > 0 && is_recent && kept_until < now_ms + self.hold_ms() / 2
+    }
+
+    pub(crate) fn hold(&mut self, as_of_ms: u64, now_ms: u64) {
+        let until_ms = now_ms + self.hold_ms();
+        let holds = &mut self.history_holds;
+        holds.retain(|_, until| *until > now_ms);
+        holds.insert(as_of_ms, until_ms);
+        // The two latest become one. The earliest is left to end, or a stream of readers would stop the window.
+        if holds.len() > HOLDS_MAX
+            && let Some((_, last_until)) = holds.pop_last()
+            && let Some(until) = holds.values_mut().next_back()
+        {
+            *until = last_until.max(*until);
+        }
+    }
+
     /// Fails with `IN_USE` if the table keeps history, and an `AlterTable` with these fields would delete cells that
     /// the history cannot bring back.
     pub fn check_keeps_history(&self, set: &[FamilyChange], drop: &[String]) -> Result<()> {

@@ -67,6 +67,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         precision_stamp: Stamp::default(),
         history_micros: 0,
         history_stamp: Stamp::default(),
+        history_holds: BTreeMap::new(),
         rollup: None,
         rollup_stamp: Stamp::default(),
         links: BTreeMap::new(),
@@ -76,6 +77,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         ownership: None,
         protection: Default::default(),
         versions: Default::default(),
+        backup: None,
         restore: request.is_restore.then(|| crate::RestoreRecord {
             temporary_name: request.name.to_owned(),
             loaded_from_micros: None,

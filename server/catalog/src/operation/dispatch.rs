@@ -138,7 +138,9 @@ impl CatalogState {
             Command::RenameTable { table, name } => {
                 rename_table::apply(self, *table, name, self.next_history(envelope.request))
             }
+            Command::HoldHistory { table, as_of_ms } => Ok(super::hold_history::apply(self, *table, *as_of_ms, now.ms)),
             Command::SaveBookmark { table, process } => Ok(super::save_bookmark::apply(self, *table, *process)),
+            Command::RecordBackup { table, backup } => super::record_backup::apply(self, table, backup, now.ms),
             Command::PutPeer(record) => put_peer::apply(self, record),
             Command::UpdatePeerAddresses { old, addresses } => put_peer::update_addresses(self, old, addresses),
             Command::ConfirmMove => Ok(relocate::confirm(self)),

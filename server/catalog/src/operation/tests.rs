@@ -681,3 +681,20 @@ fn the_response_cache_is_bounded() {
     }
     assert_eq!(fixture.state.requests.len(), limits::REQUESTS_MAX);
 }
+
+/// INV-140.
+#[test]
+fn a_stream_of_readers_does_not_stop_the_history_window() {
+    let mut fixture = Fixture::ready();
+    fixture.run(Create::new("t", &["m"]).command()).unwrap();
+    let mut table = fixture.table("t").clone();
+    table.history_micros = 60_000_000;
+    assert!(!table.needs_hold(100_000, 130_000) && table.needs_hold(100_000, 131_000));
+    // Each second, another reader begins at the far end of the window.
+    for now_ms in (100_000..1_000_000).step_by(1_000) {
+        table.hold(now_ms - 59_000, now_ms);
+        assert!(!table.needs_hold(now_ms - 59_000, now_ms + 30_000));
+        let earliest = table.history_holds.keys().next().unwrap();
+        assert!(table.history_holds.len() <= 16 && now_ms - earliest <= 180_000);
+    }
+}

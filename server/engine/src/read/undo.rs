@@ -1,13 +1,18 @@
-//! Finds the rows and timestamps that the deletes of an interval cover, so that an undo reads nothing else (R26).
+//! Finds the rows and timestamps that an interval has changed, so that an undo reads nothing else (R26).
 
 use crate::api::error::EngineError;
+use crate::api::{CancelCheck, RowReader};
+use crate::entry_batch::{EntrySpec, cursor_row};
 use crate::key::{self, EntryKind};
 use crate::range_entry::{RangeEntries, RangeTombstone};
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
-use tidemark_base::{CommitTs, Hlc, RowRange, TimestampRange};
+use bytes::Bytes;
+use tidemark_base::{CellRef, CommitTs, Hlc, RowRange, TableSchema, TimestampRange};
 
 /// A search ends with the row in which it has visited this many tombstones and columns.
 const STEPS_MAX: usize = 4_096;
+/// A search for writes ends with the row in which they reach this size, which is about two pages of an undo.
+const WRITES_BYTES: usize = 64 << 10;
 
 /// The deletes of clients whose hlc is in `from..to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,9 +21,17 @@ pub struct Undone {
     pub from: Hlc,
     /// Excluded.
     pub to: Hlc,
+    /// The puts too.
+    pub writes: bool,
 }
 
 impl Undone {
+    /// True if this cell is one of the puts.
+    #[inline]
+    pub(crate) fn has_cell(self, commit_ts: CommitTs) -> bool {
+        self.writes && (self.from..self.to).contains(&commit_ts.hlc)
+    }
+
     /// True if this tombstone of a row is one of them.
     pub(crate) fn has(self, timestamps: TimestampRange, commit_ts: CommitTs) -> bool {
         (self.from..self.to).contains(&commit_ts.hlc) && timestamps.to != TimestampRange::GUARD_END
@@ -42,11 +55,71 @@ pub struct DeletedRows {
 }
 
 impl DeletedRows {
-    fn add(&mut self, rows: RowRange, timestamps: TimestampRange) {
+    fn widen(&mut self, timestamps: TimestampRange) {
         self.timestamps = Some(self.timestamps.map_or(timestamps, |all| all.hull(timestamps)));
+    }
+
+    fn add(&mut self, rows: RowRange, timestamps: TimestampRange) {
+        self.widen(timestamps);
         if self.ranges.last() != Some(&rows) {
             self.ranges.push(rows);
         }
+    }
+}
+
+/// Adds the puts with a timestamp in `times` to what a search for deletes has found, and may shorten `searched`. It
+/// passes over the partitions that have not changed since the interval began (INV-108).
+pub fn find_writes(
+    engine: &(impl RowReader + ?Sized),
+    found: &mut DeletedRows,
+    (undone, times): (Undone, TimestampRange),
+    schema: &TableSchema,
+    should_continue: CancelCheck<'_>,
+) -> Result<(), EngineError> {
+    let spec = EntrySpec {
+        rows: found.searched.clone(),
+        times,
+        after_hlc: undone.from.previous(),
+        whole_row: &|_| false,
+        through_hlc: undone.to.previous(),
+        bytes_target: WRITES_BYTES,
+        bytes_max: 4 * WRITES_BYTES,
+        blocks_bytes: 0,
+    };
+    let (mut cursor, mut first_row) = (Bytes::new(), None);
+    loop {
+        let page = engine.read_entries(&spec, &cursor, should_continue)?;
+        let add = |cell: CellRef<'_>| {
+            if !undone.has_cell(cell.commit_ts) {
+                return;
+            }
+            let is_limited = schema.family(cell.family).is_some_and(|it| it.max_versions.is_some());
+            // Under a version limit, the put may have evicted any older cell.
+            let from = if is_limited { i64::MIN } else { cell.timestamp };
+            let timestamps = TimestampRange {
+                from,
+                to: cell.timestamp,
+            };
+            match found.ranges.last() {
+                Some(last) if last.start == cell.row && last.contains(cell.row) => found.widen(timestamps),
+                _ => found.add(RowRange::row(cell.row), timestamps),
+            }
+        };
+        let visited = page.entry_batch.visit_cells(|_| true, add);
+        visited.map_err(|error| EngineError::Inconsistent(format!("entry batch: {}", error.0)))?;
+        let Some(next) = page.next else { return Ok(()) };
+        // A step may end inside a row, so only a later row shows that the first is complete.
+        if let Some(row) = cursor_row(&next)
+            && *first_row.get_or_insert_with(|| row.clone()) < row
+        {
+            found.searched.end = Some(row);
+            for range in &mut found.ranges {
+                *range = range.intersect(&found.searched);
+            }
+            found.ranges.retain(|range| !range.is_empty());
+            return Ok(());
+        }
+        cursor = next;
     }
 }
 

@@ -75,6 +75,12 @@ impl Visibility {
         commit_ts > self.cut || commit_ts.hlc > self.as_of
     }
 
+    /// The same for a cell, which may also be undone.
+    #[inline]
+    pub(crate) fn ignores_cell(&self, commit_ts: CommitTs) -> bool {
+        self.ignores(commit_ts) || self.undone.is_some_and(|undone| undone.has_cell(commit_ts))
+    }
+
     fn clear(&mut self, level: Level) {
         self.tombstones[level as usize].clear();
         if self.undone.is_some() {

@@ -211,6 +211,7 @@ fn an_undo_sees_the_blocks_under_another_delete() {
     store.undone = Some(Undone {
         from: Hlc(1),
         to: Hlc(2),
+        writes: false,
     });
     assert!(
         store

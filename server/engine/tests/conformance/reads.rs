@@ -150,7 +150,11 @@ proptest! {
                 let shown = read_engine(world.engine(), &past, NOW).unwrap();
                 prop_assert_eq!(shown, oracle.read(&past, &schema, NOW), "{:?}", past);
             }
-            prop_assert_eq!(restorable(&world, Undone { from, to }), oracle.undone(from..to, &schema, NOW));
+            let undone = Undone { from, to, writes: false };
+            prop_assert_eq!(restorable(&world, undone), oracle.undone(from..to, &schema, NOW));
+            let undone = Undone { writes: true, ..undone };
+            let shown = restorable_in(&world, &ReadSpec::default(), undone);
+            prop_assert_eq!(shown, oracle.without(from..to, &schema, NOW));
         }
     }
 }
@@ -167,10 +171,14 @@ fn restorable(world: &World, undone: Undone) -> Vec<VisibleCell> {
     };
     spec.filter.timestamps = timestamps;
     spec.normalize().unwrap();
+    restorable_in(world, &spec, undone)
+}
+
+fn restorable_in(world: &World, spec: &ReadSpec, undone: Undone) -> Vec<VisibleCell> {
     let open = || {
         world
             .engine()
-            .read_with(&spec, NOW, Access::Undo(undone, &|| true))
+            .read_with(spec, NOW, Access::Undo(undone, &|| true))
             .unwrap()
     };
     let (mut cells, mut cursor) = (Vec::new(), open());

@@ -1,14 +1,15 @@
 //! Reads as of a time, and `Undo` (R26).
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::row_ranges;
+use crate::convert::{read_filter, row_ranges};
 use crate::rpc::admission::{Admission, ScanPermit};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader_of_row, forwarded_request};
 use std::time::Duration;
 use tidemark_base::resume::ResumeToken;
-use tidemark_base::{Error, Hlc, Reason, Result, RowRange, WriteKind};
+use tidemark_base::{Error, Hlc, ReadFilter, Reason, Result, RowRange, WriteKind};
+use tidemark_catalog::Command;
 use tidemark_proto::v1;
 use tidemark_records::resume;
 use tidemark_replication::Receipt;
@@ -22,6 +23,8 @@ const AHEAD_MS_MAX: u64 = 1_000;
 const PEER_LAG_MS_MAX: u64 = 5_000;
 /// How long the last page of an undo waits until the peers have all its cells.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request waits until the catalog has its hold.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a restored cell counts for in the node's write rate, in bytes.
 const CELL_COST: usize = 32;
 
@@ -58,8 +61,9 @@ pub(super) async fn prepare_read(
     }
     let Some(hlc) = as_of else { return Ok(()) };
     check_time(context, replica, hlc)?;
+    // Boxed to keep the future of every other read small.
+    Box::pin(hold_history(context, replica, hlc)).await;
     if replicas == ReplicaChoice::Leader {
-        // Boxed to keep the future of every other read small.
         Box::pin(await_writes(
             context,
             call,
@@ -81,6 +85,33 @@ fn check_time(context: &ServiceContext, replica: &Tablet, hlc: Hlc) -> Result<()
         );
     }
     replica.check_history(Some(hlc))
+}
+
+/// INV-140: keeps the window of all the table's tablets from passing `hlc`, for the requests that follow this one.
+async fn hold_history(context: &ServiceContext, replica: &Tablet, hlc: Hlc) {
+    let (table, as_of_ms) = (replica.descriptor().table, hlc.ms());
+    let is_needed = || {
+        let view = context.catalog.view();
+        let record = view.tables.get(&table);
+        record.is_some_and(|record| record.needs_hold(as_of_ms, context.clock.now_ms()))
+    };
+    if !is_needed() {
+        return;
+    }
+    let holding = async {
+        let _turn = context.changing_catalog.lock().await;
+        if is_needed() {
+            context
+                .catalog
+                .execute(Command::HoldHistory { table, as_of_ms })
+                .await?;
+        }
+        Ok::<_, Error>(())
+    };
+    // This request is exact either way, and the next one tries again.
+    if !matches!(tokio::time::timeout(HOLD_TIMEOUT, holding).await, Ok(Ok(()))) {
+        tracing::warn!(tablet = %replica.descriptor(), "cannot hold the history for a running read");
+    }
 }
 
 async fn await_writes(
@@ -115,7 +146,7 @@ pub(super) async fn undo(
         .unwrap_or_else(RowRange::all);
     // A new owner may lack the earlier pages, so a token holds only in one region and epoch.
     let run = u64::from(table.schema.epoch) << 16 | u64::from(table.schema.region.0);
-    let (page, request) = (&next_page(&request, &rows, run)?, &request);
+    let (page, request) = (&next_page(&request, &table, &rows, run)?, &request);
     let local = |replica: Tablet| async move {
         let UndoPage { rows, cells, next } = undo_here(context, call, &replica, request, page).await?;
         let token = next.map(|(row, inside)| ResumeToken {
@@ -164,17 +195,29 @@ pub(super) async fn undo(
 }
 
 /// Validates a request, and finds where it continues. A token's row is the first of the next page.
-fn next_page(request: &v1::UndoRequest, rows: &RowRange, run: u64) -> Result<UndoRequest> {
+fn next_page(request: &v1::UndoRequest, table: &TableView, rows: &RowRange, run: u64) -> Result<UndoRequest> {
     let invalid = |message| Error::invalid(Reason::RequestInvalid, message);
     let undone = Undone {
         from: first_hlc_at(request.from_micros),
         to: first_hlc_at(request.to_micros),
+        writes: request.writes,
     };
     if undone.from >= undone.to || rows.is_empty() {
         return Err(invalid("the interval or the range of rows is empty").action("the end of each is exclusive"));
     }
+    let given = read_filter(request.filter.as_ref(), &table.schema, &request.table)?;
+    let filter = ReadFilter {
+        families: given.families.clone(),
+        qualifier: given.qualifier.clone(),
+        timestamps: given.timestamps,
+        ..ReadFilter::default()
+    };
+    if filter != given {
+        return Err(invalid("an undo selects only by family, column and timestamp").action("omit the other conditions"));
+    }
     let mut page = UndoRequest {
         undone,
+        filter,
         rows: rows.clone(),
         after: None,
         dry_run: request.dry_run,
@@ -201,6 +244,11 @@ async fn undo_here(
 ) -> Result<UndoPage> {
     context.read_index_waiters.confirm(replica).await?;
     check_time(context, replica, page.undone.from.previous())?;
+    if page.undone.writes {
+        // Otherwise the undo's own writes would be in the interval.
+        check_time(context, replica, page.undone.to.previous())?;
+    }
+    hold_history(context, replica, page.undone.from.previous()).await;
     if !request.force {
         let now_ms = context.clock.now_ms();
         let lag_ms = if request.resume_token.is_empty() {

@@ -349,7 +349,7 @@ impl TabletState {
             self.apply_state.purge_horizon = self.apply_state.purge_horizon.max(safe_point);
         }
         if let Some(length_ms) = schema.history_ms {
-            self.apply_state.advance_window(length_ms.get());
+            self.apply_state.advance_window(length_ms.get(), &schema.history_holds);
         }
     }
 

@@ -15,6 +15,7 @@
 
 use crate::apply::state::ApplyState;
 use tidemark_base::codec::Malformed;
+use tidemark_base::schema::HistoryHold;
 use tidemark_base::{CommitTs, Hlc};
 use tidemark_records as records;
 use tidemark_runtime::mutant;
@@ -28,6 +29,8 @@ pub(crate) struct Window {
     horizon: CommitTs,
     /// An earlier purge horizon. It keeps `horizon` moving while epochs change more often than once per window.
     sample: CommitTs,
+    /// The last sync round has left the window in place, here and in the peers.
+    survived_round: bool,
 }
 
 impl ApplyState {
@@ -43,7 +46,26 @@ impl ApplyState {
             start_hlc: self.hlc_max.max(now).max(earlier),
             horizon: self.purge_horizon,
             sample: self.purge_horizon,
+            survived_round: false,
         });
+    }
+
+    /// Stops garbage collection for a sync round, and keeps the window's entries.
+    pub(crate) fn freeze_window(&mut self) {
+        if let Some(window) = &mut self.window {
+            window.horizon = CommitTs::MIN;
+            window.sample = CommitTs::MIN;
+            window.survived_round = true;
+        }
+    }
+
+    /// Records that a peer froze for a copy at `hlc`. The copy lacks what the peer had purged.
+    pub(crate) fn forget_purged_by_peer(&mut self, hlc: Hlc, length_ms: u64) {
+        if self.window.is_some_and(|window| window.survived_round) {
+            self.forget_before(Hlc::from_ms(hlc.ms().saturating_sub(length_ms)));
+        } else {
+            self.forget_before(hlc);
+        }
     }
 
     /// Records that the tablet's entries say nothing exact about the times before `hlc`.
@@ -53,10 +75,13 @@ impl ApplyState {
         }
     }
 
-    /// Releases what is older than `length_ms`, as far as the purge horizon allows.
-    pub(crate) fn advance_window(&mut self, length_ms: u64) {
+    /// Releases what is older than `length_ms`, as far as the purge horizon and the holds allow (INV-140).
+    pub(crate) fn advance_window(&mut self, length_ms: u64, holds: &[HistoryHold]) {
         let Some(window) = &mut self.window else { return };
-        let end = Hlc::from_ms(self.hlc_max.ms().saturating_sub(length_ms));
+        let now_ms = self.hlc_max.ms();
+        let held = holds.iter().filter(|hold| now_ms < hold.until_ms);
+        let end_ms = held.fold(now_ms.saturating_sub(length_ms), |end, hold| end.min(hold.as_of_ms));
+        let end = Hlc::from_ms(end_ms);
         let delayed = CommitTs {
             hlc: self.purge_horizon.hlc.min(end),
             ..self.purge_horizon
@@ -77,6 +102,7 @@ impl From<Window> for records::HistoryWindow {
             start_hlc: window.start_hlc.0,
             horizon: window.horizon.into(),
             sample: window.sample.into(),
+            survived_round: window.survived_round.then_some(true),
         }
     }
 }
@@ -89,6 +115,7 @@ impl TryFrom<records::HistoryWindow> for Window {
             start_hlc: Hlc(record.start_hlc),
             horizon: record.horizon.try_into()?,
             sample: record.sample.try_into()?,
+            survived_round: record.survived_round.unwrap_or(false),
         })
     }
 }
@@ -105,7 +132,7 @@ mod tests {
         (1..300).map(move |now| {
             (state.hlc_max, state.purge_horizon) = (Hlc::from_ms(now), commit_ts(now, period));
             state.entries.older_hlc = Hlc::from_ms(now / period * period);
-            state.advance_window(24);
+            state.advance_window(24, &[]);
             assert!(state.window.unwrap().start_hlc >= state.gc_horizon().hlc);
             (now, state.gc_horizon())
         })
@@ -117,6 +144,24 @@ mod tests {
             hlc: Hlc::from_ms(ms),
             region: RegionId(1),
         }
+    }
+
+    /// INV-140.
+    #[test]
+    fn a_hold_stops_the_window_until_it_ends() {
+        let mut state = ApplyState::new();
+        state.start_window(Hlc::MIN);
+        let hold = HistoryHold {
+            as_of_ms: 50,
+            until_ms: 200,
+        };
+        let mut start_at = |now| {
+            state.hlc_max = Hlc::from_ms(now);
+            state.purge_horizon = commit_ts(now, 1_000);
+            state.advance_window(24, &[hold]);
+            state.window.unwrap().start_hlc.ms()
+        };
+        assert_eq!([60, 100, 199, 200].map(&mut start_at), [36, 50, 50, 176]);
     }
 
     /// INV-116.

@@ -61,9 +61,15 @@ fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
 
 /// Prepares the tablet for entries of any age (R18).
 fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, schema: &TableSchema) {
+    let gc_horizon = ctx.state.apply_state.gc_horizon();
     let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
-    // A round must decide as it would without history, so the deletes that were kept for it count as purged.
-    if schema.history_ms.is_some() {
+    let mut swept = horizon;
+    if schema.sync.is_some_and(|round| round.keeps_history) {
+        // INV-141: the deletes in the window are not purged yet, and apply as if the link had never broken.
+        swept = gc_horizon;
+        ctx.state.apply_state.freeze_window();
+    } else if schema.history_ms.is_some() {
+        // A delete that was made while the tables were apart is not meant for the peer's cells, so it counts as purged.
         ctx.state.apply_state.start_window(Hlc::MIN);
     }
     let was_in_step = match sync.round {
@@ -96,15 +102,15 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
             copies: BTreeMap::new(),
         })
     });
-    if horizon == CommitTs::MIN {
+    if swept == CommitTs::MIN {
         return;
     }
-    ctx.mark_purged(horizon.hlc);
+    ctx.mark_purged(swept.hlc);
     // Without tombstones and limits, GC drops only overwritten cells, which no arrival can reveal.
     if !ctx.state.purged_deletes.is_empty() {
         sync.sweep = Some(Sweep {
             id: schema.revision,
-            horizon: sync.sweep.map_or(horizon, |owed| owed.horizon.max(horizon)),
+            horizon: sync.sweep.map_or(swept, |owed| owed.horizon.max(swept)),
         });
     }
 }

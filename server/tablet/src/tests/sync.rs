@@ -166,7 +166,11 @@ impl Pair {
                 schema.peers = vec![REGIONS[1 - side]];
                 schema.links.insert(REGIONS[1 - side], schema.revision);
                 let coordinator = side == coordinator;
-                schema.sync = Some(SyncRound { id, coordinator });
+                schema.sync = Some(SyncRound {
+                    id,
+                    coordinator,
+                    keeps_history: false,
+                });
             });
         }
         id
@@ -379,7 +383,11 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
         pair.alter(EAST, |schema| {
             schema.peers.push(NORTH);
             schema.links.insert(NORTH, schema.revision);
-            schema.sync = Some(SyncRound { id, coordinator });
+            schema.sync = Some(SyncRound {
+                id,
+                coordinator,
+                keeps_history: false,
+            });
         });
         let Replica { engine, state, .. } = &pair.sides[EAST];
         let judge = Judge {

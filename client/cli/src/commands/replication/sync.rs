@@ -135,7 +135,7 @@ pub(super) async fn resync(resync: Resync, context: &Context) -> Result<()> {
         .await
         .is_ok_and(|info| info.history_window.is_some())
     {
-        consequences.push("the table's history starts again, so undo any mistaken delete first".to_owned());
+        consequences.push("the table's history stays, unless its length differs between the regions".to_owned());
     }
     confirm(&action, &consequences, resync.yes)?;
     let done = admin.resync_replication(table, &peer, resync.options.into()).await?;

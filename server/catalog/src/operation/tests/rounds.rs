@@ -28,6 +28,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
         history: "h".into(),
         signing_key: None,
         resync: false,
+        keeps_history: false,
         request: None,
         ownership: None,
         members: [member("east", 1, "id")].into_iter().chain(peers).collect(),

@@ -98,7 +98,7 @@ impl<S: EntryIterator> Scanner<S> {
             self.run.consumed += 1;
             self.visited += (self.run.key_bytes + self.cell.value.len()) as u64;
             self.cell.is_hidden =
-                self.visibility.ignores(commit_ts) || self.visibility.deleted_at(timestamp, commit_ts).is_some();
+                self.visibility.ignores_cell(commit_ts) || self.visibility.deleted_at(timestamp, commit_ts).is_some();
             if self.cell.is_hidden && self.visibility.undone.is_none() {
                 if self.run.consumed == self.run.cells
                     && let Some(tombstone) = self.visibility.skippable(timestamp, commit_ts)
@@ -168,7 +168,7 @@ impl<S: EntryIterator> Scanner<S> {
             }
             commit_ts = next;
             // An entry of an earlier epoch can have a greater hlc than the winner.
-            if self.visibility.is_limited() && !self.visibility.ignores(commit_ts) {
+            if self.visibility.is_limited() && !self.visibility.ignores_cell(commit_ts) {
                 self.visibility.next_cell(timestamp, commit_ts);
             }
         }

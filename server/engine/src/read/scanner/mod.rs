@@ -347,7 +347,7 @@ impl<S: EntryIterator> Scanner<S> {
                 self.iter.next();
                 Ok(Step::Continue)
             }
-            EntryKind::Cell { commit_ts, .. } if self.visibility.ignores(commit_ts) => {
+            EntryKind::Cell { commit_ts, .. } if self.visibility.ignores_cell(commit_ts) => {
                 self.iter.next();
                 Ok(Step::Continue)
             }
@@ -478,7 +478,9 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
     }
 
     fn is_restorable(&self) -> bool {
-        !self.cell.is_hidden && self.visibility.is_undeleted(self.cell.timestamp, self.cell.commit_ts)
+        let undoes_writes = self.visibility.undone.is_some_and(|undone| undone.writes);
+        !self.cell.is_hidden
+            && (undoes_writes || self.visibility.is_undeleted(self.cell.timestamp, self.cell.commit_ts))
     }
 
     fn column_versions(&self) -> u32 {

@@ -278,7 +278,11 @@ impl Survey {
                 kept: self.members.iter().filter_map(kept).collect(),
             }
         };
+        let length = |member: &MemberState| member.table.as_ref().map_or(0, |table| table.history_micros);
+        let length_here = length(self.coordinator());
+        let has_same_window = |member: &MemberState| length(member) == length_here || !member.may_have_rows();
         RoundPlan {
+            keeps_history: self.resync && length_here > 0 && self.members.iter().all(has_same_window),
             history: self.history().to_owned(),
             signing_key: None,
             resync: self.resync,

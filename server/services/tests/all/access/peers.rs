@@ -248,6 +248,7 @@ async fn no_call_or_copy_reaches_another_table() {
         history: "h".into(),
         signing_key: None,
         resync: true,
+        keeps_history: false,
         request: None,
         ownership: None,
         members: vec![member],

@@ -112,9 +112,10 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     }
     for (_, change) in batch.retention.iter().filter(|(seq, _)| !before.has(*seq)) {
         ctx.put_remote_retention(stream, &shared_rows, change, &schema);
-        // INV-116: a stream begins with the report of the peer's freeze. Its copy lacks what it had purged until then.
+        // INV-116: a stream begins with the report of the peer's freeze.
         if before.applied_hlc == Hlc::MIN {
-            ctx.state.apply_state.forget_before(change.report.commit_ts.hlc);
+            let (frozen_hlc, length_ms) = (change.report.commit_ts.hlc, schema.history_ms.map_or(0, Into::into));
+            ctx.state.apply_state.forget_purged_by_peer(frozen_hlc, length_ms);
         }
     }
     // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).

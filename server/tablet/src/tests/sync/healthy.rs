@@ -12,7 +12,13 @@ fn a_cell_that_only_one_side_has_purged_yet_is_not_salvaged() {
         pair.ship(writer);
         pair.alter(EAST, |schema| schema.families[0].max_versions = Some(1));
         let id = pair.step + 1;
-        let round = |coordinator| Some(SyncRound { id, coordinator });
+        let round = |coordinator| {
+            Some(SyncRound {
+                id,
+                coordinator,
+                keeps_history: false,
+            })
+        };
         // West freezes first and keeps the evicted cell. East's horizon still passes it.
         pair.alter(WEST, |schema| schema.sync = round(false));
         (0..6).for_each(|at| pair.ship(at % 2));

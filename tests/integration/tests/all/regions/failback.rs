@@ -3,7 +3,7 @@
 use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows, wait_blocked};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use tidemark_client::TableInfo;
+use tidemark_client::{Filter, ScanRequest, TableInfo};
 use tidemark_harness::WorldOptions;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::CommandOutput;
@@ -107,9 +107,10 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         cluster.world.regions[EAST].kill_all()?;
         cluster.world.regions[EAST].node(1)?.wipe()?;
         run(&cluster, "dr failover --all --yes", 0).await?;
-        put_rows(&cluster.table(WEST), "during-", 4).await?;
-        let alert = ["table", "alter", TABLE, "--on-max-rpo", "alert"];
+        let alert = ["table", "alter", TABLE, "--on-max-rpo", "alert", "--history", "1h"];
         cluster.cli(WEST)?.ok(&alert).await?;
+        put_rows(&cluster.table(WEST), "during-", 4).await?;
+        let as_of = tidemark_client::Timestamp::now();
         start(&mut cluster, EAST).await?;
 
         let plan = run(&cluster, "dr failback --all --dry-run", 0).await?;
@@ -121,6 +122,9 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         ensure!(owner == "east" && !info.rpo_throttle, "{info:?}");
         put_rows(&cluster.table(EAST), "after-", 1).await?;
         ensure!(cluster.wait_equal().await?.rows == 10);
+        // INV-141
+        let past = ScanRequest::all().filter(Filter::new().as_of(as_of + std::time::Duration::from_millis(2)));
+        ensure!(cluster.table(WEST).count(past).await?.rows == 9);
         Ok(())
     })
     .await;

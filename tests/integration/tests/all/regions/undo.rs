@@ -52,22 +52,24 @@ async fn fill(table: &Table) -> Result<i64> {
     Ok(first)
 }
 
+/// Where the history of the first tablet begins. A read that fails holds nothing.
+async fn window_start(table: &Table) -> Result<String> {
+    let read = table.get_filtered("a", Filter::new().as_of(Timestamp::from_micros(1_000_000)));
+    let error = read.await.err().context("the history has no start")?.to_string();
+    let (_, rest) = error.split_once("begins at ").with_context(|| error.clone())?;
+    Ok(rest.split_inclusive('Z').take(1).collect())
+}
+
 /// Returns once both regions have collected all that a table without history would lose.
 async fn wait_collected(cluster: &TestCluster, as_of: &str) -> Result<()> {
     for region in [EAST, WEST] {
-        let cli = cluster.cli(region)?;
         wait_for("the window of another table to pass", TIMEOUT, || async {
             cluster.clients[region]
                 .table("short")
                 .mutate_row(RowMutation::new("a").delete_row(TimestampRange::ALL))
                 .await?;
-            cli.rejected(
-                &["scan", "short", "--as-of", as_of],
-                1,
-                &["history of these rows begins"],
-            )
-            .await
-            .map(Some)
+            let start = window_start(&cluster.clients[region].table("short")).await?;
+            Ok((start.as_str() > as_of).then_some(()))
         })
         .await?;
     }
@@ -203,6 +205,111 @@ async fn an_undo_does_not_replace_a_concurrent_correction() {
             "{corrected} of {}",
             cells.len()
         );
+        Ok(())
+    })
+    .await;
+}
+
+/// A time that separates the commits before the call from those after it.
+async fn mark() -> Timestamp {
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    let now = Timestamp::now();
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    now
+}
+
+/// INV-141.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bad_writes_are_undone_after_a_resync() {
+    run_test(async {
+        let cluster = start().await?;
+        let table = cluster.table(EAST);
+        let first = fill(&table).await?;
+        let at = |n: i64| Timestamp::from_micros(first + n * 5_000);
+        let mut expected = cells_matching(&table, ScanRequest::prefix(PREFIX)).await?;
+
+        // Half of the readings replace good ones. The firmware's versions are evicted, and a device is deleted.
+        let from = mark().await;
+        for device in 1..=DEVICES {
+            let row = RowMutation::new(format!("{PREFIX}{device:02}"));
+            let row = (0..2 * READINGS).fold(row, |row, n| row.put(FAMILY, "level", at(n), 999.0));
+            let row = (100..110).fold(row, |row, n| row.put(META, "firmware", at(n), "bad"));
+            table.mutate_row(row.put(FAMILY, "good", at(0), 1.0)).await?;
+        }
+        run(&cluster, EAST, "delete telemetry device-00").await?;
+        let to = mark().await;
+        table.mutate_row(reading(7, first + 5_000, -1.0)).await?;
+        let mut later = cells_matching(&table, ScanRequest::prefix(PREFIX)).await?;
+        later.retain(|(_, value)| [1f64, -1.0].iter().any(|kept| value[..] == kept.to_be_bytes()));
+        expected.extend(later);
+        expected.sort();
+
+        cluster.wait_caught_up().await?;
+        run(&cluster, EAST, "replication resync telemetry --peer west --yes").await?;
+        run(&cluster, EAST, "replication wait telemetry").await?;
+        let past = ScanRequest::prefix(PREFIX).filter(Filter::new().as_of(from));
+        for region in [EAST, WEST] {
+            let cells = cells_matching(&cluster.table(region), past.clone()).await?;
+            ensure!(
+                cells.len() + DEVICES as usize + 1 == expected.len(),
+                "{} cells in the past",
+                cells.len()
+            );
+        }
+
+        let columns = Filter::new().families([META]).columns([(FAMILY, "level")]);
+        let undo = Undo::new(from..to).writes(true).filter(&columns);
+        table.undo(undo.clone()).try_collect::<Vec<_>>().await?;
+        for region in [EAST, WEST] {
+            let mut after = cells_matching(&cluster.table(region), ScanRequest::prefix(PREFIX)).await?;
+            after.sort();
+            ensure!(after == expected, "{} cells, not {}", after.len(), expected.len());
+        }
+        let repeated = table.undo(undo).try_collect::<Vec<_>>().await?;
+        ensure!(
+            repeated.iter().all(|page| page.cells == 0),
+            "a repeated undo has written"
+        );
+        Ok(())
+    })
+    .await;
+}
+
+/// INV-140.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_read_keeps_the_history_of_tablets_that_it_has_yet_to_reach() {
+    run_test(async {
+        let cluster = start().await?;
+        for name in ["held", "short"] {
+            let create = format!("table create {name} --family m --split-at n --if-not-exists");
+            run(&cluster, EAST, &create).await?;
+        }
+        let [held, short] = ["held", "short"].map(|name| cluster.clients[EAST].table(name));
+        run(&cluster, EAST, "table alter short --history 10s").await?;
+        run(&cluster, EAST, "table alter held --history 10s").await?;
+        let put = |row: &str, value: &str| RowMutation::new(row).put("m", "q", Timestamp::from_micros(1), value);
+        wait_for("the history to begin", TIMEOUT, || async {
+            held.mutate_row(put("z", "old")).await?;
+            let now = Filter::new().as_of(mark().await);
+            Ok(held.get_filtered("z", now).await?)
+        })
+        .await?;
+        let as_of = mark().await;
+        let past = Filter::new().as_of(as_of);
+        wait_for("the window to pass", TIMEOUT, || async {
+            let is_over = Timestamp::now() > as_of + Duration::from_secs(12);
+            held.get_filtered("a", past.clone()).await?;
+            held.mutate_row(put("z", "new")).await?;
+            short.mutate_row(put("z", "new")).await?;
+            Ok(is_over.then_some(()))
+        })
+        .await?;
+        ensure!(
+            short.get_filtered("z", past.clone()).await.is_err(),
+            "no window has passed"
+        );
+        let row = held.get_filtered("z", past).await?.context("no row")?;
+        ensure!(row.cells[0].value[..] == *b"old", "{row:?}");
         Ok(())
     })
     .await;

@@ -166,7 +166,7 @@ fn consequences(tasks: &[Task], plans: &[String], command: &Failback) -> Vec<Str
     let mut lines: Vec<String> = plans.map(|(task, plan)| format!("{}: {plan}", task.table)).collect();
     lines.extend([
         "a region that turns out to be rolled back, expired or redeployed is resynced from the owner: writes that only \
-         it has are merged or salvaged, and a history window starts again, so undo any mistaken delete first"
+         it has are merged or salvaged; a redeployed one has no earlier history, so undo any mistake first"
             .to_owned(),
         "a redeployed region takes the place of the old cluster; its peers are registered there and granted the tables"
             .to_owned(),
