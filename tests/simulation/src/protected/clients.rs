@@ -165,7 +165,11 @@ async fn change(table: Table, mut rng: ChaCha8Rng, past_ms: u64) {
                     .await,
             );
         }
-        1 => return drop(undo(&table, Undo::new(at(past_ms)..at(past_ms + 3_000))).await),
+        1 => {
+            // Other rows belong to stories that count on their deletes.
+            let own = Undo::new(at(past_ms)..at(past_ms + 3_000)).rows(&RowRange::prefix(PREFIX.as_bytes()));
+            return drop(undo(&table, own).await);
+        }
         2 => row.delete_row(TimestampRange::ALL),
         3 => row.delete_family(family, TimestampRange::ALL),
         4 => row.delete_cell(family, "q", timestamp),

@@ -122,6 +122,9 @@ async fn no_rpc_takes_a_small_node_down() {
             let cases = match path.strip_prefix("/tidemark.v1.Data/") {
                 Some("Undo") => worst_cases::undos(&cluster.clients[0]).await?,
                 Some(name) => {
+                    // `Detach` has given the table a new history.
+                    let mut info = info.clone();
+                    info.history = cluster.clients[0].admin().get_table(COSTLY).await?.history;
                     worst_cases::data(name, &info, family_id).with_context(|| format!("add a case for {path}"))?
                 }
                 None => Vec::new(),

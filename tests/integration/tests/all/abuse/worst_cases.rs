@@ -270,6 +270,11 @@ pub fn data(name: &str, table: &TableInfo, family_id: u32) -> Option<Vec<Vec<u8>
             table_id: table.id,
             cells: loaded_cells(family_id)
         })],
+        "RecordBackup" => vec![request!(RecordBackupRequest {
+            history: table.history.clone(),
+            backup: "b".repeat(512),
+            location: "l".repeat(512)
+        })],
         // It only waits.
         "WaitForPeer" | "Resend" | "TrackWrites" => Vec::new(),
         _ => return None,

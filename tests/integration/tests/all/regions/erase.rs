@@ -180,8 +180,15 @@ async fn erasing_needs_every_node_and_survives_a_crash() {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["m"]).await?;
         write(&cluster, cells(READING, OWNER)).await?;
-        cluster.world.regions[EAST].stop_all(Duration::from_secs(30))?;
-        cluster.world.start_all().await?;
+        // A stop flushes only what a follower has applied.
+        for _ in 0..5 {
+            cluster.world.regions[EAST].stop_all(Duration::from_secs(30))?;
+            cluster.world.start_all().await?;
+            if ensure_stored(&cluster, &[".sst"]).is_ok() {
+                break;
+            }
+            cells_matching(&cluster.table(EAST), ScanRequest::prefix("device-")).await?;
+        }
         cluster.world.regions[EAST].node(3)?.kill()?;
         delete(&cluster).await?;
         ensure_stored(&cluster, &[".seg", ".sst"])?;

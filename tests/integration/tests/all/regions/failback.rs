@@ -123,7 +123,8 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         put_rows(&cluster.table(EAST), "after-", 1).await?;
         ensure!(cluster.wait_equal().await?.rows == 10);
         // INV-141
-        let past = ScanRequest::all().filter(Filter::new().as_of(as_of + std::time::Duration::from_millis(2)));
+        let past = Filter::new().as_of(as_of + std::time::Duration::from_millis(2));
+        let past = ScanRequest::all().filter(past.row_regex(super::expiring::OTHER_ROWS));
         ensure!(cluster.table(WEST).count(past).await?.rows == 9);
         Ok(())
     })
