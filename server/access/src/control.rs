@@ -126,7 +126,11 @@ impl AccessControl {
                     // The caller may have a new certificate, which only a new connection presents.
                     connection.reconnect.notify_one();
                 }
-                enforcer.options.audit.unauthenticated(connection, action, error);
+                // A gateway without a token of its own checks its readiness this way, every few seconds.
+                let is_readiness_check = action == "Cluster.Probe" && error.reason() == Reason::CredentialsMissing;
+                if !is_readiness_check {
+                    enforcer.options.audit.unauthenticated(connection, action, error);
+                }
             }
         }
         checked
