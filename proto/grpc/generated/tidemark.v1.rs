@@ -796,7 +796,7 @@ pub struct TabletLoad {
     #[prost(double, optional, tag = "6")]
     pub write_ms: ::core::option::Option<f64>,
 }
-/// The backups that have been reported with Data.RecordBackup. Their stores are not checked.
+/// The backups that have been reported with Data.RecordBackup. Nodes do not read their stores.
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegionBackups {
@@ -815,8 +815,8 @@ pub struct RegionBackups {
 pub struct TableBackup {
     #[prost(string, tag = "1")]
     pub table: ::prost::alloc::string::String,
-    /// "recent" up to an age of 36 hours, then "overdue", or "never". "unknown" if a region that could not be asked may
-    /// have a recent one.
+    /// "recent" up to an age of 36 hours, then "overdue", or "never". "lost" if it has been removed or found damaged.
+    /// "unknown" if a region that could not be asked may have a recent one.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     /// The backup has the writes that its region had this long ago.
@@ -3544,6 +3544,9 @@ pub struct RecordBackupRequest {
     /// The backup has the writes that the region had this long ago. An age, so that the caller's clock may be wrong.
     #[prost(uint64, tag = "5")]
     pub age_ms: u64,
+    /// The backup has been removed, or is damaged. It has an effect only if the region shows this backup as the last.
+    #[prost(bool, tag = "6")]
+    pub lost: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordBackupResponse {}
@@ -4768,7 +4771,7 @@ pub mod data_client {
                 .insert(GrpcMethod::new("tidemark.v1.Data", "ReadBackupPage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reports a complete backup, for ClusterStatus. The region keeps the one with the newest data. Safe to retry.
+        /// Reports a complete backup or its loss, for ClusterStatus. The region keeps the newest one. Safe to retry.
         pub async fn record_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordBackupRequest>,

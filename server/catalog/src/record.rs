@@ -305,6 +305,9 @@ pub struct BackupRecord {
     pub history: String,
     /// It has the writes that the region had at this time, in milliseconds since the Unix epoch.
     pub data_ms: u64,
+    /// It has since been removed, or found damaged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
 }
 
 impl TableRecord {

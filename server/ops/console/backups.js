@@ -6,7 +6,7 @@ import { duration } from './format.js';
 
 // The node reuses a survey for 5 s, and takes up to 6 s for a new one while a region does not respond.
 const AGE_MAX_MS = 20_000;
-const LEVELS = { recent: 'ok', overdue: 'danger', never: 'danger' };
+const LEVELS = { recent: 'ok', overdue: 'danger', lost: 'danger', never: 'danger' };
 
 function row({ table: name, state, age_ms, backup, location, region, unknown_regions }, isCurrent) {
   const silent = unknown_regions.length > 0 && h('p.note', {}, `No answer from ${unknown_regions.join(', ')}`);

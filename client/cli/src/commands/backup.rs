@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 use futures::StreamExt;
 use serde_json::Value;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tidemark_backup as backups;
 use tidemark_backup::{
@@ -22,6 +23,7 @@ use tidemark_client::Timestamp;
 
 /// The default for `--timeout`, which applies to each page or batch. It outlasts the loss of a node.
 const TIMEOUT: Duration = Duration::from_secs(120);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
@@ -456,7 +458,33 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
         }
     }
     printer.finish()?;
+    let is_damaged = |id: &BackupId| (results.iter()).any(|result| result.id == *id && !result.problems.is_empty());
+    report_lost(context, &store, all.iter().filter(|backup| is_damaged(&backup.id))).await;
     require_intact(&results)
+}
+
+/// Tells the regions of these backups that they no longer count (INV-145). It never fails, because `verify` and
+/// `prune` must work without a cluster.
+async fn report_lost(context: &Context, store: &Store, lost: impl Iterator<Item = &Backup>) {
+    // A region remembers only the last backup of each table.
+    let mut newest = BTreeMap::new();
+    for backup in lost {
+        if let Some(source) = &backup.source {
+            newest.insert((&source.history, &source.region), (&backup.id, source));
+        }
+    }
+    for (id, source) in newest.into_values() {
+        let report = async {
+            let client = context.client_with_timeout(REPORT_TIMEOUT).await?;
+            let table = client.table(&source.table).in_region(&source.region)?;
+            let backup = (&id.to_string()[..], store.url());
+            Ok::<(), Failure>(table.record_lost_backup(&source.history, backup).await?)
+        };
+        if let Err(failure) = report.await {
+            let region = &source.region;
+            eprintln!("warning: the console of {region} may count {id} until the next backup: {failure}");
+        }
+    }
 }
 
 fn require_intact(results: &[backups::Verified]) -> Result<()> {
@@ -509,6 +537,18 @@ fn precedes_rollback(all: &[Backup], backup: &Backup) -> bool {
         .is_some_and(|next| next.2 != line)
 }
 
+/// The newest finished backup of each history and region in `before`, if it is missing or damaged in `after`.
+fn newest_if_lost<'a>(before: &'a [Backup], after: &[Backup]) -> impl Iterator<Item = &'a Backup> {
+    let mut newest = BTreeMap::new();
+    for backup in before {
+        if let (Some(source), State::Complete | State::Damaged { .. }) = (&backup.source, &backup.state) {
+            newest.insert((&source.history, &source.region), backup);
+        }
+    }
+    let is_intact = |id: &BackupId| after.iter().any(|now| now.id == *id && now.state == State::Complete);
+    newest.into_values().filter(move |backup| !is_intact(&backup.id))
+}
+
 async fn prune(prune: Prune, context: &Context) -> Result<()> {
     let ((store, all), retention) = (prune.location.list().await?, prune.retention());
     let plan = backups::plan_prune(&all, &retention)?;
@@ -526,7 +566,14 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
         }
         confirm(&format!("pruning {}", store.url()), &consequences, prune.yes)?;
         let (table, progress) = (prune.location.source.as_deref(), show_progress("verified"));
-        backups::Pruned { removed, immutable } = backups::prune(&store, table, &retention, &plan, &progress).await?;
+        let pruned = backups::prune(&store, table, &retention, &plan, &progress).await;
+        // Even one that fails can have removed a backup, or found damage.
+        if let Ok(after) = backups::list(&store, table).await {
+            report_lost(context, &store, newest_if_lost(&all, &after)).await;
+        }
+        backups::Pruned { removed, immutable } = pruned?;
+    } else if !prune.dry_run {
+        report_lost(context, &store, newest_if_lost(&all, &all)).await;
     }
     for backup in all.iter().filter(|backup| !removed.contains(&backup.id)) {
         let id = &backup.id;

@@ -158,6 +158,15 @@ impl Table {
     /// Reports a complete backup of the table with this `history`, for [`crate::Admin::backups`]. It has the writes
     /// that the region had `age` ago. Everyone who may monitor the region sees the location.
     pub async fn record_backup(&self, history: &str, (id, location): (&str, &str), age: Duration) -> Result<()> {
+        self.report_backup(history, (id, location), Some(age)).await
+    }
+
+    /// Reports that a backup has been removed or is damaged, so that it no longer counts.
+    pub async fn record_lost_backup(&self, history: &str, (id, location): (&str, &str)) -> Result<()> {
+        self.report_backup(history, (id, location), None).await
+    }
+
+    async fn report_backup(&self, history: &str, (id, location): (&str, &str), age: Option<Duration>) -> Result<()> {
         let reported_at = tokio::time::Instant::now();
         let attempt = |target: Target| {
             let request = target.request(v1::RecordBackupRequest {
@@ -165,7 +174,8 @@ impl Table {
                 history: history.to_owned(),
                 backup: id.to_owned(),
                 location: location.to_owned(),
-                age_ms: (age + reported_at.elapsed()).as_millis() as u64,
+                age_ms: age.map_or(0, |age| (age + reported_at.elapsed()).as_millis() as u64),
+                lost: age.is_none(),
             });
             async move { Ok(target.data().record_backup(request).await.map(drop)?) }
         };

@@ -20,6 +20,7 @@ enum State {
     Recent,
     Unknown,
     Overdue,
+    Lost,
     Never,
 }
 
@@ -71,11 +72,13 @@ fn assess(table: &str, evidence: Evidence, now_ms: u64) -> (State, v1::TableBack
     // Beyond the offset between two clocks, a time in the future would keep a backup recent for too long.
     let is_past = |backup: &BackupRecord| backup.data_ms <= now_ms + 60_000;
     let past = evidence.backups.into_iter().filter(|(_, backup)| is_past(backup));
-    let newest = past.max_by_key(|(_, backup)| backup.data_ms);
+    let newest = past.max_by_key(|(_, backup)| (!backup.is_lost, backup.data_ms));
+    let is_lost = newest.as_ref().is_some_and(|(_, backup)| backup.is_lost);
     let age_ms = newest.as_ref().map(|(_, backup)| now_ms.saturating_sub(backup.data_ms));
     let state = match age_ms {
-        Some(..=AGE_MAX_MS) => State::Recent,
+        Some(..=AGE_MAX_MS) if !is_lost => State::Recent,
         _ if !evidence.unknown_regions.is_empty() => State::Unknown,
+        Some(_) if is_lost => State::Lost,
         Some(_) => State::Overdue,
         None => State::Never,
     };
@@ -104,7 +107,7 @@ fn summarize(mut tables: Vec<(State, v1::TableBackup)>, is_stale: bool) -> v1::R
                 count => format!(" {count} of {} tables have no recent backup.", tables.len()),
             };
             match state {
-                State::Recent => (Level::Ok, format!("Yes: every table has a backup, at most {age} old.")),
+                State::Recent => (Level::Ok, format!("Every table was backed up at most {age} ago.")),
                 State::Unknown => {
                     let peers = worst.unknown_regions.join(" and ");
                     let cause = format!("{name} has no recent backup here, and {peers} cannot be asked");
@@ -113,6 +116,10 @@ fn summarize(mut tables: Vec<(State, v1::TableBackup)>, is_stale: bool) -> v1::R
                 State::Overdue => (
                     Level::Danger,
                     format!("No: the last backup of {name} is {age} old.{more}"),
+                ),
+                State::Lost => (
+                    Level::Danger,
+                    format!("No: the last backup of {name} was removed or is damaged.{more}"),
                 ),
                 State::Never => (Level::Danger, format!("No: {name} has never been backed up.{more}")),
             }
@@ -167,10 +174,7 @@ mod tests {
             let all = summarize(tables.to_vec(), is_stale);
             format!("{} {}", all.level, all.summary)
         };
-        assert_eq!(
-            answer(&tables, false),
-            "ok Yes: every table has a backup, at most 5 h old."
-        );
+        assert_eq!(answer(&tables, false), "ok Every table was backed up at most 5 h ago.");
         assert_eq!(answer(&tables, true), "unknown Unknown: the catalog has no quorum.");
         tables.push(table("c", &[("east", 60)], &[]));
         assert_eq!(answer(&tables, false), "danger No: the last backup of c is 40 h old.");

@@ -120,8 +120,8 @@ kafka: {}
 jobs:
   # The URL of an object store. Its credentials come from extraEnvFrom or from the service account.
   location: ""
-  # A Secret whose key `token` holds an API token. backup needs `read` on the tables. verify needs `admin` on them,
-  # and `monitor`.
+  # A Secret whose key `token` holds an API token. It needs `monitor`, and `read` on the tables; for verify, `admin`
+  # on them.
   tokenSecretName: ""
   backup:
     enabled: false

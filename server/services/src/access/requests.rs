@@ -91,6 +91,7 @@ inspect! { m;
     v1::RecordBackupRequest => table(&m.table).action(json!({
         "backup": format!("{:.128}", m.backup),
         "age_ms": m.age_ms,
+        "lost": m.lost,
     })),
     v1::DigestRequest | v1::LoadRequest => table(&m.table),
     v1::UndoRequest => table(&m.table).action_if(

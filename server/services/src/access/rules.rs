@@ -85,8 +85,9 @@ rules! {
     "tidemark.v1" Data {
         Write | WaitForPeer | Resend | TrackWrites => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
-        // Whoever can take a backup can report it.
-        Read | RecordBackup => on_table(&[READ]),
+        Read => on_table(&[READ]),
+        // It changes what operators see, so the right to read one table is not enough.
+        RecordBackup => inspected(MONITOR, &[READ]),
         Scan | Aggregate | Count | DigestRanges | ReadBackupPage => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),

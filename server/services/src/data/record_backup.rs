@@ -1,4 +1,4 @@
-//! `RecordBackup`: stores a client's report of a complete backup in the catalog.
+//! `RecordBackup`: stores a client's report of a complete backup, or of its loss, in the catalog.
 
 use crate::context::ServiceContext;
 use crate::rpc::errors::Failure;
@@ -24,9 +24,10 @@ pub(super) async fn record_backup(
         location: request.location,
         history: request.history,
         data_ms: context.clock.now_ms().saturating_sub(request.age_ms),
+        is_lost: request.lost,
     };
     let table = request.table;
-    // Callers need only `read`, so they get one proposal at a time.
+    // Callers need not be administrators, so they get one proposal at a time.
     let _turn = context.changing_catalog.lock().await;
     context.catalog.execute(Command::RecordBackup { table, backup }).await?;
     Ok(v1::RecordBackupResponse {})

@@ -91,13 +91,14 @@ async fn the_backup_with_the_newest_data_counts_and_only_for_its_history() {
         .unwrap()
         .into_inner()
         .history;
-    let report = |backup: &str, hours: u64| {
+    let report = |backup: &str, hours: u64, lost: bool| {
         let request = v1::RecordBackupRequest {
             table: "t".into(),
             history: history.clone(),
             backup: backup.into(),
             location: "az://backups".into(),
             age_ms: hours * 3_600_000,
+            lost,
         };
         async move { node.data().record_backup(request).await }
     };
@@ -106,8 +107,15 @@ async fn the_backup_with_the_newest_data_counts_and_only_for_its_history() {
         format!("{} {}", table.state, table.backup)
     };
     assert_eq!(last().await, "never ");
-    for (backup, hours, expected) in [("a", 40, "overdue a"), ("b", 1, "recent b"), ("c", 5, "recent b")] {
-        report(backup, hours).await.unwrap();
+    for (backup, hours, lost, expected) in [
+        ("a", 40, false, "overdue a"),
+        ("b", 1, false, "recent b"),
+        ("c", 5, false, "recent b"),
+        ("a", 0, true, "recent b"),
+        ("b", 0, true, "lost b"),
+        ("c", 5, false, "recent c"),
+    ] {
+        report(backup, hours, lost).await.unwrap();
         assert_eq!(last().await, expected);
     }
     tables
@@ -115,6 +123,6 @@ async fn the_backup_with_the_newest_data_counts_and_only_for_its_history() {
         .await
         .unwrap();
     tables.create_table(create("t", &[])).await.unwrap();
-    assert_eq!(report("d", 0).await.unwrap_err().code(), tonic::Code::NotFound);
+    assert_eq!(report("d", 0, false).await.unwrap_err().code(), tonic::Code::NotFound);
     assert_eq!(last().await, "never ");
 }

@@ -413,6 +413,14 @@ async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
         let last: Value = serde_json::from_str(&east.ok(&status).await?)?;
         ensure!(last["state"] == "recent" && last["region"] == "west", "{last}");
         ensure!(location.states(&west).await? == ["partial", "complete"]);
+
+        let id = last["backup"].as_str().unwrap_or_default();
+        west.ok(&["backup", "prune", "--from", &url, "--backup", id, "--yes"])
+            .await?;
+        wait_for("the removal to show in the other region", TIMEOUT, || async {
+            Ok((serde_json::from_str::<Value>(&east.ok(&status).await?)?["state"] == "lost").then_some(()))
+        })
+        .await?;
         Ok(())
     })
     .await;

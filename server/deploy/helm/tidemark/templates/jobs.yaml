@@ -17,7 +17,7 @@ container:
     {{- end }}
     {{- if eq .task "prune" }}
     - {name: PRUNE_FLAGS, value: "--keep {{ int $jobs.prune.keep }} --keep-within {{ $jobs.prune.keepWithin }}"}
-    {{- else }}
+    {{- end }}
     - {name: TIDEMARK_ADDRESS, value: "{{ include "tidemark.clientHost" .root }}:7311"}
     - {name: TIDEMARK_CLUSTER, value: {{ quote .root.Values.cluster }}}
     - {name: TIDEMARK_CA, value: /etc/tidemark/ca/ca.crt}
@@ -30,7 +30,6 @@ container:
           name: {{ required "jobs.tokenSecretName is required" $jobs.tokenSecretName | quote }}
           {{- end }}
           key: token
-    {{- end }}
   volumeMounts:
     - {name: ca, mountPath: /etc/tidemark/ca, readOnly: true}
     - {name: config, mountPath: /etc/tidemark/config, readOnly: true}

@@ -53,7 +53,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),
-    ("Data", "RecordBackup", READERS),
+    ("Data", "RecordBackup", &[ADMINS, &[ClusterReader]]),
     ("Data", "Load Undo", TABLE_ADMINS),
     (
         "Data",
