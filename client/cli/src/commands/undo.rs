@@ -15,7 +15,7 @@ use tidemark_client::{RowRange, Table, Timestamp};
 /// How many tablets are restored at a time.
 const CONCURRENCY: usize = 4;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the command looks for later deletes, for a hint.
+/// How long the command looks for later changes, for a hint.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The options that choose the cluster and the credentials. Each has a value, which is no secret.
 const CONNECTION_OPTIONS: [&str; 9] = [
@@ -152,8 +152,8 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
             shown = Instant::now();
         }
     }
-    if undo.to.is_some() && !undo.dry_run && !undo.writes {
-        report_later_deletes(&table, &selection, committed.start).await;
+    if undo.to.is_some() && !undo.dry_run {
+        report_later_changes(&table, &undo, selection, &committed).await;
     }
     report(&undo, &committed, totals, context)
 }
@@ -164,6 +164,8 @@ fn report(undo: &Undo, committed: &Range<Timestamp>, totals: Totals, context: &C
             "no cell is hidden by these deletes alone; if the rows were deleted twice, the interval must cover both"
         );
         eprintln!("to take back puts too, add --writes");
+    } else if totals.cells == 0 {
+        eprintln!("nothing to take back; a cell stays if it was written after --to, also by an earlier undo");
     }
     let fields = [
         ("table", undo.table.as_str().into()),
@@ -180,25 +182,32 @@ fn report(undo: &Undo, committed: &Range<Timestamp>, totals: Totals, context: &C
     })
 }
 
-/// A delete that was run twice has printed two commands, of which neither brings anything back.
-async fn report_later_deletes(table: &Table, selection: &Selection, from: Timestamp) {
+/// A delete that was run twice has printed two commands, of which neither brings anything back. Likewise, what an undo
+/// of too short an interval has written is a later write for the next undo.
+async fn report_later_changes(table: &Table, undo: &Undo, mut selection: Selection, committed: &Range<Timestamp>) {
+    if undo.writes {
+        // This spares the readings that have been taken since.
+        let until = undo.until.map_or(committed.end, |until| until.min(committed.end));
+        selection.cells.until = Some(format_time(until.as_micros()));
+    }
     let (Ok(rows), Ok(filter)) = (selection.range(), selection.cells.filter()) else {
         return;
     };
-    let since = from..Timestamp::now();
-    let pages = table.undo(
-        tidemark_client::Undo::new(since.clone())
-            .rows(&rows)
-            .filter(&filter)
-            .dry_run(true)
-            .force(true),
-    );
+    let since = committed.start..Timestamp::now();
+    let request = tidemark_client::Undo::new(since.clone()).rows(&rows).filter(&filter);
+    let pages = table.undo(request.writes(undo.writes).dry_run(true).force(true));
     let search = pages.try_any(async |page| page.cells > 0);
-    if matches!(tokio::time::timeout(SEARCH_TIMEOUT, search).await, Ok(Ok(true))) {
-        eprintln!(
-            "later deletes still hide cells of these rows; to undo them too: {}",
-            command(table.name(), selection, &since)
-        );
+    let verb = match tokio::time::timeout(SEARCH_TIMEOUT, search).await {
+        Ok(Ok(false)) => return,
+        Ok(Ok(true)) => "still",
+        _ => "may still",
+    };
+    let command = command(table.name(), &selection, &since);
+    if undo.writes {
+        eprintln!("later writes, such as an earlier undo or late readings, {verb} change cells from before --to");
+        eprintln!("to take those back too: {command} --writes");
+    } else {
+        eprintln!("later deletes {verb} hide cells of these rows; to undo them too: {command}");
     }
 }
 

@@ -275,6 +275,34 @@ async fn bad_writes_are_undone_after_a_resync() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_that_an_earlier_one_hides_prints_the_command_that_works() {
+    run_test(async {
+        let cluster = start().await?;
+        let (table, cli) = (cluster.table(EAST), cluster.cli(EAST)?);
+        let (at, mut marks) = (Timestamp::now().as_micros() - 1_000_000, Vec::new());
+        for value in [1.0, 998.0, 999.0] {
+            table.mutate_row(reading(0, at, value)).await?;
+            marks.push(mark().await);
+        }
+        let too_short = Undo::new(marks[1]..marks[2]).writes(true);
+        table.undo(too_short).try_collect::<Vec<_>>().await?;
+        table.mutate_row(reading(0, mark().await.as_micros(), 2.0)).await?;
+
+        let [from, to] = [marks[0], marks[2]].map(|time| format!("{}us", time.as_micros()));
+        let whole = ["undo", TABLE, "--writes", "--yes", "--from", &from, "--to", &to];
+        let stderr = cli.run(&whole).await?.stderr;
+        let hint = stderr.lines().find_map(|line| line.split_once("too: tidemark "));
+        run(&cluster, EAST, &format!("{} --yes", hint.context(stderr.clone())?.1)).await?;
+        let cells = cells_matching(&table, ScanRequest::prefix(PREFIX)).await?;
+        let mut values: Vec<&[u8]> = cells.iter().map(|(_, value)| &value[..]).collect();
+        values.sort();
+        ensure!(values == [1f64.to_be_bytes(), 2f64.to_be_bytes()], "{values:?}");
+        Ok(())
+    })
+    .await;
+}
+
 /// INV-140.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_read_keeps_the_history_of_tablets_that_it_has_yet_to_reach() {
