@@ -97,11 +97,10 @@ impl Job {
 
     /// `None` if the step failed because the replica has split or moved away. Its successors start over.
     async fn step<T>(&self, tablet: &Tablet, step: impl Future<Output = Result<T>>) -> Result<Option<T>> {
-        let (id, node) = (tablet.descriptor().tablet, self.tablets.deps().node);
-        let is_placed = || (self.tablets.view().tablets.get(&id)).is_some_and(|record| record.is_on(node));
+        let id = tablet.descriptor().tablet;
         match step.await {
             Ok(result) => Ok(Some(result)),
-            Err(error) if is_placed() => Err(format!("{id}: {error}")),
+            Err(error) if self.is_placed(tablet) => Err(format!("{id}: {error}")),
             Err(_) => {
                 self.state.lock().finished.remove(&id);
                 // It is about to stop; do not spin until then.
@@ -109,6 +108,12 @@ impl Job {
                 Ok(None)
             }
         }
+    }
+
+    fn is_placed(&self, tablet: &Tablet) -> bool {
+        let view = self.tablets.view();
+        let record = view.tablets.get(&tablet.descriptor().tablet);
+        record.is_some_and(|record| record.is_on(self.tablets.deps().node))
     }
 
     fn record(&self, tablet: &Tablet, stage: EraseStage, rewritten: Option<Rewritten>) {
@@ -168,7 +173,7 @@ impl Job {
             if let Some(reopened) = self.tablets.get(id).filter(is_new) {
                 return reopened.confirm_erased(self.erasure.rows.clone(), rewritten).await;
             }
-            if deps.clock.monotonic() >= deadline {
+            if deps.clock.monotonic() >= deadline || !self.is_placed(tablet) {
                 return Err("it did not reopen; check `tidemark cluster health`".to_owned());
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -27,7 +27,7 @@ const FAILURES_SHOWN: usize = 10;
 
 const OUT_OF_REACH: &str = "\
 not erased, because this command cannot reach them:
-  - backups and exports; see `tidemark backup list` and `tidemark backup prune`
+  - backups and exports; take the next backup with --full, or `tidemark backup prune` keeps the older ones for it
   - other tables, such as restored copies and rollups by row; delete and erase the rows there too
   - regions that no longer replicate the table, and the disks of removed nodes
   - volume snapshots, and the blocks that the file system has freed
@@ -71,7 +71,7 @@ struct Region {
 pub(super) async fn run(erase: Erase, context: &Context) -> Result<()> {
     let (table, ranges) = (&erase.table, ranges(&erase)?);
     let regions = regions_of(table, context).await?;
-    let checked = run_stage(&regions, &Erasure::new(table, &ranges), EraseStage::Check).await?;
+    let checked = run_stage(table, &regions, &Erasure::new(table, &ranges), EraseStage::Check).await?;
     let mut consequences = Vec::new();
     for (region, progress) in regions.iter().zip(&checked) {
         let (name, size) = (&region.name, format_size(progress.bytes));
@@ -91,7 +91,7 @@ pub(super) async fn run(erase: Erase, context: &Context) -> Result<()> {
         EraseStage::Reopen,
         EraseStage::Confirm,
     ] {
-        last = run_stage(&regions, &erasure, stage).await?;
+        last = run_stage(table, &regions, &erasure, stage).await?;
     }
     let now = regions_of(table, context).await?;
     if !now
@@ -169,7 +169,12 @@ async fn regions_of(table: &str, context: &Context) -> Result<Vec<Region>> {
 }
 
 /// Polls all regions until they have finished the stage at the same time (INV-152).
-async fn run_stage(regions: &[Region], erasure: &Erasure, stage: EraseStage) -> Result<Vec<EraseRowsResponse>> {
+async fn run_stage(
+    table: &str,
+    regions: &[Region],
+    erasure: &Erasure,
+    stage: EraseStage,
+) -> Result<Vec<EraseRowsResponse>> {
     let (absence_max, stall_max) = match stage {
         EraseStage::Check => (Duration::ZERO, CHECK_STALL_MAX),
         _ => (ABSENCE_MAX, STALL_MAX),
@@ -197,7 +202,12 @@ async fn run_stage(regions: &[Region], erasure: &Erasure, stage: EraseStage) -> 
             advanced_at = Instant::now();
         }
         if !failures.is_empty() {
-            return Err(not_confirmed(ExitStatus::Rejected, &failures));
+            let failure = not_confirmed(ExitStatus::Rejected, &failures);
+            if regions.len() > 1 && failures.iter().any(|line| line.contains("has cells")) {
+                let hint = "if another region has deleted the rows, first wait for that: tidemark replication wait";
+                return Err(failure.hint(format!("{hint} {table}")));
+            }
+            return Err(failure);
         }
         if absent.is_empty() {
             complete_at = Instant::now();
