@@ -97,6 +97,11 @@ impl Context {
         Ok(self.connection()?.settings.regions())
     }
 
+    /// False if commands would try only the default address.
+    pub(crate) fn has_address(&self) -> Result<bool> {
+        Ok(!self.connection()?.settings.address.is_empty())
+    }
+
     /// Connects to one of [`Context::regions`] alone.
     pub(crate) async fn client_of_region(&self, timeout: Duration, region: RegionEndpoints) -> Result<Client> {
         self.connect(timeout, 1, vec![region]).await

@@ -414,13 +414,22 @@ async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
         ensure!(last["state"] == "recent" && last["region"] == "west", "{last}");
         ensure!(location.states(&west).await? == ["partial", "complete"]);
 
+        // The record is in west, but the commands connect to east.
+        let is_lost = || async {
+            Ok((serde_json::from_str::<Value>(&west.ok(&status).await?)?["state"] == "lost").then_some(()))
+        };
         let id = last["backup"].as_str().unwrap_or_default();
-        west.ok(&["backup", "prune", "--from", &url, "--backup", id, "--yes"])
+        east.ok(&["backup", "prune", "--from", &url, "--backup", id, "--yes"])
             .await?;
-        wait_for("the removal to show in the other region", TIMEOUT, || async {
-            Ok((serde_json::from_str::<Value>(&east.ok(&status).await?)?["state"] == "lost").then_some(()))
-        })
-        .await?;
+        wait_for("the pruned backup to stop counting", TIMEOUT, is_lost).await?;
+        location.create(&west, "full").await?;
+        ensure!(is_lost().await?.is_none());
+        for entry in location.0.path().read_dir()? {
+            std::fs::remove_dir_all(entry?.path())?;
+        }
+        east.rejected(&["backup", "verify", "--from", &url], 1, &["has lost its last backup"])
+            .await?;
+        wait_for("the deleted backup to stop counting", TIMEOUT, is_lost).await?;
         Ok(())
     })
     .await;

@@ -1,5 +1,7 @@
 //! `tidemark backup`: creates, lists, verifies, prunes and restores backups.
 
+mod counted;
+
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -9,10 +11,10 @@ use crate::syntax::selection::{CellSelection, Selection};
 use crate::syntax::size::format_size;
 use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
+use counted::Counted;
 use futures::StreamExt;
 use serde_json::Value;
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tidemark_backup as backups;
 use tidemark_backup::{
@@ -23,7 +25,6 @@ use tidemark_client::Timestamp;
 
 /// The default for `--timeout`, which applies to each page or batch. It outlasts the loss of a node.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
@@ -431,6 +432,7 @@ async fn list(list: List, context: &Context) -> Result<()> {
 }
 
 async fn verify(verify: Verify, context: &Context) -> Result<()> {
+    let counted = Counted::fetch(context).await;
     let (store, all) = verify.location.list().await?;
     let is_finished = |backup: &&Backup| !matches!(backup.state, State::Running | State::Incomplete);
     let chosen: Vec<&Backup> = match &verify.backup {
@@ -438,6 +440,7 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
         None => all.iter().filter(is_finished).collect(),
     };
     if chosen.is_empty() {
+        counted.report_lost(context, &store, &all, &[]).await;
         let message = format!("found no complete backup in {}", store.url());
         let hint = format!("tidemark backup list --from {}", store.url());
         return Err(Failure::new(ExitStatus::Rejected, message).hint(hint));
@@ -458,33 +461,10 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
         }
     }
     printer.finish()?;
-    let is_damaged = |id: &BackupId| (results.iter()).any(|result| result.id == *id && !result.problems.is_empty());
-    report_lost(context, &store, all.iter().filter(|backup| is_damaged(&backup.id))).await;
+    let damaged = results.iter().filter(|result| !result.problems.is_empty());
+    let damaged: Vec<&BackupId> = damaged.map(|result| &result.id).collect();
+    counted.report_lost(context, &store, &all, &damaged).await;
     require_intact(&results)
-}
-
-/// Tells the regions of these backups that they no longer count (INV-145). It never fails, because `verify` and
-/// `prune` must work without a cluster.
-async fn report_lost(context: &Context, store: &Store, lost: impl Iterator<Item = &Backup>) {
-    // A region remembers only the last backup of each table.
-    let mut newest = BTreeMap::new();
-    for backup in lost {
-        if let Some(source) = &backup.source {
-            newest.insert((&source.history, &source.region), (&backup.id, source));
-        }
-    }
-    for (id, source) in newest.into_values() {
-        let report = async {
-            let client = context.client_with_timeout(REPORT_TIMEOUT).await?;
-            let table = client.table(&source.table).in_region(&source.region)?;
-            let backup = (&id.to_string()[..], store.url());
-            Ok::<(), Failure>(table.record_lost_backup(&source.history, backup).await?)
-        };
-        if let Err(failure) = report.await {
-            let region = &source.region;
-            eprintln!("warning: the console of {region} may count {id} until the next backup: {failure}");
-        }
-    }
 }
 
 fn require_intact(results: &[backups::Verified]) -> Result<()> {
@@ -537,19 +517,8 @@ fn precedes_rollback(all: &[Backup], backup: &Backup) -> bool {
         .is_some_and(|next| next.2 != line)
 }
 
-/// The newest finished backup of each history and region in `before`, if it is missing or damaged in `after`.
-fn newest_if_lost<'a>(before: &'a [Backup], after: &[Backup]) -> impl Iterator<Item = &'a Backup> {
-    let mut newest = BTreeMap::new();
-    for backup in before {
-        if let (Some(source), State::Complete | State::Damaged { .. }) = (&backup.source, &backup.state) {
-            newest.insert((&source.history, &source.region), backup);
-        }
-    }
-    let is_intact = |id: &BackupId| after.iter().any(|now| now.id == *id && now.state == State::Complete);
-    newest.into_values().filter(move |backup| !is_intact(&backup.id))
-}
-
 async fn prune(prune: Prune, context: &Context) -> Result<()> {
+    let counted = Counted::fetch(context).await;
     let ((store, all), retention) = (prune.location.list().await?, prune.retention());
     let plan = backups::plan_prune(&all, &retention)?;
     let (mut removed, mut immutable) = (plan.remove.clone(), Vec::new());
@@ -568,12 +537,10 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
         let (table, progress) = (prune.location.source.as_deref(), show_progress("verified"));
         let pruned = backups::prune(&store, table, &retention, &plan, &progress).await;
         // Even one that fails can have removed a backup, or found damage.
-        if let Ok(after) = backups::list(&store, table).await {
-            report_lost(context, &store, newest_if_lost(&all, &after)).await;
-        }
+        counted.report_lost(context, &store, &all, &[]).await;
         backups::Pruned { removed, immutable } = pruned?;
     } else if !prune.dry_run {
-        report_lost(context, &store, newest_if_lost(&all, &all)).await;
+        counted.report_lost(context, &store, &all, &[]).await;
     }
     for backup in all.iter().filter(|backup| !removed.contains(&backup.id)) {
         let id = &backup.id;
