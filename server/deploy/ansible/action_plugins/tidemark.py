@@ -25,6 +25,7 @@ from ansible.utils.display import Display
 DAY = 86_400
 CERTIFICATE_DAYS = 365
 TOKEN_DAYS = 90
+TOKEN_WAIT_SECONDS = 60
 # `cluster health` fails during a certificate's last 14 days.
 RENEW_DAYS = 30
 # The keys that a service may have, besides `region`, `environment` and `files`.
@@ -410,15 +411,25 @@ class Cluster:
     def create_token(self, region, name, grants):
         """The previous token stays valid until it expires, so that its users have time to change."""
         file, request = f"tokens/{name}.token", sorted(grants)
-        if not self.is_due(file, request):
-            result = self.try_cli("--profile", region, "--token-file", self.dir / file, "access", "whoami")
-            if "TOKEN_REJECTED" not in result.stderr:
-                return
+        if not self.is_due(file, request) and not self.is_rejected(region, file):
+            return
         # A name has at most 64 characters.
         unique = f"{name[:42]}-{time.strftime('%Y%m%d%H%M%S', time.gmtime())}-{os.urandom(2).hex()}"
         options = [f"--grant={grant}" for grant in request]
         self.write(file, self.change(region, "token", "create", unique, "--expires", f"{TOKEN_DAYS}d", *options))
         self.record(file, request, TOKEN_DAYS)
+        # Peers import it in the background, and a new peer takes some seconds to connect.
+        deadline = time.monotonic() + TOKEN_WAIT_SECONDS
+        for peer in self.regions:
+            while self.is_rejected(peer, file):
+                if time.monotonic() >= deadline:
+                    Display().warning(f"{peer} does not accept {file}; see: tidemark --profile {peer} access list")
+                    break
+                time.sleep(1)
+
+    def is_rejected(self, region, file):
+        result = self.try_cli("--profile", region, "--token-file", self.dir / file, "access", "whoami")
+        return "TOKEN_REJECTED" in result.stderr
 
 
 class ActionModule(ActionBase):
