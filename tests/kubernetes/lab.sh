@@ -45,6 +45,8 @@ connect_cluster() {
 # Starts the empty, dual-stack cluster NAME with the number N, and a context for it in $LAB/NAME/kubeconfig.
 start_cluster() (
     local name=$1 n=$2 host=172.30.$2.2 inside=(nsenter "--net=/run/netns/$1") token
+    # Pods must be able to read their volumes, whatever the caller's mask.
+    umask 022
     connect_cluster "$name" "$n"
     mkdir "$LAB/$name" && cd "$LAB/$name"
     openssl req -x509 -newkey rsa:2048 -noenc -keyout api.key -out api.crt -subj /CN=api \

@@ -4,7 +4,7 @@
 source "$HERE/lab.sh"
 DEPLOY="$LAB/release/share/doc/tidemark/server/deploy"
 STEPS=(start_services install_regions add_all_workloads use_workloads check_networks upgrade_under_writes
-    grow_and_scale lose_east restore_a_backup)
+    grow_and_scale lose_east restore_a_backup rebuild_east)
 JAVA=(java -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn)
 KAFKA=("${JAVA[@]}" -cp "$TIDEMARK_TEST_KAFKA/*")
 export PATH="$LAB/release/bin:$PATH" KUBECONFIG="$LAB/east/kubeconfig:$LAB/west/kubeconfig"
@@ -212,6 +212,13 @@ restore_a_backup() {
     follow "Restore a backup"
     expect "restored rows" "$(rows west kafka- restored | wc -l)" 100
     expect "rows that are newer than the backup" "$(rows west later- restored)" ""
+}
+
+rebuild_east() {
+    start_cluster east 1
+    follow "Rebuild a lost region"
+    has_rows east later- 100
+    post home
 }
 
 run_steps() {
