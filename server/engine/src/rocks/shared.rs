@@ -10,6 +10,7 @@
 //! entries.times   the rows of recent cell records           see `time_index`
 //! series.*        the journal, head, blocks and summaries   see `series`
 //! feed            feed records by sequence number           appends, and trims at the front
+//! changes         nothing yet; see `CHANGES`
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
 //! family, so entries have one per codec. An empty one costs only a manifest record, and reads never open it. Data
@@ -55,6 +56,9 @@ const ZSTD_LEVEL: i32 = 1;
 pub(super) const TIMES: &str = "entries.times";
 /// The column family of feed records.
 pub(super) const FEED: &str = "feed";
+/// Reserved for a change log. It exists from the first release on, because a release cannot open a directory with a
+/// column family that it does not know, and so could not be rolled back to (INV-118).
+pub(super) const CHANGES: &str = "changes";
 /// The column family of state records.
 pub(super) const STATE: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 /// How long opening a directory waits for its previous engine, which a cancelled seal, flush or read keeps briefly.
@@ -277,11 +281,12 @@ impl RocksShared {
         let mut state_blocks = self.blocks();
         state_blocks.set_bloom_filter(10.0, false);
         let lz4 = Compression::Lz4;
-        let feed = self.column_family(self.settings.memtable_bytes, self.blocks(), lz4);
+        let log = || self.column_family(self.settings.memtable_bytes, self.blocks(), lz4);
         let times = self.column_family(self.settings.memtable_bytes, self.blocks(), Compression::Zstd);
         let mut all = vec![
             ColumnFamilyDescriptor::new(STATE, self.column_family(4 << 20, state_blocks, lz4)),
-            ColumnFamilyDescriptor::new(FEED, feed),
+            ColumnFamilyDescriptor::new(FEED, log()),
+            ColumnFamilyDescriptor::new(CHANGES, log()),
             ColumnFamilyDescriptor::new(TIMES, times),
         ];
         all.extend(ENTRY_CFS.map(|(name, compression)| {
