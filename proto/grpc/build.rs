@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/access.proto",
         "tidemark/v1/dr.proto",
         "tidemark/v1/backup.proto",
+        "tidemark/v1/changes.proto",
         "tidemark/v1/review.proto",
         "tidemark/v1/erase.proto",
         "tidemark/v1/status.proto",

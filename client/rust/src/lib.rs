@@ -132,6 +132,7 @@ pub use admin::{ProcedureError, ProcedureErrorKind, failback};
 pub use client::Client;
 pub use connection_string::ConnectionString;
 pub use error::{ClientError, FailedWrite, FailedWrites, FailureCount, Result};
+pub use model::change::{Change, ChangeGap, ChangePage, Checkpoint, Operation};
 pub use model::filter::{CompareOp, Filter};
 pub use model::mutation::{RowMutation, Written};
 pub use model::row::{Cell, Row};
@@ -145,6 +146,7 @@ pub use table::Table;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 #[cfg(feature = "backup")]
 pub use table::backup::{BackupMark, BackupPage, BackupPageOptions, BackupPosition, LoadBatch};
+pub use table::changes::{Changes, ChangesRequest};
 pub use table::conditional::{Rule, Unchanged};
 pub use table::count::Count;
 pub use table::digest::Digest;
@@ -162,7 +164,7 @@ pub use tidemark_base::column_types::{AddedType, Encoding};
 pub use tidemark_base::rollup::{Grouping, Rollup, Status as RollupStatus};
 pub use tidemark_base::schema::{CopyState, CopyUse, Precision, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
-pub use tidemark_base::{ErrorKind, Reason, RowRange};
+pub use tidemark_base::{CommitTs, ErrorKind, Hlc, Reason, RegionId, RowRange};
 #[cfg(feature = "admin")]
 pub use tidemark_proto::v1::{
     Candidate, ClusterHealthResponse as Health, ClusterStatusResponse as ClusterStatus, Difference,

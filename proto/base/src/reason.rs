@@ -261,6 +261,11 @@ pub enum Reason {
     /// The table keeps no history, or none of the requested time. Choose a later time, or use a backup. To keep history
     /// from now on, run `tidemark table alter TABLE --history 24h`.
     HistoryUnavailable,
+    /// The table keeps no change log. Turn it on with `tidemark table alter TABLE --changes 6h`.
+    ChangesOff,
+    /// The change log lacks changes that the reader needs; the message names their rows and the cause. Continue with
+    /// `--heal-gaps`, which sends a snapshot of those rows, or start at a later time.
+    ChangesGap,
     /// A peer lags by more than the table's `max-rpo`, which is set to throttle. Nothing was written. Retry, and check
     /// `tidemark replication status`.
     RpoExceeded,

@@ -3,6 +3,7 @@
 //! | Version | Release | Adds |
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
+//! | 2 | 0.2.0 | The change log: a table setting, a state record, a command, and records in `changes` |
 //!
 //! docs/internals/formats/README.md says how to add one.
 
@@ -16,6 +17,8 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The version of every record and message that names none.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
+    /// The first version in which a table can have a change log.
+    pub const CHANGES: ClusterVersion = ClusterVersion(2);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {
@@ -48,7 +51,7 @@ impl VersionRange {
     /// The range of this release.
     pub const RELEASE: VersionRange = VersionRange {
         oldest: ClusterVersion::FIRST,
-        newest: ClusterVersion::FIRST,
+        newest: ClusterVersion::CHANGES,
     };
 
     /// Fails with `VERSION_UNSUPPORTED` unless the range includes `version`, which is that of `what`.

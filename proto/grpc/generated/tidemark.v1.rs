@@ -1005,6 +1005,9 @@ pub struct Table {
     /// Absent unless the nodes fill the table with the statistics of another.
     #[prost(message, optional, tag = "17")]
     pub rollup: ::core::option::Option<Rollup>,
+    /// How long the change log keeps a change for Data.ReadChanges; 0 = there is none.
+    #[prost(uint64, tag = "18")]
+    pub changes_ms: u64,
 }
 /// How far a restore has loaded a table. Until it ends, the table keeps all tombstones and cannot be replicated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1124,6 +1127,9 @@ pub struct AlterTableRequest {
     /// Makes a rollup an ordinary table, with the cells that it has. Excludes `rollup`.
     #[prost(bool, tag = "14")]
     pub end_rollup: bool,
+    /// From 1 second to 7 days; 0 ends the change log. Absent = unchanged. It needs cluster version 2 in all regions.
+    #[prost(uint64, optional, tag = "15")]
+    pub changes_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubTableRequest {
@@ -3580,6 +3586,154 @@ pub struct LoadResponse {
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub tablet_end: ::core::option::Option<::prost::bytes::Bytes>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadChangesRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// At a gap, report it in `gaps` and send a snapshot of its rows, instead of failing with CHANGES_GAP.
+    #[prost(bool, tag = "5")]
+    pub heal_gaps: bool,
+    /// Absent = all rows. A token has its own rows, so do not set both.
+    #[prost(message, optional, tag = "6")]
+    pub range: ::core::option::Option<RowRange>,
+    /// Absent = the changes from now on.
+    #[prost(oneof = "read_changes_request::Start", tags = "2, 3, 4")]
+    pub start: ::core::option::Option<read_changes_request::Start>,
+}
+/// Nested message and enum types in `ReadChangesRequest`.
+pub mod read_changes_request {
+    /// Absent = the changes from now on.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Start {
+        /// Continue after the checkpoint that had this token, in any region of the table.
+        #[prost(bytes, tag = "2")]
+        Token(::prost::bytes::Bytes),
+        /// The changes that were committed from this time on, in microseconds since the Unix epoch. It is rounded down to a
+        /// millisecond.
+        #[prost(int64, tag = "3")]
+        FromMicros(i64),
+        /// A snapshot of the table, and the changes from now on.
+        #[prost(bool, tag = "4")]
+        Snapshot(bool),
+    }
+}
+/// About 256 KiB of changes, or one larger row. An empty message is a keepalive, which is sent twice a second.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadChangesResponse {
+    /// In the order in which each tablet has applied them. That can differ from commit order, even for one row.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<RowChange>,
+    #[prost(message, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<ChangeGap>,
+    #[prost(message, repeated, tag = "3")]
+    pub snapshot_ends: ::prost::alloc::vec::Vec<SnapshotEnd>,
+    /// Sent first, and then about once a second. It covers this message and the earlier ones.
+    #[prost(message, optional, tag = "4")]
+    pub checkpoint: ::core::option::Option<ChangeCheckpoint>,
+}
+/// Decides conflicts: of two changes to a cell, the one with the greater (epoch, hlc, origin) wins.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitTimestamp {
+    #[prost(uint32, tag = "1")]
+    pub epoch: u32,
+    /// Milliseconds since the Unix epoch, times 65,536, plus a counter.
+    #[prost(uint64, tag = "2")]
+    pub hlc: u64,
+    /// The ID of the region that committed the change.
+    #[prost(uint32, tag = "3")]
+    pub origin: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RowChange {
+    /// Every put has its timestamp. A delete hides the puts that it covers and that have a smaller commit timestamp.
+    #[prost(message, optional, tag = "1")]
+    pub mutation: ::core::option::Option<RowMutation>,
+    #[prost(message, optional, tag = "2")]
+    pub commit: ::core::option::Option<CommitTimestamp>,
+    /// 0 for a change from the log. Otherwise it identifies the snapshot; later snapshots have greater numbers.
+    #[prost(uint64, tag = "3")]
+    pub snapshot: u64,
+}
+/// Changes that the log cannot supply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeGap {
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<RowRange>,
+    /// The timestamps of the affected cells.
+    #[prost(message, optional, tag = "2")]
+    pub timestamps: ::core::option::Option<TimestampRange>,
+    /// For people: when the changes were made, and why they are missing.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+}
+/// Stands for deletes that were made in a gap, and that the table no longer remembers. A put is deleted if it lies in
+/// `range`, `family` and `timestamps`, has the origin of `through` and at most its hlc, and was not part of this
+/// snapshot or a later one. `timestamps` leaves out what has expired.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotEnd {
+    #[prost(uint64, tag = "1")]
+    pub snapshot: u64,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<RowRange>,
+    #[prost(string, tag = "3")]
+    pub family: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub timestamps: ::core::option::Option<TimestampRange>,
+    #[prost(message, optional, tag = "5")]
+    pub through: ::core::option::Option<CommitTimestamp>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeCheckpoint {
+    /// Opaque. It has about 100 bytes for each tablet.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token: ::prost::bytes::Bytes,
+    /// Every change that this region had applied by this time has been sent, apart from snapshots; 0 if unknown.
+    #[prost(int64, tag = "2")]
+    pub read_through_micros: i64,
+    /// The same for every change that any linked region had committed by this time. It stands still while a peer is
+    /// down, and can be 15 minutes old if a tablet is idle.
+    #[prost(int64, tag = "3")]
+    pub complete_through_micros: i64,
+    /// The number of row ranges whose snapshot is not complete.
+    #[prost(uint32, tag = "4")]
+    pub snapshots_pending: u32,
+    /// The name of the region that is being read.
+    #[prost(string, tag = "5")]
+    pub region: ::prost::alloc::string::String,
+}
+/// Used between nodes: one read or wait, in the tablet that has the first row of the position.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadChangesPageRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub table_id: u64,
+    /// Opaque.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub position: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "4")]
+    pub heal_gaps: bool,
+    /// Instead of reading, wait at most this long until there is something to read.
+    #[prost(uint32, optional, tag = "5")]
+    pub wait_ms: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadChangesPageResponse {
+    /// Each is one encoded ReadChangesResponse without a checkpoint.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The position after them. It has only the rows of the tablet.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub position: ::prost::bytes::Bytes,
+    /// As in ChangeCheckpoint.
+    #[prost(int64, tag = "3")]
+    pub read_through_micros: i64,
+    #[prost(int64, tag = "4")]
+    pub complete_through_micros: i64,
+    /// A read would make progress at once.
+    #[prost(bool, tag = "5")]
+    pub has_more: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteRequest {
     #[prost(string, tag = "1")]
@@ -4833,6 +4987,58 @@ pub mod data_client {
             let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/Undo");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Undo"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Streams the table's puts and deletes, local and replicated, at least once. It ends only with an error, at the
+        /// latest after 24 hours: repeat the request with the last token, on any node of any region of the table. The server
+        /// aborts the stream if the client reads nothing for 60 s. Errors: CHANGES_OFF, CHANGES_GAP.
+        pub async fn read_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ReadChangesResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Data/ReadChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Data", "ReadChanges"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// One step of ReadChanges, which nodes send to each other.
+        pub async fn read_changes_page(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadChangesPageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadChangesPageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Data/ReadChangesPage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Data", "ReadChangesPage"));
             self.inner.unary(req, path, codec).await
         }
     }

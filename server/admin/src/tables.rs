@@ -103,6 +103,11 @@ impl TablesService {
         for change in &mut set {
             keep_types(&self.context, call, &request.name, change).await?;
         }
+        if request.changes_ms.is_some() {
+            let supports = |table: &TableView| Ok(table.view.check_supports_changes(&table.name)?);
+            self.context.with_table(&request.name, supports).await?;
+        }
+        let micros = |ms: u64| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
         let restore_change = |loaded_from_micros| tidemark_catalog::RestoreChange {
             table_id: request.restored_table_id,
             loaded_from_micros,
@@ -115,9 +120,8 @@ impl TablesService {
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
             precision: request.precision.map(convert::precision).transpose()?,
-            history_micros: request
-                .history_ms
-                .map(|ms| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)),
+            history_micros: request.history_ms.map(micros),
+            changes_micros: request.changes_ms.map(micros),
             restore: match (request.end_restore, request.loaded_from_micros) {
                 (true, _) => Some(restore_change(None)),
                 (false, from) => from.map(Some).map(restore_change),

@@ -208,6 +208,9 @@ pub enum Command {
         /// 0 ends the history, and `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         history_micros: Option<i64>,
+        /// 0 ends the change log, and `None` leaves it unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        changes_micros: Option<i64>,
         /// `None` leaves the restore unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restore: Option<crate::RestoreChange>,

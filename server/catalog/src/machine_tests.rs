@@ -129,6 +129,7 @@ fn command() -> impl Strategy<Value = Command> {
         precision: None,
         max_rpo: Default::default(),
         history_micros: None,
+        changes_micros: None,
         rollup: None,
         restore: None,
     });

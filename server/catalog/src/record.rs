@@ -252,6 +252,12 @@ pub struct TableRecord {
     /// For each time that readers in this region keep in the history, when that ends; both in milliseconds.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub history_holds: BTreeMap<u64, u64>,
+    /// How long the change log keeps a change, in microseconds; 0 if there is none (R28).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub changes_micros: i64,
+    /// When `changes_micros` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub changes_stamp: Stamp,
     /// Set if the nodes fill the table with the statistics of another.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub rollup: Option<Rollup>,
@@ -374,6 +380,7 @@ impl TableRecord {
             max_future_micros: self.max_future_micros,
             precision: self.precision,
             history_ms: NonZeroU64::new(self.history_micros.unsigned_abs() / 1_000),
+            changes_ms: NonZeroU64::new(self.changes_micros.unsigned_abs() / 1_000),
             history_holds: (self.history_holds.iter())
                 .map(|(&as_of_ms, &until_ms)| tidemark_base::schema::HistoryHold { as_of_ms, until_ms })
                 .collect(),

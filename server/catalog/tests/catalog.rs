@@ -228,7 +228,7 @@ fn register(node: u64) -> Command {
         version: "0.1.0".into(),
         now_ms: 1,
         incarnation: format!("incarnation of {node}"),
-        supported: Default::default(),
+        supported: tidemark_base::VersionRange::RELEASE,
     }
 }
 

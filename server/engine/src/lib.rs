@@ -43,9 +43,9 @@ pub mod row_cache;
 pub mod series;
 
 pub use api::{
-    Access, BlockFiles, BuiltFile, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord,
-    GcReport, GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, Origins, RangeDigest, RowReader, RowRequest,
-    RowSet, Verified, WriteBatch, WriteSize,
+    Access, BlockFiles, BuiltFile, CancelCheck, CellCursor, CellVisitor, Changes, Engine, EngineError, Feed,
+    FeedRecord, GcReport, GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, Origins, RangeDigest, RowReader,
+    RowRequest, RowSet, Verified, WriteBatch, WriteSize,
 };
 pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
 #[cfg(any(test, feature = "testing"))]

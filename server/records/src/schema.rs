@@ -47,6 +47,7 @@ pub fn encode(schema: &TableSchema) -> Vec<u8> {
         throttle_rpo_ms: schema.throttle_rpo_ms.map_or(0, NonZeroU64::get),
         has_millisecond_precision: schema.precision == Precision::Milliseconds,
         history_ms: schema.history_ms.map_or(0, NonZeroU64::get),
+        changes_ms: schema.changes_ms.map_or(0, NonZeroU64::get),
         history_holds: (schema.history_holds.iter())
             .map(|&HistoryHold { as_of_ms, until_ms }| stored::HistoryHold { as_of_ms, until_ms })
             .collect(),
@@ -103,6 +104,7 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
             Precision::Microseconds
         },
         history_ms: NonZeroU64::new(record.history_ms),
+        changes_ms: NonZeroU64::new(record.changes_ms),
         history_holds: (record.history_holds.into_iter())
             .map(|stored::HistoryHold { as_of_ms, until_ms }| HistoryHold { as_of_ms, until_ms })
             .collect(),

@@ -160,6 +160,10 @@ pub enum Mutant {
     WindowStartIgnored,
     /// A read as of a time does not wait for the writes of peers (R26).
     AsOfIgnoresPeers,
+    /// The frontier of a change log claims the peers' writes up to the tablet's own clock (INV-153).
+    FrontierIgnoresPeers,
+    /// A reader that is before the first record of a change log continues there without a gap (INV-153).
+    TrimmedChangesSkipped,
     /// A region is finalized although a node runs the old release (INV-118).
     FinalizeIgnoresNodes,
     /// A table uses new formats between regions before its peers have finalized (INV-118).

@@ -4,6 +4,9 @@
 use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{Ack, ApplyState};
+use crate::changes::log::ChangeLog;
+use crate::changes::record::Record;
+use crate::changes::{ChangePosition, ChangeToken};
 use crate::command::Command;
 use crate::command::operation::{conditional, import, ingest, load, remote, resend, write};
 use crate::command::{cold, response};
@@ -53,6 +56,12 @@ pub const DECODERS: &[Decoder] = &[
         WrittenInterval::decode(b).is_ok()
     }),
     ("tablet-state", "request ID key", |b| idempotency::parse_key(b).is_ok()),
+    ("tablet-state", "change log", |b| ChangeLog::decode(b).is_ok()),
+    ("tablet-state", "change position", |b| ChangePosition::decode(b).is_ok()),
+    ("tablet-state", "change token", |b| ChangeToken::decode(b).is_ok()),
+    ("feed-entry", "change record", |b| {
+        Record::decode(&owned(b)).is_ok_and(|record| record.parts().is_ok())
+    }),
     ("tablet-response", "failures", |b| {
         apply_response(b, |body| response::decode_write(body).is_ok())
     }),

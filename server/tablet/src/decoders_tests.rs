@@ -325,6 +325,38 @@ fn state_records() {
 }
 
 #[test]
+fn change_log_records() {
+    let mark = tidemark_records::ChangeMark {
+        seq: 1,
+        checksum: 2,
+        hlc: 3,
+        bytes: 4,
+        greatest: [(1, 3)].into(),
+        frontier: [(1, 3), (2, 2)].into(),
+    };
+    let mut parts = Vec::new();
+    let rows = crate::peer::feed::encode_write(CommitTs::MIN, None, None, &batch());
+    tidemark_base::codec::put_slice(&mut parts, &rows);
+    let position = ChangePosition::at_end(RowRange::prefix(b"r"), true);
+    let token = ChangeToken {
+        history: "h".to_owned(),
+        positions: vec![position.clone()],
+    };
+    let trim = crate::command::operation::trim_changes::encode(mark.clone(), Hlc(5));
+    corpus::holds(&[
+        example(
+            "feed-entry",
+            "change-record",
+            crate::changes::record::encode(&mark, None, &parts),
+        ),
+        example("tablet-command", "trim-changes", trim),
+        example("tablet-state", "change-log", ChangeLog::default().encode()),
+        example("tablet-state", "change-position", position.encode()),
+        example("tablet-state", "change-token", token.encode()),
+    ]);
+}
+
+#[test]
 fn apply_responses() {
     let failures = vec![
         vec![],

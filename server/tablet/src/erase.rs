@@ -68,6 +68,7 @@ impl Tablet {
             }
             let inspect = move |shared: &Shared, engine: &Arc<dyn Engine>| {
                 check_no_cells(shared, &**engine, &rows)?;
+                check_not_logged(shared, &**engine, &rows)?;
                 let newest = engine.newest_delete(&rows).map_err(text)?;
                 Ok((newest, remaining_keys(shared, &**engine, &rows)?))
             };
@@ -105,6 +106,7 @@ impl Tablet {
         let expiry_micros = self.expiry_micros();
         Box::pin(self.on_engine(move |shared, engine| {
             shared.flush().map_err(text)?;
+            Shared::erase_trimmed_changes(&**engine).map_err(text)?;
             // As in a GC, only flushed state counts.
             let durable = durable_apply_state(&**engine).ok_or("its state cannot be read")?;
             let safe_point = GcSafePoint {
@@ -238,6 +240,24 @@ fn check_no_cells(shared: &Shared, engine: &dyn Engine, rows: &RowSet) -> Result
         ));
     }
     Ok(())
+}
+
+fn check_not_logged(shared: &Shared, engine: &dyn Engine, rows: &RowSet) -> Result<()> {
+    let Some(logged) = shared.last_logged(engine, rows).map_err(erase_error)? else {
+        return Ok(());
+    };
+    let length_ms = shared
+        .schema()
+        .and_then(|schema| schema.changes_ms)
+        .map_or(0, u64::from);
+    let left_ms =
+        (logged.ms() + length_ms + crate::changes::trim_delay_ms(length_ms)).saturating_sub(shared.clock.now_ms());
+    Err(format!(
+        "the table's change log keeps the rows for another {} min; erase them then, or shorten the log of all rows with \
+         `tidemark table alter {} --changes`",
+        left_ms.div_ceil(60_000).max(1),
+        shared.descriptor.table_name
+    ))
 }
 
 /// Looks at the row keys in the replicated state that never expire.

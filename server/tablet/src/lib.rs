@@ -20,6 +20,7 @@
 //! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
 //! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, retention, the GC safe point (R12) |
+//! | `changes` | the change log, and the positions of its readers (R28) |
 //! | `sync` | copies between regions: the freeze, the summary of purged deletes, salvage (R18) |
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, quarantine replay and garbage collection |
@@ -62,6 +63,7 @@
 //! - A state record: update proto/tidemark/storage/v1/state.proto. Existing data directories must still open.
 
 mod apply;
+mod changes;
 mod clock_lead;
 mod command;
 mod conditional;
@@ -92,6 +94,8 @@ mod write_sampler;
 
 pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
+pub use changes::log::ChangeLog;
+pub use changes::{ChangeGap, ChangePage, ChangePosition, ChangeToken, LoggedRows, SnapshotEnd};
 pub use command::operation::record_backup::BackupRecord;
 pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};

@@ -46,7 +46,11 @@ impl Tablet {
             if let Ok(engine) = self.engine() {
                 engine.evict_row_cache();
             }
-            tokio::join!(self.replay_quarantine(), self.prepare_expiry());
+            tokio::join!(
+                self.replay_quarantine(),
+                self.prepare_expiry(),
+                self.trim_changes_if_due()
+            );
         })
     }
 
@@ -133,10 +137,11 @@ impl Tablet {
         })
     }
 
-    /// Returns the disk space of trimmed feed records, if there are many (INV-54). Nothing else would: an idle tablet
-    /// neither flushes nor compacts.
+    /// Returns the disk space of the trimmed change log, and of trimmed feed records if there are many (INV-54).
+    /// Nothing else would: an idle tablet neither flushes nor compacts.
     pub fn compact_feed_if_due(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.drop_trimmed_changes().await;
             let shared = self.shared().clone();
             let (now, Ok(engine)) = (self.monotonic_micros(), shared.engine()) else {
                 return;

@@ -68,6 +68,8 @@ pub(crate) struct Shared {
     pub(crate) unflushed_seen_bytes: AtomicU64,
     /// Monotonic time at which the feed was last compacted, in microseconds; `i64::MIN` = never.
     pub(crate) feed_compacted_at_micros: AtomicI64,
+    /// The change log's space has been freed through this record.
+    pub(crate) changes_dropped_seq: AtomicU64,
     /// The last local write of a large backlog, until garbage collection has followed it.
     pub(crate) backlog_end: Mutex<Option<CommitTs>>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
@@ -171,6 +173,7 @@ impl Shared {
             unflushed_at_micros: AtomicI64::new(i64::MIN),
             unflushed_seen_bytes: AtomicU64::new(0),
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),
+            changes_dropped_seq: AtomicU64::new(0),
             backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
             expedited_seq: AtomicU64::new(0),
@@ -192,6 +195,7 @@ impl Shared {
     pub(crate) fn replace_engine(&self, engine: Option<Arc<dyn Engine>>) {
         let old = std::mem::replace(&mut *self.engine.write(), engine);
         self.slices.clear();
+        self.changes_dropped_seq.store(0, Ordering::Relaxed);
         if let Some(old) = old {
             old.cancel_background_work();
         }

@@ -16,6 +16,8 @@ pub(crate) const KEY_REPLAY: &[u8] = b"d";
 pub(crate) const KEY_BACKUPS: &[u8] = b"e";
 /// Followed by `period u64` and a request ID. Empty: the ID's response has been evicted (apply/idempotency.rs).
 pub(crate) const PREFIX_EVICTED: &[u8] = b"f";
+/// The `ChangeLog`, once the table has had one.
+pub(crate) const KEY_CHANGES: &[u8] = b"g";
 /// Followed by `region u16`. An `Ack`.
 pub(crate) const PREFIX_ACK: &[u8] = b"k";
 /// `RowsElsewhere`, in a child of a split.
@@ -58,6 +60,7 @@ mod tests {
             KEY_REPLAY,
             KEY_BACKUPS,
             PREFIX_EVICTED,
+            KEY_CHANGES,
             PREFIX_ACK,
             KEY_ROWS_ELSEWHERE,
             KEY_APPLY_STATE,

@@ -1,6 +1,7 @@
 //! Synchronous tests of apply: each feeds a list of log entries to a replica on the in-memory engine.
 
 mod batch_request_ids;
+mod changes;
 mod conditional;
 mod dropped;
 mod epochs;

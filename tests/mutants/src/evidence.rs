@@ -158,6 +158,7 @@ const REPLICATION: &str = "tidemark-replication";
 // Prefixes of the simulation's invariant failures.
 const STATE: &str = "equal state at equal position";
 const LINEAGE_MODEL: &str = "tests::lineage::streams_survive_splits_on_both_sides";
+const CHANGES_MODEL: &str = "tests::changes::a_reader_that_changes_region_gets_every_change_or_a_gap";
 const WATERMARK: &str = "watermark truth";
 const FEED: &str = "commit timestamps increase";
 // Prefix of the history checker's failure.
@@ -232,6 +233,9 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::WindowIgnoresEpochs
         | Mutant::WindowStartIgnored
         | Mutant::AsOfIgnoresPeers => witness_and_history_tests(mutant),
+        Mutant::FrontierIgnoresPeers | Mutant::TrimmedChangesSkipped => {
+            vec![rules(TABLET, CHANGES_MODEL, &["INV-153"])]
+        }
         Mutant::SupersededStreamApplied => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::AncestorDroppedEarly => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::ExpiredWriteCommitted => vec![file(

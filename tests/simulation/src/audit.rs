@@ -5,7 +5,7 @@ use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
 use crate::scenario::Scenario;
 use crate::site::{NODES, REGIONS, Site, address};
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, counter_family, own_table, rows};
-use crate::{dr, failover, rng, sync, time, topology};
+use crate::{changes, dr, failover, rng, sync, time, topology};
 use futures::future::try_join_all;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,7 +116,7 @@ pub(crate) async fn setup(scenario: &Scenario) -> turmoil::Result {
             tokio::time::sleep(PAUSE).await;
         }
     }
-    Ok(())
+    changes::turn_on(scenario, &clients[HOME]).await
 }
 
 /// Registers all other regions as peers of `region`.
@@ -228,9 +228,10 @@ async fn add_family(client: &Client) {
     }
 }
 
-/// Waits for the regions to converge, then records each region's final state.
+/// Follows the changes until the clients stop, waits for the regions to converge, then records their final states.
 pub async fn audit(scenario: &Scenario, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
     let (seed, regions) = (scenario.shape.seed, scenario.shape.regions);
+    let readers = changes::follow(scenario, &control).await;
     while control.clients() > 0 {
         tokio::time::sleep(PAUSE).await;
     }
@@ -273,6 +274,9 @@ pub async fn audit(scenario: &Scenario, control: Control, sites: Vec<Arc<Site>>)
             links: Vec::new(),
         });
     }
+    let client = &clients[seed as usize % regions];
+    let audit = async |mut reader: changes::Reader| reader.audit(client, &control).await;
+    try_join_all(readers.into_iter().map(audit)).await?;
     count_links(&mut finals, &sites, &control).await;
     topology::await_healthy(&scenario.shape, &clients, &control).await;
     control.trace.event("audit", format!("{finals:?}").as_bytes());

@@ -11,6 +11,7 @@
 //! workload    client operations, recorded as a history; `conflicts` adds colliding writes, `lag` polls watermarks
 //! retention   an operator who changes TTLs and version limits, one region at a time
 //! failover    a client of all regions, with its own liveness and durability checks
+//! changes     readers of change streams that move between the regions
 //! sync        a table that an operator links late, unlinks, lets expire and resyncs
 //! dr          a table whose owner and mode an operator changes, by switchover and by force
 //! topology    lost disks, joins, drains, splits and damaged replicas, and the state in which a region must end
@@ -33,6 +34,7 @@
 //! **May not know:** how histories are checked; that is `tests/checkers`.
 
 pub mod audit;
+mod changes;
 pub mod conflicts;
 pub mod control;
 pub mod disk;

@@ -1,5 +1,6 @@
 //! Drives one run through setup, faults, heal, liveness check and audit, checking the invariants between steps.
 
+use crate::changes::{GAP_HEALED, READER_MOVED};
 use crate::control::{Control, Stage};
 use crate::failover::check::{FAILED_OVER, STAYED_DELETED};
 use crate::faults::{EFFECT_TIMEOUT, Faults};
@@ -118,7 +119,7 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
         .filter(|mark| **mark != CoverageMark::SealSuspended)
         .map(|mark| mark.name())
         .filter(|name| !series::marks().contains(name))
-        .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
+        .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED, READER_MOVED, GAP_HEALED])
         .chain(retention::MARKS)
         .chain(sync::MARKS)
         .chain(dr::marks())
@@ -308,10 +309,7 @@ async fn admin_tasks(
     let changes = topology::run(scenario.topology.clone(), regions, control.clone(), sites.clone());
     let owners = owned.map(|owned| Box::pin(dr::run(owned, control.clone(), sites.clone())) as Task);
     let end = control.clone();
-    let audit = async move {
-        end.reached(Stage::Quiet).await;
-        audit::audit(&scenario, end, sites).await
-    };
+    let audit = async move { audit::audit(&scenario, end, sites).await };
     let retention = retention::run(seed, regions, control.clone());
     let schema = audit::change_schema(seed, regions, control.clone());
     tasks.extend([

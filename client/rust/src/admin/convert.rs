@@ -123,6 +123,9 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
         history_ms: change
             .history
             .map(|length| length.map_or(0, |length| millis(length).max(1))),
+        changes_ms: change
+            .changes
+            .map(|length| length.map_or(0, |length| millis(length).max(1))),
         precision: change.precision.map(wire_precision),
     }
 }
@@ -138,6 +141,7 @@ impl From<v1::Table> for TableInfo {
             id: table.id,
             history: table.history,
             history_window: (table.history_ms > 0).then(|| Duration::from_millis(table.history_ms)),
+            changes_window: (table.changes_ms > 0).then(|| Duration::from_millis(table.changes_ms)),
             // A state of a later release allows as little as possible.
             state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),
             families: table.families.into_iter().map(Family::from).collect(),

@@ -65,6 +65,8 @@ pub struct TableInfo {
     pub precision: tidemark_base::Precision,
     /// How long deleted and overwritten cells are kept, for reads as of a time and for undo.
     pub history_window: Option<Duration>,
+    /// How long the change log keeps a change, for [`crate::Table::changes`].
+    pub changes_window: Option<Duration>,
     /// The longest replication lag that the table tolerates.
     pub max_rpo: Option<Duration>,
     /// Whether writes fail with `RPO_EXCEEDED` beyond `max_rpo`. Otherwise the lag is only reported.

@@ -261,6 +261,8 @@ pub struct TableChange {
     pub rpo_throttle: Option<bool>,
     /// How long to keep deleted and overwritten cells, from 1 second to 30 days. `Some(None)` gives up the history.
     pub history: Option<Option<Duration>>,
+    /// How long the change log keeps a change, from 1 second to 7 days. `Some(None)` ends the log.
+    pub changes: Option<Option<Duration>>,
     /// The table's restore has loaded everything from this timestamp on.
     pub loaded_from: Option<crate::Timestamp>,
     /// Ends the table's restore, whatever it has loaded.
@@ -311,6 +313,12 @@ impl TableChange {
     /// Changes [`history`](field@Self::history). `None` gives it up.
     pub fn history(mut self, history: impl Into<Option<Duration>>) -> TableChange {
         self.history = Some(history.into());
+        self
+    }
+
+    /// Changes [`changes`](field@Self::changes). `None` ends the log.
+    pub fn changes(mut self, changes: impl Into<Option<Duration>>) -> TableChange {
+        self.changes = Some(changes.into());
         self
     }
 

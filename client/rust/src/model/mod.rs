@@ -1,5 +1,8 @@
 //! The data model of the public API: mutations, rows and filters, with their wire encodings.
 
+pub(crate) mod change;
+#[cfg(feature = "json")]
+mod change_json;
 pub(crate) mod family_view;
 pub(crate) mod filter;
 pub(crate) mod mutation;

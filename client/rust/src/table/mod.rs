@@ -4,6 +4,7 @@ pub(crate) mod aggregate;
 #[cfg(feature = "backup")]
 pub(crate) mod backup;
 mod canary;
+pub(crate) mod changes;
 pub(crate) mod conditional;
 pub(crate) mod count;
 pub(crate) mod digest;

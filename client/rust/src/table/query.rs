@@ -23,6 +23,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 pub(super) trait QueryRequest {
     type Message: Default + PartialEq;
 
+    /// False if each new stream starts with a message that it would also send if it then failed at once.
+    const FIRST_IS_PROGRESS: bool = true;
+
     fn send(
         &self,
         target: &Target,
@@ -85,6 +88,20 @@ impl<R: QueryRequest> Query<R> {
         Ok(None)
     }
 
+    /// True if a new stream would go to another region than the open one, for example after a change of owner.
+    pub(super) fn has_other_region(&self) -> bool {
+        let Table {
+            shared, name, region, ..
+        } = &self.table;
+        let chosen = shared.placement(name, *region, Idempotency::ReadOnly).table.region;
+        self.open.as_ref().is_some_and(|(route, ..)| route.region != chosen)
+    }
+
+    /// Drops the open stream, so that the next message comes from a new one.
+    pub(super) fn close(&mut self) {
+        self.open = None;
+    }
+
     /// Receives one message, from a new stream if none is open.
     async fn attempt(&mut self) -> std::result::Result<R::Message, Failure> {
         let shared = self.table.shared.clone();
@@ -99,6 +116,7 @@ impl<R: QueryRequest> Query<R> {
                 (route, target, None)
             }
         };
+        let is_progress = R::FIRST_IS_PROGRESS || stream.is_some();
         let (request, opening) = (&self.request, self.request.send(&target));
         let rpc = async move {
             let mut stream = match stream {
@@ -118,7 +136,9 @@ impl<R: QueryRequest> Query<R> {
         };
         let (mut stream, message) = shared.run_rpc(&target, route, Idempotency::ReadOnly, rpc).await?;
         self.recovery.record_response(route);
-        self.recovery.record_progress();
+        if is_progress {
+            self.recovery.record_progress();
+        }
         self.complete = self.request.advance(&message);
         if self.complete {
             // Dropping an open stream would reset it, and servers limit resets.

@@ -51,6 +51,8 @@ pub struct TableSchema {
     pub history_ms: Option<NonZeroU64>,
     /// The times that running reads and undos keep in the history, beyond its length (R26).
     pub history_holds: Vec<HistoryHold>,
+    /// The change log keeps each change for this many milliseconds (R28).
+    pub changes_ms: Option<NonZeroU64>,
     /// Set while a standby may take over by itself. Restricted writes then need its lease (R27).
     pub lease: Option<LeaseRule>,
     /// The formats that the tablet may use.
@@ -117,6 +119,7 @@ impl TableSchema {
             throttle_rpo_ms: None,
             precision: Precision::default(),
             history_ms: None,
+            changes_ms: None,
             history_holds: Vec::new(),
             lease: None,
             versions: crate::TableVersions::default(),

@@ -65,6 +65,7 @@ fn alter() -> Command {
         precision: None,
         max_rpo: Default::default(),
         history_micros: None,
+        changes_micros: None,
         rollup: None,
         restore: None,
     }

@@ -45,6 +45,8 @@ pub enum SchemaChange {
     Precision(Precision),
     /// The table's history becomes this many microseconds long.
     History(i64),
+    /// The table's change log becomes this many microseconds long.
+    Changes(i64),
     /// The table becomes this rollup, or an ordinary table.
     Rollup(Option<Rollup>),
 }
@@ -132,6 +134,8 @@ impl fmt::Display for SchemaChange {
             SchemaChange::MaxFuture(micros) => write!(f, "max-future {}", format_duration(*micros)),
             SchemaChange::MaxRpo(limit) => write!(f, "max-rpo {}", or_none(limit.map(|limit| limit.to_string()))),
             SchemaChange::Precision(precision) => write!(f, "precision {precision}"),
+            SchemaChange::Changes(0) => write!(f, "changes none"),
+            SchemaChange::Changes(micros) => write!(f, "changes {}", format_duration(*micros)),
             SchemaChange::History(0) => write!(f, "history none"),
             SchemaChange::History(micros) => write!(f, "history {}", format_duration(*micros)),
             SchemaChange::Rollup(Some(rollup)) => write!(f, "rollup {rollup}"),

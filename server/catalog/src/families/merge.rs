@@ -77,6 +77,10 @@ impl TableFamilies {
         if assign((&mut ours.history_micros, &mut ours.history_stamp), given).is_some() {
             merged.changes.push(SchemaChange::History(theirs.history_micros));
         }
+        let given = (theirs.changes_micros, theirs.changes_stamp);
+        if assign((&mut ours.changes_micros, &mut ours.changes_stamp), given).is_some() {
+            merged.changes.push(SchemaChange::Changes(theirs.changes_micros));
+        }
         if (theirs.rollup_stamp, &theirs.rollup) > (ours.rollup_stamp, &ours.rollup) {
             if ours.rollup != theirs.rollup {
                 merged.changes.push(SchemaChange::Rollup(theirs.rollup.clone()));
@@ -144,6 +148,8 @@ impl TableFamilies {
         outrank((all.precision, &mut all.precision_stamp), rival, now);
         let rival = (other.history_micros, other.history_stamp);
         outrank((all.history_micros, &mut all.history_stamp), rival, now);
+        let rival = (other.changes_micros, other.changes_stamp);
+        outrank((all.changes_micros, &mut all.changes_stamp), rival, now);
         if all.rollup != other.rollup && (other.rollup_stamp, &other.rollup) > (all.rollup_stamp, &all.rollup) {
             all.rollup_stamp = now.above(other.rollup_stamp);
         }

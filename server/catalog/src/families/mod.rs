@@ -5,6 +5,7 @@
 //! link, [`TableFamilies::follow`] leaves out what could delete cells, unless an operator's command names it (INV-97).
 
 mod change;
+pub(crate) mod changes;
 pub(crate) mod history;
 pub(crate) mod max_rpo;
 mod merge;
@@ -65,6 +66,12 @@ pub struct TableFamilies {
     /// When `history_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history_stamp: Stamp,
+    /// How long the change log keeps a change, in microseconds; 0 if there is none (R28).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub changes_micros: i64,
+    /// When `changes_micros` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub changes_stamp: Stamp,
     /// Set if the nodes fill the table with the statistics of another.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub rollup: Option<Rollup>,
@@ -86,7 +93,9 @@ impl Default for TableFamilies {
             precision: Precision::default(),
             precision_stamp: Stamp::default(),
             history_micros: 0,
+            changes_micros: 0,
             history_stamp: Stamp::default(),
+            changes_stamp: Stamp::default(),
             rollup: None,
             rollup_stamp: Stamp::default(),
         }
@@ -107,7 +116,9 @@ impl TableFamilies {
             precision: table.precision,
             precision_stamp: table.precision_stamp,
             history_micros: table.history_micros,
+            changes_micros: table.changes_micros,
             history_stamp: table.history_stamp,
+            changes_stamp: table.changes_stamp,
             rollup: table.rollup.clone(),
             rollup_stamp: table.rollup_stamp,
         }
@@ -131,7 +142,9 @@ impl TableFamilies {
         table.precision = self.precision;
         table.precision_stamp = self.precision_stamp;
         table.history_micros = self.history_micros;
+        table.changes_micros = self.changes_micros;
         table.history_stamp = self.history_stamp;
+        table.changes_stamp = self.changes_stamp;
         table.rollup = self.rollup;
         table.rollup_stamp = self.rollup_stamp;
         table.revision += u64::from(schema(table) != before);
@@ -180,6 +193,7 @@ impl TableFamilies {
         family::check_specs(&specs)?;
         family::check_max_future(self.max_future_micros)?;
         history::check_length(self.history_micros)?;
+        changes::check_length(self.changes_micros)?;
         self.rollup.as_ref().map(Rollup::check).transpose()?;
         self.max_rpo.map(MaxRpo::check).transpose()?;
         let is_consistent = |FamilyRecord {

@@ -40,6 +40,7 @@ fn alter(families: &TableFamilies, step: Step, now: Stamp) -> Result<TableFamili
         precision,
         now,
         history_micros: None,
+        changes_micros: None,
         rollup: None,
         restore: None,
     };

@@ -1,7 +1,7 @@
 //! The `AlterTable` command: atomically drops, changes and adds families, in that order.
 
 use super::{columns, family};
-use crate::command::CommandOutput;
+use crate::command::{Command, CommandOutput};
 use crate::families::record::FamilyRecord;
 use crate::families::spec::{FamilyChange, FamilySpec};
 use crate::families::stamp::Stamp;
@@ -21,9 +21,46 @@ pub(crate) struct Request<'a> {
     pub(crate) max_rpo: MaxRpoChange,
     pub(crate) precision: Option<Precision>,
     pub(crate) history_micros: Option<i64>,
+    pub(crate) changes_micros: Option<i64>,
     pub(crate) restore: Option<crate::RestoreChange>,
     pub(crate) rollup: Option<&'a crate::RollupChange>,
     pub(crate) now: Stamp,
+}
+
+/// Applies a `Command::AlterTable`.
+pub(super) fn run(state: &mut CatalogState, command: &Command, now: Stamp) -> Result<Outcome> {
+    let Command::AlterTable {
+        name,
+        add,
+        set,
+        drop,
+        max_future_micros,
+        precision,
+        max_rpo,
+        history_micros,
+        changes_micros,
+        restore,
+        rollup,
+        ..
+    } = command
+    else {
+        return Err(Error::internal("the command does not alter a table"));
+    };
+    let request = Request {
+        name,
+        add,
+        set,
+        drop,
+        max_future_micros: *max_future_micros,
+        precision: *precision,
+        max_rpo: *max_rpo,
+        history_micros: *history_micros,
+        changes_micros: *changes_micros,
+        restore: *restore,
+        rollup: rollup.as_deref(),
+        now,
+    };
+    apply(state, &request)
 }
 
 /// Changes the table's families.
@@ -33,6 +70,9 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         let (view, table) = (&state.view, state.view.table_or_error(request.name)?);
         table.check((view.region, &view.region_name), CopyUse::ChangeSchema)?;
         table.check_keeps_history(request.set, request.drop)?;
+    }
+    if request.changes_micros.is_some() {
+        state.view.check_supports_changes(request.name)?;
     }
     let define = |rollup| {
         state
@@ -113,6 +153,8 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
         &mut families.history_micros,
         &mut families.history_stamp,
     );
+    let (micros, stamp) = (&mut families.changes_micros, &mut families.changes_stamp);
+    request.assign(request.changes_micros, micros, stamp);
     Ok(families)
 }
 
@@ -155,6 +197,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.max_future_micros.is_none()
         && request.precision.is_none()
         && request.history_micros.is_none()
+        && request.changes_micros.is_none()
         && request.restore.is_none()
         && request.rollup.is_none()
         && request.max_rpo == MaxRpoChange::default()
@@ -169,6 +212,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         ..FamilySpec::new(&change.name)
     };
     crate::families::history::check_length(request.history_micros.unwrap_or(0))?;
+    crate::families::changes::check_length(request.changes_micros.unwrap_or(0))?;
     family::check_specs(request.add)?;
     family::check_specs(&request.set.iter().map(values).collect::<Vec<_>>())?;
     family::check_distinct(request.drop.iter().map(String::as_str))?;

@@ -102,34 +102,7 @@ impl CatalogState {
                 };
                 create_table::apply(self, &request)
             }
-            Command::AlterTable {
-                name,
-                add,
-                set,
-                drop,
-                max_future_micros,
-                precision,
-                max_rpo,
-                history_micros,
-                restore,
-                rollup,
-                ..
-            } => {
-                let request = alter_table::Request {
-                    name,
-                    add,
-                    set,
-                    drop,
-                    max_future_micros: *max_future_micros,
-                    precision: *precision,
-                    max_rpo: *max_rpo,
-                    history_micros: *history_micros,
-                    restore: *restore,
-                    rollup: rollup.as_deref(),
-                    now,
-                };
-                alter_table::apply(self, &request)
-            }
+            command @ Command::AlterTable { .. } => alter_table::run(self, command, now),
             Command::MergeFamilies { table, families, mode } => {
                 merge_families::apply(self, *table, families, mode, now)
             }

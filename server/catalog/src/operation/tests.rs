@@ -182,6 +182,7 @@ impl Alter {
             precision: None,
             max_rpo: Default::default(),
             history_micros: None,
+            changes_micros: None,
             rollup: None,
             restore: None,
         }

@@ -109,7 +109,7 @@ impl Splitter {
         state: &mut Watched,
     ) -> Option<TabletChange> {
         let size = self.settings.size_bytes;
-        let bytes = tablet.disk_bytes();
+        let bytes = tablet.disk_bytes().saturating_sub(tablet.changes_disk_bytes());
         if size == 0 || bytes < size.max(state.searched_bytes + state.searched_bytes / GROWTH_DIVISOR) {
             return None;
         }

@@ -1,12 +1,12 @@
-//! [`Feed`]: the records that a tablet keeps for its peer regions.
+//! [`Feed`] and [`Changes`]: the records that a tablet keeps for its peer regions, and for readers of its changes.
 
 use super::EngineError;
 use bytes::Bytes;
 
-/// One feed record (R13). The state machine numbers records from 1, without gaps.
+/// One record of the feed (R13) or of the change log (R28). The state machine numbers records from 1, without gaps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeedRecord {
-    /// Position in this tablet's feed.
+    /// Position in its log.
     pub seq: u64,
     /// Opaque to the engine.
     pub bytes: Bytes,
@@ -40,4 +40,19 @@ pub trait Feed {
     fn compact_feed(&self) -> Result<(), EngineError> {
         Ok(())
     }
+}
+
+/// Reads and frees the change log. A [`WriteBatch`](super::WriteBatch) appends to it. The caller keeps its bounds.
+pub trait Changes {
+    /// Returns the stored records from `from_seq` on, up to `bytes_max` but at least one if any exists.
+    fn changes(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError>;
+
+    /// The disk space of the log's files. Does not block.
+    fn changes_disk_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Deletes the files that have only records up to `through_seq`, which costs nothing. With `all`, it also rewrites
+    /// the files that have some. A crash must not bring back a state that needs those records. Blocks.
+    fn drop_changes(&self, through_seq: u64, all: bool) -> Result<(), EngineError>;
 }

@@ -26,7 +26,7 @@ pub(crate) mod write_batch;
 pub use cursor::{CancelCheck, CellCursor, CellVisitor, RangeDigest};
 pub use erase::{OldFiles, RowSet};
 pub use error::EngineError;
-pub use feed::{Feed, FeedRecord};
+pub use feed::{Changes, Feed, FeedRecord};
 pub use files::{BlockFiles, BuiltFile, InlineCheck, Origins};
 pub use maintenance::{GcReport, GcSafePoint, Maintenance, OnVerified, Verified};
 pub use rows::{Access, RowReader};
@@ -61,7 +61,7 @@ pub(crate) fn is_durable_key(key: &[u8]) -> bool {
 }
 
 /// One tablet's storage: its writes, state records and durability. Calls are synchronous, and there is one writer.
-pub trait Engine: RowReader + Feed + Maintenance + Send + Sync {
+pub trait Engine: RowReader + Feed + Changes + Maintenance + Send + Sync {
     /// Starts an atomic write.
     fn write_batch(&self) -> Box<dyn WriteBatch + '_>;
 

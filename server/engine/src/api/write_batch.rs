@@ -23,6 +23,8 @@ pub trait WriteBatch: Send {
     fn put_feed(&mut self, seq: u64, bytes: &[u8]);
     /// Deletes the feed records below `below_seq`.
     fn trim_feed(&mut self, below_seq: u64);
+    /// Appends a record to the change log. The caller assigns ascending sequence numbers.
+    fn put_change(&mut self, seq: u64, bytes: &[u8]);
     /// Writes a state record.
     fn put_state(&mut self, key: &[u8], value: &[u8]);
     /// Removes a state record.

@@ -41,8 +41,8 @@ use tidemark_base::batch::key_bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, FamilySettings, Hlc, RegionId, RowRange, TableSchema, TombstoneRef, VersionLimit,
-    limits,
+    CellRef, CommitTs, FamilyId, FamilySettings, Hlc, RegionId, RowRange, Scope, TableSchema, TimestampRange,
+    TombstoneRef, VersionLimit, limits,
 };
 
 /// An encoded set of row entries. Everything but the contents of its series blocks is known to be well formed.
@@ -254,6 +254,26 @@ impl EntryBatch {
             Kind::Block => (reader.for_each_point(record.body, |point| each(record.row, point.commit_ts))).map(drop),
             _ => Ok(()),
         })
+    }
+
+    /// The least range with the timestamps of all cells and of the clients' deletes; `None` if there are none. Decodes
+    /// no value of a block.
+    pub fn timestamps(&self) -> Result<Option<TimestampRange>, Malformed> {
+        let mut hull: Option<TimestampRange> = None;
+        let mut add = |range: TimestampRange| hull = Some(hull.map_or(range, |hull| hull.hull(range)));
+        self.visit_tombstones(|tombstone| {
+            if !matches!(tombstone.scope, Scope::RowRange { family: Some(_), .. }) {
+                add(tombstone.timestamps);
+            }
+        });
+        let mut reader = BlockReader::default();
+        let mut add_one = |timestamp| add(TimestampRange::one(timestamp));
+        self.try_records(|record| match record.kind {
+            Kind::Cells => record.plain_cells(|cell| add_one(cell.timestamp)),
+            Kind::Block => (reader.for_each_point(record.body, |point| add_one(point.timestamp))).map(drop),
+            _ => Ok(()),
+        })?;
+        Ok(hull)
     }
 
     /// Visits the tombstones, including range tombstones. Decodes no block.

@@ -28,6 +28,7 @@ enum Op {
     Limit(VersionLimit),
     Feed(u64, Bytes),
     TrimFeed(u64),
+    Change(u64, Bytes),
     State(Bytes, Option<Bytes>),
     DeleteStates(Vec<u8>, Vec<u8>),
     /// Removes the entries in a key range. Only a mutant uses this.
@@ -113,6 +114,11 @@ impl WriteBatch for MemoryBatch<'_> {
         self.ops.push(Op::TrimFeed(below_seq));
     }
 
+    fn put_change(&mut self, seq: u64, bytes: &[u8]) {
+        self.size.bytes += bytes.len();
+        self.ops.push(Op::Change(seq, Bytes::copy_from_slice(bytes)));
+    }
+
     fn put_state(&mut self, key: &[u8], value: &[u8]) {
         self.size.bytes += key.len() + value.len();
         let value = Bytes::copy_from_slice(value);
@@ -166,6 +172,9 @@ impl WriteBatch for MemoryBatch<'_> {
                 Op::TrimFeed(below) => {
                     let feed = Arc::make_mut(&mut now.feed);
                     *feed = feed.split_off(&below);
+                }
+                Op::Change(seq, bytes) => {
+                    Arc::make_mut(&mut now.changes).insert(seq, bytes);
                 }
                 Op::State(key, Some(value)) => {
                     Arc::make_mut(&mut now.state).insert(key, value);

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! memory.tidemark := 'M' 0x02 | entries map | range tombstones keys | limit entries keys | newest tombstone slice
-//!                    | feed map | state map | crc32c u32 over all preceding bytes
-//! map    := count varint, n x (key slice, value slice)      feed keys are sequence numbers, u64 big endian
+//!                    | feed map | changes map | state map | crc32c u32 over all preceding bytes
+//! map    := count varint, n x (key slice, value slice)      log keys are sequence numbers, u64 big endian
 //! keys   := count varint, n x slice                         as encoded by `range_entry`
 //! ```
 
@@ -36,10 +36,12 @@ impl Content {
             .iter()
             .for_each(|limit| put_slice(&mut out, &limit_key(limit)));
         put_slice(&mut out, &self.newest_tombstone.encode());
-        put_varint(&mut out, self.feed.len() as u64);
-        for (seq, record) in self.feed.iter() {
-            put_slice(&mut out, &seq.to_be_bytes());
-            put_slice(&mut out, record);
+        for log in [&self.feed, &self.changes] {
+            put_varint(&mut out, log.len() as u64);
+            for (seq, record) in log.iter() {
+                put_slice(&mut out, &seq.to_be_bytes());
+                put_slice(&mut out, record);
+            }
         }
         put_map(
             &mut out,
@@ -74,21 +76,26 @@ impl Content {
         }
         let newest_tombstone = r.slice(usize::MAX, "commit timestamp too long")?.try_into();
         let newest_tombstone = newest_tombstone.map_err(|_| Malformed("commit timestamp has the wrong length"))?;
-        let mut feed = BTreeMap::new();
-        for (seq, record) in read_map(&mut r)? {
-            let seq = seq[..]
-                .try_into()
-                .map_err(|_| Malformed("feed sequence number is not 8 bytes"))?;
-            feed.insert(u64::from_be_bytes(seq), record);
-        }
         Ok(Content {
             entries,
             ranges: Arc::new(ranges),
             newest_tombstone: CommitTs::decode(newest_tombstone),
-            feed: Arc::new(feed),
+            feed: Arc::new(read_log(&mut r)?),
+            changes: Arc::new(read_log(&mut r)?),
             state: Arc::new(read_map(&mut r)?),
         })
     }
+}
+
+fn read_log(r: &mut Reader<'_>) -> Result<BTreeMap<u64, Bytes>, Malformed> {
+    let mut log = BTreeMap::new();
+    for (seq, record) in read_map(r)? {
+        let seq = seq[..]
+            .try_into()
+            .map_err(|_| Malformed("a sequence number is not 8 bytes"))?;
+        log.insert(u64::from_be_bytes(seq), record);
+    }
+    Ok(log)
 }
 
 fn put_map<'a>(out: &mut Vec<u8>, entries: impl Iterator<Item = (&'a [u8], &'a [u8])>, count: usize) {

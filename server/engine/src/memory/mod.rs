@@ -7,14 +7,15 @@ mod batch;
 mod checkpoint;
 mod copy;
 mod damage;
+mod feed;
 mod iterator;
 mod narrow;
 
 pub(crate) use iterator::MapIterator;
 
 use crate::api::{
-    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
-    Maintenance, RowReader, RowRequest, WriteBatch, is_durable_key,
+    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, GcReport, GcSafePoint, Maintenance, RowReader,
+    RowRequest, WriteBatch, is_durable_key,
 };
 use crate::entry_batch::{EntryPage, EntrySpec};
 use crate::gc::policy::{GcContext, GcPolicy, Pass};
@@ -91,6 +92,7 @@ struct Content {
     /// See [`Pass::Compaction`].
     newest_tombstone: CommitTs,
     feed: Arc<BTreeMap<u64, Bytes>>,
+    changes: Arc<BTreeMap<u64, Bytes>>,
     state: Map,
 }
 
@@ -446,43 +448,6 @@ impl RowReader for MemoryEngine {
 
     fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
         inspect::has_family(self.entry_iterator(), family)
-    }
-}
-
-impl Feed for MemoryEngine {
-    fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
-        self.damage.read()?;
-        let feed = self.inner.lock().now.feed.clone();
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        for (seq, record) in feed.range(from_seq..) {
-            bytes += record.len();
-            if !records.is_empty() && bytes > bytes_max {
-                break;
-            }
-            records.push(FeedRecord {
-                seq: *seq,
-                bytes: record.clone(),
-            });
-        }
-        Ok(records)
-    }
-
-    fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError> {
-        let feed = &self.inner.lock().now.feed;
-        Ok(feed
-            .first_key_value()
-            .zip(feed.last_key_value())
-            .map(|(a, b)| (*a.0, *b.0)))
-    }
-
-    fn feed_bytes(&self) -> u64 {
-        self.feed_bytes_from(0)
-    }
-
-    fn feed_bytes_from(&self, seq: u64) -> u64 {
-        let feed = &self.inner.lock().now.feed;
-        feed.range(seq..).map(|(_, record)| 8 + record.len() as u64).sum()
     }
 }
 

@@ -324,6 +324,11 @@ impl WriteBatch for RocksBatch<'_> {
         self.feed.push(FeedChange::Trim { below: below_seq });
     }
 
+    fn put_change(&mut self, seq: u64, bytes: &[u8]) {
+        self.batch.put_cf(self.engine.changes_cf(), seq.to_be_bytes(), bytes);
+        self.count(0, bytes.len());
+    }
+
     fn put_state(&mut self, key: &[u8], value: &[u8]) {
         let key = state_key(key);
         self.batch.put_cf(self.engine.state_cf(), &key, value);

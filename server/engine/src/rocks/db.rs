@@ -18,13 +18,14 @@
 //!   0x04 | family | partition  -> a partition record; see `series::blocks`
 //!   0x05 | slice               -> the timestamps and columns of a slice of the head; see `series::slices`
 //! feed:  sequence number u64 big endian -> offset | the record; see `feed`
+//! changes: sequence number u64 big endian -> the record
 //! ```
 
 use super::error;
 use super::feed::FeedMeter;
 use super::filter::FilterState;
 use super::series::state::SeriesState;
-use super::shared::{ENTRY_CF_COUNT, ENTRY_CFS, FEED, RocksShared, STATE};
+use super::shared::{CHANGES, ENTRY_CF_COUNT, ENTRY_CFS, FEED, RocksShared, STATE};
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::gc::trigger::LastGc;
@@ -166,6 +167,10 @@ impl RocksEngine {
         self.db.cf_handle(FEED).expect("opened with this column family")
     }
 
+    pub(super) fn changes_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(CHANGES).expect("opened with this column family")
+    }
+
     pub(super) fn state_cf(&self) -> &ColumnFamily {
         self.db.cf_handle(STATE).expect("every RocksDB has this column family")
     }
@@ -176,6 +181,7 @@ impl RocksEngine {
         [self.state_cf(), self.feed_cf(), self.journal_cf(), self.times_cf()]
             .into_iter()
             .chain(entries)
+            .chain([self.changes_cf()])
             .collect()
     }
 

@@ -2,7 +2,7 @@
 
 use super::db::{GC_LEDGER_KEY, RocksEngine, SETTLED_KEY};
 use super::sweeper::Sweeper;
-use crate::api::{Engine, EngineError, Feed, GcReport, GcSafePoint, Maintenance};
+use crate::api::{Changes, Engine, EngineError, Feed, GcReport, GcSafePoint, Maintenance};
 use crate::gc::plan::{Ledger, Plan, PlanInput, Unit};
 use crate::gc::stats::GcStats;
 use crate::gc::target::Target;
@@ -100,7 +100,9 @@ impl RocksEngine {
     }
 
     fn is_small(&self, last: &LastGc) -> bool {
-        let flushed = self.disk_bytes().saturating_sub(self.feed_disk_bytes());
+        let flushed = self
+            .disk_bytes()
+            .saturating_sub(self.feed_disk_bytes() + self.changes_disk_bytes());
         last.is_small(flushed + self.unflushed_bytes())
     }
 

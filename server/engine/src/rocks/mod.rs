@@ -28,6 +28,7 @@
 
 mod aggregate;
 mod batch;
+mod changes;
 mod db;
 mod engine;
 mod erase;

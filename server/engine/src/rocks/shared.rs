@@ -10,7 +10,7 @@
 //! entries.times   the rows of recent cell records           see `time_index`
 //! series.*        the journal, head, blocks and summaries   see `series`
 //! feed            feed records by sequence number           appends, and trims at the front
-//! changes         nothing yet; see `CHANGES`
+//! changes         the change log by sequence number         appends; whole files are deleted
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
 //! family, so entries have one per codec. An empty one costs only a manifest record, and reads never open it. Data
@@ -56,8 +56,7 @@ const ZSTD_LEVEL: i32 = 1;
 pub(super) const TIMES: &str = "entries.times";
 /// The column family of feed records.
 pub(super) const FEED: &str = "feed";
-/// Reserved for a change log. It exists from the first release on, because a release cannot open a directory with a
-/// column family that it does not know, and so could not be rolled back to (INV-118).
+/// The column family of the change log.
 pub(super) const CHANGES: &str = "changes";
 /// The column family of state records.
 pub(super) const STATE: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;

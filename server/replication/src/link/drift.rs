@@ -39,6 +39,10 @@ pub(crate) fn fingerprint(table: &str, families: &TableFamilies) -> u64 {
     (families.precision, families.precision_stamp).hash(&mut hasher);
     (families.history_micros, families.history_stamp).hash(&mut hasher);
     (&families.rollup, families.rollup_stamp).hash(&mut hasher);
+    // A peer that runs 0.1 does not hash this setting, and cannot have it.
+    if families.changes_stamp != Default::default() {
+        (families.changes_micros, families.changes_stamp).hash(&mut hasher);
+    }
     hasher.finish()
 }
 

@@ -121,7 +121,7 @@ async fn a_moved_cluster_holds_its_links_until_the_move_is_confirmed() {
         version: "0".into(),
         now_ms: 2,
         incarnation: String::new(),
-        supported: Default::default(),
+        supported: tidemark_base::VersionRange::RELEASE,
     };
     east.catalog.execute(register).await.unwrap();
     east.until_status("t", "held", blocked_by("changed address")).await;

@@ -94,6 +94,7 @@ inspect! { m;
         "lost": m.lost,
     })),
     v1::DigestRequest | v1::LoadRequest => table(&m.table),
+    v1::ReadChangesRequest | v1::ReadChangesPageRequest => table(&m.table),
     v1::UndoRequest => table(&m.table).action_if(
         m.resume_token.is_empty() && !m.dry_run,
         json!({"from_micros": m.from_micros, "to_micros": m.to_micros, "writes": m.writes, "force": m.force}),
@@ -113,6 +114,7 @@ inspect! { m;
         "max_rpo_ms": m.max_rpo_ms,
         "rpo_throttle": m.rpo_throttle,
         "history_ms": m.history_ms,
+        "changes_ms": m.changes_ms,
         "loaded_from_micros": m.loaded_from_micros,
         "end_restore": m.end_restore,
         "rollup_of": m.rollup.as_ref().map(|rollup| format!("{:.64}", rollup.source)),

@@ -94,6 +94,8 @@ rules! {
         // It bypasses the checks of a write, such as those of timestamps.
         Load => TABLE_ADMIN,
         Undo => on_table(&[WRITE, READ, HISTORY]),
+        // They reveal cells that have been deleted since.
+        ReadChanges | ReadChangesPage => watched(on_table(&[READ, HISTORY])),
     }
     "tidemark.v1" Tables {
         ListTables => only(Need::AnyGrant),

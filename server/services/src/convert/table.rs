@@ -28,6 +28,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         }),
         id: record.id.0,
         history_ms: record.history_micros.unsigned_abs() / 1_000,
+        changes_ms: record.changes_micros.unsigned_abs() / 1_000,
         history: record.history.clone(),
         restore: record.restore.as_ref().map(|restore| v1::Restore {
             temporary_name: restore.temporary_name.clone(),

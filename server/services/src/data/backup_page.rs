@@ -59,7 +59,7 @@ pub(super) async fn table_with_id(context: &ServiceContext, name: &str, id: u64)
         }
         let message = format!("the name {} now belongs to another table", table.name);
         let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
-        Err(error.action("start the backup or restore again").into())
+        Err(error.action("start again with that table").into())
     };
     context.with_table(name, resolve).await
 }

@@ -3,6 +3,7 @@
 pub mod activity;
 pub mod aggregate;
 pub mod backup_page;
+mod changes;
 pub mod count;
 pub mod digest;
 pub(crate) mod history;
@@ -58,6 +59,7 @@ crate::service!(
         type CountStream = ReceiverStream<Result<v1::CountResponse, Status>>;
         type DigestRangesStream = ReceiverStream<Result<v1::DigestResponse, Status>>;
         type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
+        type ReadChangesStream = ReceiverStream<Result<v1::ReadChangesResponse, Status>>;
 
         async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
             let (metadata, message) = authorize(request).await?;
@@ -173,6 +175,21 @@ crate::service!(
                 work,
             )
             .await
+        }
+
+        async fn read_changes(&self, request: Request<v1::ReadChangesRequest>) -> RpcResult<Self::ReadChangesStream> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { changes::read_changes(&self.context, &call, message).await };
+            handle(&self.context, changes::METHOD, &metadata, QUERY_TIMEOUT, work).await
+        }
+
+        async fn read_changes_page(
+            &self,
+            request: Request<v1::ReadChangesPageRequest>,
+        ) -> RpcResult<v1::ReadChangesPageResponse> {
+            let (metadata, message) = authorize(request).await?;
+            let work = |call| async move { changes::page::read_changes_page(&self.context, &call, message).await };
+            handle(&self.context, "Data.ReadChangesPage", &metadata, DATA_TIMEOUT, work).await
         }
 
         async fn digest_ranges(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestRangesStream> {

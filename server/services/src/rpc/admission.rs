@@ -16,6 +16,9 @@ use tidemark_runtime::{ByteBudget, SharedClock};
 use tidemark_tablet::Tablet;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
+/// A quarter of the streams that a connection between nodes allows.
+const CHANGE_WAITS_MAX: usize = 1 << 14;
+
 /// How long a point read waits for a permit.
 const READ_WAIT: Duration = Duration::from_millis(500);
 /// How long a scan waits for a permit, and a large read for its memory.
@@ -82,6 +85,8 @@ impl Default for Limits {
 
 /// The admission limits of one node.
 pub struct Admission {
+    /// The waits of change streams.
+    pub(crate) change_waits: Semaphore,
     limits: Limits,
     write_bytes: ByteBudget,
     result_bytes: ByteBudget,
@@ -124,6 +129,7 @@ impl Admission {
     pub fn new(limits: Limits, guard: Arc<dyn DiskGuard>) -> Admission {
         Admission {
             limits,
+            change_waits: Semaphore::new(CHANGE_WAITS_MAX),
             write_bytes: ByteBudget::new(limits.write_bytes),
             result_bytes: ByteBudget::new(limits.result_bytes),
             group_bytes: ByteBudget::new(limits.group_bytes),

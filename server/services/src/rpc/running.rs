@@ -20,13 +20,14 @@ use tower::ServiceExt;
 /// The name of a method whose requests are registered. Single writes are not: they end within their deadline, and
 /// cancelling one would only leave its outcome unknown.
 fn method(path: &str) -> Option<&'static str> {
-    const DATA: [&str; 7] = [
+    const DATA: [&str; 8] = [
         "Data.Read",
         "Data.Scan",
         "Data.Aggregate",
         "Data.Count",
         "Data.DigestRanges",
         "Data.ReadBackupPage",
+        "Data.ReadChanges",
         "Data.WriteStream",
     ];
     const FLIGHT: [&str; 5] = [

@@ -15,8 +15,8 @@ fn request() -> JoinRequest {
         incarnation: "new".into(),
         address: "127.0.0.1:1".into(),
         zone: "b".into(),
-        oldest_cluster_version: 1,
-        newest_cluster_version: 1,
+        oldest_cluster_version: tidemark_base::VersionRange::RELEASE.oldest.0,
+        newest_cluster_version: tidemark_base::VersionRange::RELEASE.newest.0,
         ..JoinRequest::default()
     }
 }

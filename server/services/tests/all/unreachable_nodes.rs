@@ -41,7 +41,7 @@ async fn cluster_status_responds_in_time_despite_an_unresponsive_node() {
         version: "test".into(),
         now_ms: 0,
         incarnation: String::new(),
-        supported: Default::default(),
+        supported: tidemark_base::VersionRange::RELEASE,
     };
     node.context.catalog.execute(register).await.unwrap();
     let mut request = tonic::Request::new(tidemark_proto::v1::ClusterStatusRequest {
@@ -151,7 +151,7 @@ async fn a_node_with_a_stale_catalog_address_is_reached_at_its_seed_address() {
             version: "test".into(),
             now_ms: 0,
             incarnation: node.context.identity.incarnation.clone(),
-            supported: Default::default(),
+            supported: tidemark_base::VersionRange::RELEASE,
         };
         // This returns only after the change has been replicated to the node, which proves that it is reachable.
         node.context.catalog.execute(moved).await.unwrap();

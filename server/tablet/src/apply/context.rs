@@ -14,6 +14,7 @@ use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
 use crate::apply::machine::durable_index;
 use crate::apply::state::{TabletState, fault};
+use crate::changes::log::PendingChanges;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, encode_write};
 use crate::peer::late::{Arrivals, late_below};
@@ -58,6 +59,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) position: Option<LogPosition>,
     /// The late writes of the command being applied.
     pub(crate) late: Arrivals,
+    /// What that command adds to the change log.
+    pub(crate) changes: PendingChanges,
     pub(crate) replica: Replica<'a>,
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
@@ -75,6 +78,7 @@ impl<'a> ApplyContext<'a> {
             lead_ms: 0,
             position: None,
             late: Arrivals::default(),
+            changes: PendingChanges::default(),
             replica: Replica::default(),
             batch,
             dirty: false,
@@ -94,6 +98,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Records that an entry has been applied, and commits the batch if it is large.
     pub(crate) fn entry_done(&mut self) -> Result<(), StateMachineFault> {
+        self.append_changes();
         self.dirty = true;
         if self.batch.size().bytes >= BATCH_BYTES_MAX {
             self.commit()?;
@@ -301,8 +306,8 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Appends locally written rows to the feed, if the table has peers (R13, R14). INV-41: remote rows are never
-    /// appended.
+    /// Appends locally written rows to the change log, and to the feed if the table has peers (R13, R14). INV-41:
+    /// remote rows never enter the feed.
     pub(crate) fn feed_rows(
         &mut self,
         first: CommitTs,
@@ -310,6 +315,7 @@ impl<'a> ApplyContext<'a> {
         request_id: Option<WriteRequestId>,
         batch: &PackedBatch,
     ) {
+        self.log_rows(first, offsets, batch);
         if !self.state.has_peers() {
             return;
         }

@@ -8,6 +8,7 @@ use crate::apply::batch_request_ids::{BatchRequestIds, WrittenInterval};
 use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::window::Window;
+use crate::changes::log::ChangeLog;
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::late_list::LateList;
 use crate::peer::quarantine::{self, Pins};
@@ -15,9 +16,9 @@ use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
 use crate::retirement::Retirement;
 use crate::state_keys::{
-    KEY_APPLIED, KEY_APPLY_STATE, KEY_LATE, KEY_PURGED, KEY_REPLAY, KEY_RETIREMENT, KEY_ROWS_ELSEWHERE, KEY_SCHEMA,
-    KEY_SYNC, PREFIX_ACK, PREFIX_BATCH_REQUEST_ID, PREFIX_CURSOR, PREFIX_QUARANTINE, PREFIX_RECENT, PREFIX_REPORT,
-    PREFIX_REQUEST_ID,
+    KEY_APPLIED, KEY_APPLY_STATE, KEY_CHANGES, KEY_LATE, KEY_PURGED, KEY_REPLAY, KEY_RETIREMENT, KEY_ROWS_ELSEWHERE,
+    KEY_SCHEMA, KEY_SYNC, PREFIX_ACK, PREFIX_BATCH_REQUEST_ID, PREFIX_CURSOR, PREFIX_QUARANTINE, PREFIX_RECENT,
+    PREFIX_REPORT, PREFIX_REQUEST_ID,
 };
 use crate::sync::deletes::Deletes;
 use crate::sync::state::SyncState;
@@ -207,6 +208,7 @@ pub(crate) struct TabletState {
     /// All other deletes.
     pub(crate) recent_deletes: Deletes,
     pub(crate) late: LateList,
+    pub(crate) changes: Option<Arc<ChangeLog>>,
     pub(crate) retirement: Option<Retirement>,
     /// The inherited part of `rows_applied` that other tablets report.
     pub(crate) rows_elsewhere: u64,
@@ -231,6 +233,7 @@ impl TabletState {
             purged_deletes: Arc::default(),
             recent_deletes: Deletes::default(),
             late: LateList::default(),
+            changes: None,
             retirement: None,
             rows_elsewhere: 0,
         };
@@ -247,6 +250,9 @@ impl TabletState {
         }
         if let Some(bytes) = engine.state(KEY_LATE).map_err(fault)? {
             state.late = LateList::decode(&bytes).map_err(corrupt)?;
+        }
+        if let Some(bytes) = engine.state(KEY_CHANGES).map_err(fault)? {
+            state.changes = Some(Arc::new(ChangeLog::decode(&bytes).map_err(corrupt)?));
         }
         if let Some(bytes) = engine.state(KEY_RETIREMENT).map_err(fault)? {
             state.retirement = Some(Retirement::decode(&bytes).map_err(corrupt)?);
@@ -402,6 +408,7 @@ impl TabletState {
             late: self.late.totals,
             salvaged_cells: self.sync.salvage.cells,
             sync: self.sync.round.clone(),
+            changes: self.changes.clone(),
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, ingest, load,
-    pin, record_backup, record_copy, remote, replay, resend, retire, set_schema, write,
+    pin, record_backup, record_copy, remote, replay, resend, retire, set_schema, trim_changes, write,
 };
 use crate::peer::late;
 use crate::retirement::Split;
@@ -32,7 +32,7 @@ use bytes::Bytes;
 use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_consensus::{StateMachineFault, attachments};
-use tidemark_records::cold_command::{Operation, RecordBackup, Replay};
+use tidemark_records::cold_command::{Operation, RecordBackup, Replay, TrimChanges};
 
 /// A decoded command.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,6 +56,7 @@ pub(crate) enum Command {
     ClearLate(u64),
     Retire(Split),
     Compare(compare::Compare),
+    TrimChanges(TrimChanges),
 }
 
 impl Command {
@@ -92,6 +93,7 @@ impl Command {
             Operation::ClearLate(record) => Command::ClearLate(record.expected),
             Operation::Retire(record) => Command::Retire(Split::from_record(record)?),
             Operation::Compare(record) => Command::Compare(compare::decode(record)?),
+            Operation::TrimChanges(record) => Command::TrimChanges(record),
         })
     }
 
@@ -132,6 +134,7 @@ impl Command {
             Command::ClearLate(expected) => Ok(clear_late::apply(expected, ctx)),
             Command::Compare(_) => Ok(compare::apply(ctx)),
             Command::Retire(split) => Ok(retire::apply(split, ctx)),
+            Command::TrimChanges(command) => Ok(trim_changes::apply(command, ctx)),
         }?;
         late::store(ctx);
         // INV-21: after an entry, never after an engine batch, because replicas form different batches.

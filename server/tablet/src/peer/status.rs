@@ -76,6 +76,8 @@ pub struct ReplicationState {
     pub late: crate::LateTotals,
     /// The sync round in progress.
     pub sync: Option<Arc<SyncStatus>>,
+    /// The bounds of the change log, once the table has had one.
+    pub changes: Option<Arc<crate::ChangeLog>>,
 }
 
 impl ReplicationState {

@@ -158,6 +158,13 @@ pub(crate) struct PeerHistory {
     pub(crate) discarded_ms: Option<u64>,
 }
 
+impl PeerHistory {
+    /// No write of the region has arrived with a greater hlc, except over a link that still exists.
+    pub(crate) fn greatest_received(&self) -> Hlc {
+        self.received.hlc().max(self.copied_hlc)
+    }
+}
+
 pub(crate) fn salvage_key(number: u64) -> Vec<u8> {
     [PREFIX_SALVAGE, &number.to_be_bytes()].concat()
 }

@@ -294,7 +294,7 @@ impl Tablet {
     }
 
     /// Runs `work` on a blocking thread, and cancels it when the future is dropped.
-    pub(super) async fn with_engine<T: Send + 'static>(
+    pub(crate) async fn with_engine<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Engine, CancelCheck<'_>) -> std::result::Result<T, EngineError> + Send + 'static,
     ) -> Result<T> {

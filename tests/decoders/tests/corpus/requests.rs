@@ -257,6 +257,7 @@ fn administration() {
         rpo_throttle: None,
         precision: None,
         history_ms: None,
+        changes_ms: None,
         loaded_from_micros: None,
         end_restore: false,
         restored_table_id: 0,

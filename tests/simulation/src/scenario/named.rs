@@ -4,6 +4,7 @@
 //! west. An event that no single fault can force, such as a torn write, is awaited: the faults repeat until it occurs.
 
 use super::Scenario;
+use crate::changes::{GAP_HEALED, READER_MOVED};
 use crate::failover::check::{FAILED_OVER, STAYED_DELETED};
 use crate::invariants::placement;
 use crate::plan::{Disaster, DisasterKind, Failing, JUMP_MICROS, Kind, Planned};
@@ -202,7 +203,7 @@ fn quorum_loss(mut scenario: Scenario) -> Scenario {
     scenario
         .disaster(500..6_500, EAST, DisasterKind::QuorumLoss { leader_survives: true })
         .disaster(9_000..11_000, EAST, DisasterKind::QuorumLoss { leader_survives: false })
-        .requires([FAILED_OVER])
+        .requires([FAILED_OVER, READER_MOVED, GAP_HEALED])
 }
 
 fn clock_jumps(mut scenario: Scenario) -> Scenario {

@@ -665,6 +665,22 @@ impl v1::data_server::Data for Node {
         Err(Status::unimplemented("read_backup_page"))
     }
 
+    type ReadChangesStream = tonic::codegen::BoxStream<v1::ReadChangesResponse>;
+
+    async fn read_changes(
+        &self,
+        _: Request<v1::ReadChangesRequest>,
+    ) -> Result<Response<Self::ReadChangesStream>, Status> {
+        Err(Status::unimplemented("read_changes"))
+    }
+
+    async fn read_changes_page(
+        &self,
+        _: Request<v1::ReadChangesPageRequest>,
+    ) -> Result<Response<v1::ReadChangesPageResponse>, Status> {
+        Err(Status::unimplemented("read_changes_page"))
+    }
+
     async fn load(&self, _: Request<v1::LoadRequest>) -> Result<Response<v1::LoadResponse>, Status> {
         Err(Status::unimplemented("load"))
     }

@@ -87,6 +87,7 @@ fn the_fence_and_schema_changes_follow_the_state() {
             precision: None,
             max_rpo: Default::default(),
             history_micros: None,
+            changes_micros: None,
             rollup: None,
             restore: None,
         };

@@ -225,6 +225,7 @@ impl Fixture {
                 throttle: Some(throttle),
             },
             history_micros: None,
+            changes_micros: None,
             rollup: None,
             restore: None,
         };

@@ -115,6 +115,7 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
         | SchemaChange::MaxRpo(_)
         | SchemaChange::Rollup(_)
         | SchemaChange::History(_)
+        | SchemaChange::Changes(_)
         | SchemaChange::Precision(_) => Ok(()),
     })
 }

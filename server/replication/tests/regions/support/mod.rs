@@ -466,7 +466,7 @@ impl Region {
             version: "0".into(),
             now_ms: 1,
             incarnation: String::new(),
-            supported: Default::default(),
+            supported: tidemark_base::VersionRange::RELEASE,
         };
         self.catalog.execute(register).await.unwrap();
     }
@@ -550,6 +550,7 @@ impl Region {
             precision: None,
             max_rpo: Default::default(),
             history_micros: None,
+            changes_micros: None,
             rollup: None,
             restore: None,
         }

@@ -54,7 +54,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),
     ("Data", "RecordBackup", &[ADMINS, &[ClusterReader]]),
-    ("Data", "Load Undo", TABLE_ADMINS),
+    ("Data", "Load Undo ReadChanges ReadChangesPage", TABLE_ADMINS),
     (
         "Data",
         "CheckAndMutate ReadModifyWrite",

@@ -305,7 +305,7 @@ impl Node {
             version: "test".into(),
             now_ms: 0,
             incarnation: self.context.identity.incarnation.clone(),
-            supported: Default::default(),
+            supported: tidemark_base::VersionRange::RELEASE,
         };
         let registering = async {
             while let Err(error) = self.context.catalog.execute(command.clone()).await {

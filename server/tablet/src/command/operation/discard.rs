@@ -14,8 +14,9 @@ use crate::peer::quarantine::{self, Discarded};
 use crate::sync::state::Agreement;
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{Hlc, RegionId, limits};
+use tidemark_base::{Hlc, RegionId, TimestampRange, limits};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::change_gap::Cause;
 use tidemark_records::cold_command::{self, Operation, discard::EntryId};
 use tidemark_records::field;
 
@@ -68,6 +69,11 @@ pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Byte
     lineage::drop_ancestor_cursors(ctx);
     // The peers have rows that this tablet will now never get, so the next copy must not skip old entries.
     if let Some(schema) = ctx.state.schema.clone().filter(|_| discarded.entries > 0) {
+        ctx.log_gap(
+            Cause::Discard,
+            (region, ctx.state.apply_state.hlc_max),
+            TimestampRange::ALL,
+        );
         let horizon = ctx.state.apply_state.purge_horizon;
         ctx.update_sync(|sync| {
             sync.diverge_above(&schema.peers, Agreement::through(horizon.hlc));

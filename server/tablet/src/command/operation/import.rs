@@ -21,6 +21,7 @@ use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_records::change_gap::Cause;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) const KIND: u8 = 11;
@@ -89,6 +90,15 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         return Ok(response::failed(&error));
     }
     ctx.import(&command.entries)?;
+    let cause = match command.source {
+        Source::Copy { .. } | Source::Rejection { .. } => Cause::Copy,
+        Source::Repair { .. } => Cause::Repair,
+    };
+    ctx.log_entries(
+        cause,
+        (command.commit_ts.region, command.commit_ts.hlc),
+        &command.entries,
+    )?;
     if matches!(command.source, Source::Copy { .. }) {
         late::add_copied(ctx, &command.entries)?;
     } else {

@@ -16,9 +16,10 @@ use crate::error;
 use crate::peer::late;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
-use tidemark_base::{CommitTs, Error, FamilyId, limits};
+use tidemark_base::{CommitTs, Error, FamilyId, TimestampRange, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_consensus::attachments::Attachment;
+use tidemark_records::change_gap::Cause;
 
 pub(crate) const KIND: u8 = 22;
 
@@ -98,6 +99,15 @@ pub(crate) fn apply(
         });
     }
     ctx.state.apply_state.rows_applied += 1;
+    let cause = match command.source {
+        Source::Backup => Cause::Restore,
+        Source::Copy { .. } => Cause::Copy,
+    };
+    ctx.log_gap(
+        cause,
+        (command.commit_ts.region, command.commit_ts.hlc),
+        TimestampRange::ALL,
+    );
     match command.source {
         Source::Backup => ctx.state.apply_state.forget_before(command.commit_ts.hlc),
         Source::Copy { .. } => {

@@ -16,6 +16,7 @@ use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_records::change_gap::Cause;
 
 pub(crate) const KIND: u8 = 20;
 
@@ -60,6 +61,8 @@ pub(crate) fn apply(command: Load, ctx: &mut ApplyContext<'_>) -> Result<Bytes, 
         return Ok(response::failed(&error));
     }
     ctx.import(&command.cells)?;
+    let at = (command.commit_ts.region, command.commit_ts.hlc);
+    ctx.log_entries(Cause::Restore, at, &command.cells)?;
     ctx.state.apply_state.forget_before(command.commit_ts.hlc);
     Ok(response::ok(&[]))
 }

@@ -23,4 +23,5 @@ pub(crate) mod replay;
 pub(crate) mod resend;
 pub(crate) mod retire;
 pub(crate) mod set_schema;
+pub(crate) mod trim_changes;
 pub(crate) mod write;

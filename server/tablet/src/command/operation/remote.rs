@@ -21,6 +21,7 @@ use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{Error, Hlc, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
+use tidemark_records::change_gap::Cause;
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
 pub(crate) const KIND: u8 = 4;
@@ -101,7 +102,13 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     // INV-59: a record that the origin has inherited may have rows of its sibling too.
     let shared_rows = batch.range.intersect(&ctx.state.range);
     for (_, entry_batch) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
-        ctx.import(&entry_batch.clip(&shared_rows))?;
+        let entries = entry_batch.clip(&shared_rows);
+        ctx.import(&entries)?;
+        ctx.log_entries(
+            Cause::Repair,
+            (stream.region, batch.greatest_hlc().max(batch.closed_hlc)),
+            &entries,
+        )?;
         ctx.state.apply_state.forget_before(entry_batch.greatest_hlc());
     }
     let mut rows = 0;
@@ -110,12 +117,16 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         mutant!(OriginShippedBack => mutants::feed_remote_part(ctx, stream, part));
         mutant!(DeleteShippedBack => mutants::feed_remote_deletes(ctx, stream, part));
     }
-    for (_, change) in batch.retention.iter().filter(|(seq, _)| !before.has(*seq)) {
+    for (seq, change) in batch.retention.iter().filter(|(seq, _)| !before.has(*seq)) {
         ctx.put_remote_retention(stream, &shared_rows, change, &schema);
         // INV-116: a stream begins with the report of the peer's freeze.
         if before.applied_hlc == Hlc::MIN {
             let (frozen_hlc, length_ms) = (change.report.commit_ts.hlc, schema.history_ms.map_or(0, Into::into));
             ctx.state.apply_state.forget_purged_by_peer(frozen_hlc, length_ms);
+            // The tablet of a rebuilt region has had no feed before.
+            if *seq > 1 {
+                ctx.log_relink(stream.region, frozen_hlc);
+            }
         }
     }
     // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).
@@ -220,6 +231,9 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
             rows += u64::from(ctx.put_remote_row(&row, part.commit_ts(index)));
         }
     }
+    ctx.log_remote_rows(part.first, &part.offsets, &part.batch, |row| {
+        all_known || unknown_family(schema, row).is_none()
+    });
     ctx.state.record_entry(part.last_commit_ts());
     match part.request_id {
         // INV-23: a quarantined row is not visible, so a retry must write it.

@@ -94,6 +94,7 @@ fn replay_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: Stream
         return 0;
     }
     let rows = apply_known(ctx, first, &offsets, &batch, &known);
+    ctx.log_remote_rows(first, &offsets, &batch, |row| unknown_family(schema, row).is_none());
     if let Some(cursor) = ctx.state.cursors.get_mut(&stream) {
         cursor.rows_applied += rows;
         let value = cursor.encode();

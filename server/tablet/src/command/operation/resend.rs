@@ -114,6 +114,10 @@ pub(crate) fn apply(command: Resend, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         newest = newest.max(Some(commit_ts));
     }
     if let Some(newest) = newest {
+        // Readers skip the rows that the feed has brought.
+        ctx.log_remote_rows(command.first, &command.offsets, &command.batch, |row| {
+            unknown_family(&schema, row).is_none()
+        });
         ctx.state.record_entry(newest);
         let state = &mut ctx.state.apply_state;
         state.hlc_max = state.hlc_max.max(newest.hlc);

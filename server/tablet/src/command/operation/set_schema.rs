@@ -121,6 +121,7 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
         (_, None) => ctx.state.apply_state.window = None,
         (Some(_), Some(_)) => {}
     }
+    ctx.switch_change_log(&old, &schema);
     sync::transitions::change_schema(ctx, &old, &schema);
     ctx.batch()
         .put_state(KEY_SCHEMA, &tidemark_records::schema::encode(&schema));

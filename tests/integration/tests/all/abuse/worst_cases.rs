@@ -275,6 +275,8 @@ pub fn data(name: &str, table: &TableInfo, family_id: u32) -> Option<Vec<Vec<u8>
             backup: "b".repeat(512),
             location: "l".repeat(512)
         })],
+        // They have no lists, and a page has a fixed size.
+        "ReadChanges" | "ReadChangesPage" => Vec::new(),
         // It only waits.
         "WaitForPeer" | "Resend" | "TrackWrites" => Vec::new(),
         _ => return None,

@@ -1,15 +1,17 @@
 //! Upgrades, rollbacks and finalization on real processes (INV-118, INV-119).
 //!
-//! The new release is this build, acting as its successor. The old one is this build too, unless
-//! `./x interop upgrade --from BINARY` names another.
+//! The old release is this build, and the new one is this build acting as its successor. With
+//! `./x interop upgrade --from BINARY`, that is the old release, and this build is the new one.
 
 mod fixtures;
 mod refusals;
 
 use anyhow::{Context, Result, ensure};
-use std::collections::BTreeMap;
+use futures::TryStreamExt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use tidemark_client::ChangesRequest;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, World, WorldOptions};
@@ -30,11 +32,18 @@ enum Release {
 impl Release {
     /// Selects the release of the node's next start.
     fn install(self, node: &mut NodeProcess) -> Result<()> {
-        let old = std::env::var_os("TIDEMARK_TEST_UPGRADE_FROM").filter(|_| self == Release::Old);
-        node.set_binary(&old.map_or_else(|| binary("tidemarkd"), |path| Ok(path.into()))?);
-        node.add_environment([("TEST_NEXT_RELEASE".into(), u8::from(self == Release::New).to_string())]);
+        match previous_release() {
+            Some(previous) if self == Release::Old => node.set_binary(&previous),
+            _ => node.set_binary(&binary("tidemarkd")?),
+        }
+        let is_next = self == Release::New && previous_release().is_none();
+        node.add_environment([("TEST_NEXT_RELEASE".into(), u8::from(is_next).to_string())]);
         Ok(())
     }
+}
+
+fn previous_release() -> Option<PathBuf> {
+    std::env::var_os("TIDEMARK_TEST_UPGRADE_FROM").map(PathBuf::from)
 }
 
 /// Runs a CLI command that has no quoted arguments.
@@ -180,6 +189,38 @@ async fn wait_upgraded(cluster: &TestCluster, region: usize) -> Result<()> {
     .await
 }
 
+/// Only the previous release lacks change logs.
+async fn ensure_changes_are_refused(cluster: &TestCluster, region: usize) -> Result<()> {
+    if previous_release().is_none() {
+        return Ok(());
+    }
+    ensure_fails(
+        cluster,
+        region,
+        "table alter telemetry --changes 1h",
+        "cluster finalize",
+    )
+    .await
+}
+
+/// Turns the log on, and reads in each region until it has the rows from before and a write from after.
+async fn follow_changes(cluster: &TestCluster) -> Result<()> {
+    run(cluster, EAST, "table alter telemetry --changes 1h").await?;
+    for client in &cluster.clients {
+        wait(cluster, "a snapshot and a change", || async {
+            let mut pages = client.table("telemetry").changes(ChangesRequest::snapshot());
+            let mut kinds = BTreeSet::new();
+            while kinds.len() < 2 {
+                let page = pages.try_next().await?.context("the stream has ended")?;
+                kinds.extend(page.changes.iter().map(|change| change.snapshot == 0));
+            }
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
     use Release::{New, Old};
@@ -203,6 +244,7 @@ async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
         roll(&mut regions, EAST, &[0, 1], New).await?;
         change_tables(&regions, EAST, "new").await?;
         ensure_fails(&regions.cluster, EAST, "cluster finalize", "cannot be undone").await?;
+        ensure_changes_are_refused(&regions.cluster, EAST).await?;
 
         replace(&mut regions, Old).await?;
         roll(&mut regions, EAST, &[0, 1], Old).await?;
@@ -212,11 +254,13 @@ async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
         roll(&mut regions, WEST, &[0, 1, 2], New).await?;
         run(&regions.cluster, WEST, "cluster finalize --yes").await?;
         change_tables(&regions, WEST, "green").await?;
+        ensure_changes_are_refused(&regions.cluster, WEST).await?;
         roll(&mut regions, EAST, &[0, 1, 2], New).await?;
         run(&regions.cluster, EAST, "cluster finalize --yes").await?;
         wait_upgraded(&regions.cluster, EAST).await?;
         wait_upgraded(&regions.cluster, WEST).await?;
         change_tables(&regions, EAST, "finalized").await?;
+        follow_changes(&regions.cluster).await?;
 
         let node = &mut regions.cluster.world.regions[WEST].nodes[0];
         node.kill()?;

@@ -1,0 +1,35 @@
+//! The length of a table's change log, and the cluster version that it needs (R28).
+
+use crate::view::CatalogView;
+use std::ops::RangeInclusive;
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result};
+
+/// From 1 second to 7 days.
+const LENGTH_MICROS: RangeInclusive<i64> = 1_000_000..=7 * 24 * 3_600_000_000;
+
+pub(crate) fn check_length(micros: i64) -> Result<()> {
+    if micros == 0 || LENGTH_MICROS.contains(&micros) {
+        return Ok(());
+    }
+    let message = "the change log must keep changes for between 1 second and 7 days";
+    Err(Error::invalid(Reason::SchemaInvalid, message).action("for example: tidemark table alter TABLE --changes 6h"))
+}
+
+impl CatalogView {
+    /// INV-118: fails with `VERSION_UNSUPPORTED` unless every region can store this table's setting for the change log.
+    /// Call it before the command is proposed, because a node of an earlier release cannot decode that.
+    pub fn check_supports_changes(&self, table: &str) -> Result<()> {
+        let needed = ClusterVersion::CHANGES;
+        if self.table_or_error(table)?.versions.shared >= needed {
+            return Ok(());
+        }
+        let here = (self.version < needed).then_some(&self.region_name);
+        let behind = Vec::from_iter(here.into_iter().chain(self.peers_below(needed)).map(String::as_str));
+        let message = format!(
+            "a change log needs {needed} in every region, and {} is not known to have it",
+            behind.join(" and ")
+        );
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message);
+        Err(error.action("upgrade each of those regions to 0.2, and run there: tidemark cluster finalize"))
+    }
+}

@@ -1,0 +1,301 @@
+//! Turns a tablet's page of changes into the messages of the public stream.
+
+use crate::convert::{wire_cell, wire_range};
+use bytes::Bytes;
+use prost::Message;
+use tidemark_base::escape::escape;
+use tidemark_base::{
+    CommitTs, Error, ErrorKind, MutationRef, Reason, Result, RowRange, RowRef, Scope, TableSchema, TimestampRange,
+};
+use tidemark_catalog::TableRecord;
+use tidemark_proto::v1::{self, mutation::Mutation};
+use tidemark_tablet::{ChangePage, EntryBatch};
+
+/// A message ends with the row that reaches this size.
+const MESSAGE_BYTES: usize = 256 << 10;
+
+/// Encodes each part of the page, in messages of bounded size.
+pub(super) fn encode(
+    page: &ChangePage,
+    schema: &TableSchema,
+    ends: Vec<v1::SnapshotEnd>,
+    now_micros: i64,
+) -> Result<Vec<Bytes>> {
+    let mut out = Messages {
+        schema,
+        rows: page.position.rows(),
+        done: Vec::new(),
+        open: Vec::new(),
+    };
+    for logged in &page.logged {
+        let mut wanted = logged.rows.iter().peekable();
+        for (index, row) in logged.batch.rows().enumerate() {
+            if let Some((_, commit_ts)) = wanted.next_if(|(at, _)| *at == index) {
+                out.add_row(row, *commit_ts);
+            }
+        }
+    }
+    if let Some((snapshot, entry_batch)) = &page.snapshot {
+        out.add_entries(entry_batch, *snapshot, now_micros)?;
+    }
+    let gap = page.gap.map(|gap| v1::ChangeGap {
+        range: Some(wire_range(out.rows)),
+        timestamps: wire_timestamps(gap.timestamps),
+        cause: gap.cause(),
+    });
+    out.append(&v1::ReadChangesResponse {
+        gaps: gap.into_iter().collect(),
+        snapshot_ends: ends,
+        ..v1::ReadChangesResponse::default()
+    });
+    if !out.open.is_empty() {
+        out.done.push(out.open.into());
+    }
+    Ok(out.done)
+}
+
+/// INV-154: leaves out every cell that the table can lack without a delete, because an archive must keep those.
+pub(super) fn snapshot_ends(
+    page: &ChangePage,
+    schema: &TableSchema,
+    table: &TableRecord,
+    now_micros: i64,
+) -> Vec<v1::SnapshotEnd> {
+    let Some(end) = &page.snapshot_end else {
+        return Vec::new();
+    };
+    let mut ends = Vec::new();
+    for family in &table.families {
+        let Some(applied) = schema.family(family.settings.id) else {
+            continue;
+        };
+        let both = [applied, &family.settings];
+        let expired = both
+            .iter()
+            .filter_map(|it| Some(now_micros.saturating_sub(it.ttl_micros?)));
+        let earlier = i64::try_from(family.stamps.expired_until_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
+        let last_lacking = expired.fold(earlier, i64::max);
+        let timestamps = end.timestamps.intersect(TimestampRange {
+            from: last_lacking.saturating_add((last_lacking > 0).into()),
+            to: i64::MAX,
+        });
+        if both.iter().any(|it| it.max_versions.is_some()) || timestamps.from > timestamps.to {
+            continue;
+        }
+        ends.extend(end.through.iter().map(|&(region, hlc)| v1::SnapshotEnd {
+            snapshot: end.id,
+            range: Some(wire_range(page.position.rows())),
+            family: applied.name.clone(),
+            timestamps: wire_timestamps(timestamps),
+            through: Some(wire_commit(CommitTs { epoch: 0, hlc, region })),
+        }));
+    }
+    ends
+}
+
+/// The error for a gap that the reader does not heal.
+pub(super) fn gap_error(gap: &v1::ChangeGap, table: &str) -> Error {
+    let v1::RowRange { start, end } = gap.range.clone().unwrap_or_default();
+    let rows = match (escape(&start), end.map(|end| escape(&end))) {
+        (start, None) if start.is_empty() => "all rows".to_owned(),
+        (start, None) => format!("the rows from {start} on"),
+        (start, Some(end)) if start.is_empty() => format!("the rows before {end}"),
+        (start, Some(end)) => format!("the rows from {start} to {end}"),
+    };
+    let message = format!("changes of {rows} are missing: {}", gap.cause);
+    let error = Error::new(ErrorKind::FailedPrecondition, Reason::ChangesGap, message);
+    let action = "continue with --heal-gaps, which sends a snapshot of the rows; or start at a later time";
+    error.object(format!("table {table}")).action(action)
+}
+
+struct Messages<'a> {
+    schema: &'a TableSchema,
+    rows: &'a RowRange,
+    done: Vec<Bytes>,
+    open: Vec<u8>,
+}
+
+impl Messages<'_> {
+    /// Concatenating protobuf messages joins their lists.
+    fn append(&mut self, part: &v1::ReadChangesResponse) {
+        part.encode(&mut self.open).expect("a vector grows");
+        if self.open.len() >= MESSAGE_BYTES {
+            self.done.push(std::mem::take(&mut self.open).into());
+        }
+    }
+
+    fn add(&mut self, mutation: v1::RowMutation, commit_ts: CommitTs, snapshot: u64) {
+        if mutation.mutations.is_empty() && mutation.delete_range.is_none() {
+            return;
+        }
+        let change = v1::RowChange {
+            mutation: Some(mutation),
+            commit: Some(wire_commit(commit_ts)),
+            snapshot,
+        };
+        self.append(&v1::ReadChangesResponse {
+            rows: vec![change],
+            ..v1::ReadChangesResponse::default()
+        });
+    }
+
+    fn add_row(&mut self, row: RowRef<'_>, commit_ts: CommitTs) {
+        let mutation = match row {
+            RowRef::Mutation { row, mutations } => self.row_mutation(row, mutations),
+            RowRef::RangeDelete { start, end, timestamps } => self.range_delete(start, end, timestamps),
+        };
+        self.add(mutation, commit_ts, 0);
+    }
+
+    fn add_entries(&mut self, entry_batch: &EntryBatch, snapshot: u64, now_micros: i64) -> Result<()> {
+        entry_batch.visit_tombstones(|tombstone| {
+            let (row, scope, timestamps) = (tombstone.row, tombstone.scope, tombstone.timestamps);
+            let mutation = match scope {
+                // A raised TTL has written it, for cells that had expired.
+                Scope::RowRange { family: Some(_), .. } => return,
+                Scope::RowRange { end, family: None } => self.range_delete(row, end, timestamps),
+                _ => self.row_mutation(row, [MutationRef::Delete { scope, timestamps }]),
+            };
+            self.add(mutation, tombstone.commit_ts, snapshot);
+        });
+        // Blocks are stored by column. This gives each row and commit timestamp only once.
+        let mut points = std::collections::BTreeMap::<CommitTs, Vec<v1::Mutation>>::new();
+        let mut row = Bytes::new();
+        let visited = entry_batch.visit_cells(
+            |_| true,
+            |cell| {
+                // Its delete may be gone already.
+                let ttl = self.schema.family(cell.family).and_then(|family| family.ttl_micros);
+                if ttl.is_some_and(|ttl| cell.timestamp.saturating_add(ttl) <= now_micros) {
+                    return;
+                }
+                if row != cell.row {
+                    self.add_points(&row, std::mem::take(&mut points), snapshot);
+                    row = Bytes::copy_from_slice(cell.row);
+                }
+                let put = self.mutation(MutationRef::Put {
+                    family: cell.family,
+                    qualifier: cell.qualifier,
+                    timestamp: cell.timestamp,
+                    value: cell.value,
+                });
+                points.entry(cell.commit_ts).or_default().extend(put);
+            },
+        );
+        self.add_points(&row, points, snapshot);
+        visited.map_err(|error| Error::internal(format!("the entries of a snapshot: {}", error.0)))
+    }
+
+    fn add_points(
+        &mut self,
+        row: &Bytes,
+        points: impl IntoIterator<Item = (CommitTs, Vec<v1::Mutation>)>,
+        snapshot: u64,
+    ) {
+        for (commit_ts, mutations) in points {
+            let mutation = v1::RowMutation {
+                row: row.clone(),
+                mutations,
+                delete_range: None,
+            };
+            self.add(mutation, commit_ts, snapshot);
+        }
+    }
+
+    fn row_mutation<'m>(&self, row: &[u8], mutations: impl IntoIterator<Item = MutationRef<'m>>) -> v1::RowMutation {
+        v1::RowMutation {
+            row: Bytes::copy_from_slice(row),
+            mutations: mutations.into_iter().filter_map(|each| self.mutation(each)).collect(),
+            delete_range: None,
+        }
+    }
+
+    fn range_delete(&self, start: &[u8], end: Option<&[u8]>, timestamps: TimestampRange) -> v1::RowMutation {
+        let range = self.rows.intersect(&RowRange {
+            start: Bytes::copy_from_slice(start),
+            end: end.map(Bytes::copy_from_slice),
+        });
+        let all_rows = range == RowRange::all();
+        let delete = v1::RangeDelete {
+            range: (!all_rows).then(|| wire_range(&range)),
+            timestamps: wire_timestamps(timestamps),
+            all_rows,
+        };
+        v1::RowMutation {
+            delete_range: Some(delete),
+            ..v1::RowMutation::default()
+        }
+    }
+
+    /// `None` if its family has been dropped.
+    fn mutation(&self, mutation: MutationRef<'_>) -> Option<v1::Mutation> {
+        let name = |family| Some(self.schema.family(family)?.name.clone());
+        let mutation = match mutation {
+            MutationRef::Put {
+                family,
+                qualifier,
+                timestamp,
+                value,
+            } => Mutation::Put(put_of(wire_cell(
+                self.schema.family(family)?,
+                qualifier,
+                timestamp,
+                value,
+            ))),
+            MutationRef::Delete { scope, timestamps } => {
+                let timestamps = wire_timestamps(timestamps);
+                match scope {
+                    Scope::Column { family, qualifier } => Mutation::DeleteFromColumn(v1::DeleteFromColumn {
+                        family: name(family)?,
+                        qualifier: Bytes::copy_from_slice(qualifier),
+                        timestamps,
+                    }),
+                    Scope::Family { family } => Mutation::DeleteFromFamily(v1::DeleteFromFamily {
+                        family: name(family)?,
+                        timestamps,
+                    }),
+                    Scope::Row => Mutation::DeleteFromRow(v1::DeleteFromRow { timestamps }),
+                    Scope::RowRange { .. } => return None,
+                }
+            }
+        };
+        Some(v1::Mutation {
+            mutation: Some(mutation),
+        })
+    }
+}
+
+fn put_of(cell: v1::Cell) -> v1::Put {
+    use v1::{cell, put};
+    v1::Put {
+        family: cell.family,
+        qualifier: cell.qualifier,
+        timestamp: Some(cell.timestamp),
+        data: cell.data.map(|data| match data {
+            cell::Data::Value(bytes) => put::Data::Value(bytes),
+            cell::Data::Float64Value(number) => put::Data::Float64Value(number),
+            cell::Data::Int64Value(number) => put::Data::Int64Value(number),
+            cell::Data::BoolValue(flag) => put::Data::BoolValue(flag),
+            cell::Data::StringValue(text) => put::Data::StringValue(text),
+        }),
+    }
+}
+
+fn wire_commit(commit_ts: CommitTs) -> v1::CommitTimestamp {
+    v1::CommitTimestamp {
+        epoch: commit_ts.epoch,
+        hlc: commit_ts.hlc.0,
+        origin: commit_ts.region.0.into(),
+    }
+}
+
+/// No cell has a negative timestamp, or one as late as the end of a guard (R21), so such bounds are left out.
+fn wire_timestamps(TimestampRange { from, to }: TimestampRange) -> Option<v1::TimestampRange> {
+    let start = (from >= 0).then_some(from);
+    let end = (to < TimestampRange::GUARD_END).then(|| to + 1);
+    start.or(end).map(|_| v1::TimestampRange {
+        start,
+        end,
+        any_year: true,
+    })
+}

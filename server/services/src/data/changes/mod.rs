@@ -1,0 +1,286 @@
+//! `ReadChanges`: follows the change logs of all tablets of a table, and merges them into one stream (ADR 102).
+//!
+//! ```text
+//! each position:   open ──► read ──► read ──► wait ──► read …        `page` runs each step on the tablet's leader
+//! the stream:      a checkpoint once all have opened, then their messages, and a checkpoint every second
+//! ```
+//! Any number of positions may wait, but only a few read at a time, which bounds the memory. A position advances only
+//! after its messages have been sent, so a checkpoint never covers more than the client has received.
+
+mod message;
+pub(super) mod page;
+
+use crate::context::{ServiceContext, TableView};
+use crate::convert::row_range;
+use crate::data::history::last_hlc_before;
+use crate::data::query::{Query, Responses, Selection, Sink};
+use crate::rpc::call::{Call, DATA_TIMEOUT};
+use crate::rpc::errors::Failure;
+use futures::stream::{FuturesUnordered, StreamExt};
+use page::{Page, Step};
+use prost::Message;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use tidemark_base::{CopyUse, Error, ErrorKind, Reason, Result, RowRange};
+use tidemark_catalog::TableRecord;
+use tidemark_proto::v1::{self, read_changes_request::Start};
+use tidemark_tablet::{ChangePosition, ChangeToken};
+
+/// The method's name in metrics.
+pub const METHOD: &str = "Data.ReadChanges";
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pages that one stream reads or holds at a time.
+const READS_MAX: usize = 4;
+/// The positions that one stream opens at a time.
+const OPENS_MAX: usize = 32;
+/// An idle position is confirmed this often, times the number of positions, so that a stream costs at most about 200
+/// requests a second.
+const WAIT_PER_POSITION: Duration = Duration::from_millis(5);
+const WAIT_MIN: Duration = Duration::from_secs(1);
+/// The least time between two waits of a position. A busy tablet's changes are then read in batches.
+const WAIT_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Handles `ReadChanges`.
+pub async fn read_changes(
+    context: &ServiceContext,
+    call: &Call,
+    request: v1::ReadChangesRequest,
+) -> std::result::Result<Responses<v1::ReadChangesResponse>, Failure> {
+    let selection = Selection {
+        table: &request.table,
+        ranges: &[],
+        filter: None,
+        consistency: v1::Consistency::Linearizable.into(),
+        now_micros: 0,
+    };
+    // Also waits for a view in which the log has been turned on.
+    context.with_table(&request.table, |table| Ok(check_on(table)?)).await?;
+    let query = Query::plan(context, call, selection).await?;
+    let positions = start_positions(&request, &query.table)?;
+    let work = move |query, out| async move {
+        let mut stream = Stream {
+            query: &query,
+            out: &out,
+            heals_gaps: request.heal_gaps,
+            progress: BTreeMap::new(),
+        };
+        stream.open(positions).await?;
+        stream.follow().await
+    };
+    Ok(query.respond(METHOD, v1::ReadChangesResponse::default, work).await)
+}
+
+fn record_of(table: &TableView) -> Result<&TableRecord> {
+    table.view.table_or_error(&table.name)
+}
+
+fn check_on(table: &TableView) -> Result<()> {
+    if table.schema.changes_ms.is_some() {
+        return Ok(());
+    }
+    let error = Error::new(
+        ErrorKind::FailedPrecondition,
+        Reason::ChangesOff,
+        "the table keeps no change log",
+    );
+    let action = format!("turn it on: tidemark table alter {} --changes 6h", table.name);
+    Err(error.object(format!("table {}", table.name)).action(action))
+}
+
+fn start_positions(request: &v1::ReadChangesRequest, table: &TableView) -> Result<Vec<ChangePosition>> {
+    let invalid = |message: String| Error::invalid(Reason::RequestInvalid, message);
+    let rows = request.range.as_ref().map_or(Ok(RowRange::all()), row_range)?;
+    if rows.is_empty() {
+        return Err(invalid("the range of rows is empty".into()).action("its end is exclusive"));
+    }
+    let token = match &request.start {
+        None => return Ok(vec![ChangePosition::at_end(rows, false)]),
+        Some(Start::Snapshot(with_snapshot)) => return Ok(vec![ChangePosition::at_end(rows, *with_snapshot)]),
+        Some(Start::FromMicros(micros)) => return Ok(vec![ChangePosition::after(rows, last_hlc_before(*micros))]),
+        Some(Start::Token(token)) => token,
+    };
+    if request.range.is_some() {
+        return Err(invalid("a token has its own rows".into()).action("leave out the range"));
+    }
+    let restart = "start without a token; a snapshot brings the rows that the table has now";
+    let token = ChangeToken::decode(token)
+        .map_err(|error| invalid(format!("this is not the token of a change stream: {}", error.0)).action(restart))?;
+    if token.history != record_of(table)?.history {
+        let message = "the token is of another table, or of this one before it was created again or restored";
+        return Err(invalid(message.into()).action(restart));
+    }
+    Ok(token.positions)
+}
+
+/// What the client has been sent of some rows.
+struct Progress {
+    position: ChangePosition,
+    read_through_micros: i64,
+    complete_through_micros: i64,
+}
+
+struct Stream<'a> {
+    query: &'a Query,
+    out: &'a Sink<v1::ReadChangesResponse>,
+    heals_gaps: bool,
+    /// By first row.
+    progress: BTreeMap<bytes::Bytes, Progress>,
+}
+
+impl Stream<'_> {
+    /// Reaches the leader of every position. A client takes the first checkpoint as a sign that the region serves.
+    async fn open(&mut self, positions: Vec<ChangePosition>) -> std::result::Result<(), Failure> {
+        let table = &self.query.table;
+        let mut unopened = VecDeque::new();
+        for position in positions {
+            let tablets = table.view.overlapping(table.id, position.rows());
+            unopened.extend(tablets.into_iter().map(|tablet| position.within(&tablet.range)));
+        }
+        let mut opening = FuturesUnordered::new();
+        loop {
+            while opening.len() < OPENS_MAX
+                && let Some(position) = unopened.pop_front()
+            {
+                opening.push(run_step(
+                    self.query,
+                    position,
+                    Step::Wait(Duration::ZERO),
+                    Duration::ZERO,
+                ));
+            }
+            let Some(page) = opening.next().await else {
+                return self.checkpoint().await;
+            };
+            let (before, page) = page?;
+            unopened.extend(self.advance(&before, &page));
+        }
+    }
+
+    async fn follow(&mut self) -> std::result::Result<(), Failure> {
+        let (query, was_readable) = (self.query, self.is_readable());
+        let mut ready = VecDeque::from_iter(self.progress.values().map(|each| each.position.clone()));
+        let (mut reads, mut waits) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut checkpoints = tokio::time::interval(CHECKPOINT_INTERVAL);
+        checkpoints.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        checkpoints.reset();
+        let read = Step::Read {
+            heals_gaps: self.heals_gaps,
+        };
+        loop {
+            while reads.len() < READS_MAX
+                && let Some(position) = ready.pop_front()
+            {
+                reads.push(run_step(query, position, read, Duration::ZERO));
+            }
+            let (before, page) = tokio::select! {
+                biased;
+                _ = checkpoints.tick() => {
+                    if was_readable && !self.is_readable() {
+                        let message = "this region's copy of the table is no longer complete";
+                        return Err(Error::unavailable(Reason::Interrupted, message, CHECKPOINT_INTERVAL).into());
+                    }
+                    self.checkpoint().await?;
+                    continue;
+                }
+                Some(page) = waits.next() => page?,
+                Some(page) = reads.next() => page?,
+            };
+            let gap = self.send(&page).await?;
+            ready.extend(self.advance(&before, &page));
+            if let Some(gap) = gap {
+                self.checkpoint().await?;
+                return Err(message::gap_error(&gap, &query.table.name).into());
+            }
+            if page.has_more {
+                ready.push_back(page.position);
+            } else {
+                let timeout = WAIT_MIN.max(WAIT_PER_POSITION * self.progress.len() as u32);
+                waits.push(run_step(query, page.position, Step::Wait(timeout), WAIT_INTERVAL));
+            }
+        }
+    }
+
+    /// Sends a page's messages. Returns the gap that ends the stream, if it has one.
+    async fn send(&self, page: &Page) -> Result<Option<v1::ChangeGap>> {
+        let mut gap = None;
+        for encoded in &page.messages {
+            let decoded = v1::ReadChangesResponse::decode(encoded.clone());
+            let mut message = decoded.map_err(|error| Error::internal(format!("a page of changes: {error}")))?;
+            if !self.heals_gaps {
+                gap = gap.or(message.gaps.pop());
+            }
+            self.out.send(message).await?;
+        }
+        Ok(gap)
+    }
+
+    /// Records a page's position. If its tablet has split, returns the old position for the other rows.
+    fn advance(&mut self, before: &ChangePosition, page: &Page) -> Option<ChangePosition> {
+        let earlier = self.progress.get(&before.rows().start);
+        let (read, complete) = earlier.map_or((0, 0), |it| (it.read_through_micros, it.complete_through_micros));
+        let mut store = |position: &ChangePosition, read_through_micros, complete_through_micros| {
+            let progress = Progress {
+                position: position.clone(),
+                read_through_micros,
+                complete_through_micros,
+            };
+            self.progress.insert(position.rows().start.clone(), progress);
+        };
+        let read_through_micros = page.read_through_micros.max(read);
+        store(&page.position, read_through_micros, page.complete_through_micros);
+        let start = page.position.rows().end.clone()?;
+        let rest = before.within(&RowRange { start, end: None });
+        if rest.rows().is_empty() {
+            return None;
+        }
+        store(&rest, read, complete);
+        Some(rest)
+    }
+
+    async fn checkpoint(&self) -> std::result::Result<(), Failure> {
+        let (table, all) = (&self.query.table, self.progress.values());
+        let token = ChangeToken {
+            history: record_of(table)?.history.clone(),
+            positions: all.clone().map(|each| each.position.clone()).collect(),
+        };
+        let least = |time: fn(&Progress) -> i64| all.clone().map(time).min().unwrap_or(0);
+        let checkpoint = v1::ChangeCheckpoint {
+            token: token.encode(),
+            read_through_micros: least(|each| each.read_through_micros),
+            complete_through_micros: least(|each| each.complete_through_micros),
+            snapshots_pending: all.clone().filter(|each| each.position.has_snapshot()).count() as u32,
+            region: table.view.region_name.clone(),
+        };
+        let message = v1::ReadChangesResponse {
+            checkpoint: Some(checkpoint),
+            ..v1::ReadChangesResponse::default()
+        };
+        Ok(self.out.send(message).await?)
+    }
+
+    /// A client that can choose should not stay in a region that misses writes (INV-88).
+    fn is_readable(&self) -> bool {
+        let view = self.query.context.catalog.view();
+        let table = view.tables.get(&self.query.table.id);
+        table.is_none_or(|table| table.state(view.region).allows(CopyUse::Read))
+    }
+}
+
+/// Runs one step after `delay`, and returns its page with the position that it started from.
+async fn run_step(
+    query: &Query,
+    position: ChangePosition,
+    step: Step,
+    delay: Duration,
+) -> std::result::Result<(ChangePosition, Page), Failure> {
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
+    let (call, table) = (
+        query.call.renewed(DATA_TIMEOUT),
+        (&query.table.name[..], query.table.id.0),
+    );
+    let page = page::run(&query.context, &call, table, &position, step).await?;
+    Ok((position, page))
+}

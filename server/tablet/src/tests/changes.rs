@@ -1,0 +1,292 @@
+//! The change log and its readers (INV-153).
+
+use super::remote_support::*;
+use super::support::*;
+use crate::changes::reader::LogView;
+use crate::changes::record::Record;
+use crate::command::operation::{discard, load, trim_changes, write};
+use crate::peer::batch::RemoteBatch;
+use crate::{ChangePage, ChangePosition, ChangeToken};
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{BatchBuilder, CommitTs, Hlc, RegionId, RowRange, SyncRound, TabletId, TimestampRange};
+use tidemark_engine::Changes;
+use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_runtime::RngSource;
+
+fn logging(region: RegionId, peers: &[RegionId]) -> Replica {
+    let mut replica = Replica::new();
+    let mut schema = schema(1, peers, &["f"]);
+    schema.region = region;
+    schema.changes_ms = NonZeroU64::new(60_000);
+    replica.set_schema(schema);
+    replica
+}
+
+fn alter(replica: &mut Replica, change: impl FnOnce(&mut tidemark_base::TableSchema)) {
+    let mut schema = (*shared_schema(replica)).clone();
+    schema.revision += 1;
+    change(&mut schema);
+    replica.set_schema(schema);
+}
+
+fn read(replica: &Replica, position: &ChangePosition, heals_gaps: bool) -> ChangePage {
+    let state = replica.state.publish(0);
+    let view = LogView::of(
+        (TabletId(1), &replica.state.range),
+        (&state, replica.state.sync.clone()),
+        &shared_schema(replica),
+    )
+    .unwrap();
+    let page = view.read(&replica.engine, position.clone(), heals_gaps, &|| true);
+    page.unwrap()
+}
+
+fn rows_of(page: &ChangePage) -> Vec<String> {
+    let mut keys = Vec::new();
+    for logged in &page.logged {
+        let all = Vec::from_iter(logged.batch.rows());
+        keys.extend(logged.rows.iter().map(|(index, _)| all[*index].key().to_vec()));
+    }
+    if let Some((_, entries)) = &page.snapshot {
+        entries
+            .visit_cells(|_| true, |cell| keys.push(cell.row.to_vec()))
+            .unwrap();
+    }
+    keys.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
+}
+
+fn from_start() -> ChangePosition {
+    ChangePosition::after(RowRange::all(), Hlc::MIN)
+}
+
+/// Trims the first record, and lets the engine forget it.
+fn trim_one(replica: &mut Replica) {
+    let next = replica.state.changes.as_ref().unwrap().trimmed.seq + 1;
+    if let Some(stored) = replica.engine.changes(next, 0).unwrap().first() {
+        let mark = Record::decode(&stored.bytes).unwrap().mark;
+        replica.apply(trim_changes::encode(mark, Hlc::MIN)).unwrap();
+        tidemark_engine::Engine::flush(&replica.engine).unwrap();
+        replica.engine.drop_changes(next, true).unwrap();
+    }
+}
+
+/// Two regions that write, and deliver each other's writes in any order.
+struct Regions {
+    random: RngSource,
+    replicas: [Replica; 2],
+    sent: [u64; 2],
+    /// With the index of the receiver.
+    network: Vec<(usize, RemoteBatch)>,
+    written: BTreeSet<String>,
+}
+
+impl Regions {
+    fn pick(&self, count: usize) -> usize {
+        self.random.range(0..count as u64) as usize
+    }
+
+    fn write(&mut self, at: usize, step: u64) {
+        let row = format!("r{step}");
+        let batch = puts(&[(&row, "f", "v")]);
+        let first = CommitTs {
+            region: [LOCAL, REMOTE][at],
+            ..commit_ts(60 * step)
+        };
+        self.replicas[at]
+            .apply(write::encode(&[(first, batch.clone())]))
+            .unwrap();
+        self.sent[at] += 1;
+        let mut shipped = message(self.sent[at], batch);
+        shipped.stream.region = first.region;
+        shipped.closed_hlc = first.hlc;
+        shipped.parts[0].first = first;
+        self.network.push((1 - at, shipped));
+        self.written.insert(row);
+    }
+
+    fn deliver(&mut self) {
+        if !self.network.is_empty() {
+            let (to, shipped) = self.network.swap_remove(self.pick(self.network.len()));
+            deliver_batch(&mut self.replicas[to], &shipped).unwrap();
+        }
+    }
+}
+
+/// Returns whether the reader has met a gap.
+fn follow_two_regions(seed: u64, trims: bool, heals_gaps: bool) -> bool {
+    let mut regions = Regions {
+        random: RngSource::from_seed(seed),
+        replicas: [logging(LOCAL, &[REMOTE]), logging(REMOTE, &[LOCAL])],
+        sent: [0; 2],
+        network: Vec::new(),
+        written: BTreeSet::new(),
+    };
+    let (mut position, mut seen, mut has_gap) = (from_start(), BTreeSet::new(), false);
+    let mut read_in = |replica: &Replica| {
+        let page = read(replica, &position, heals_gaps);
+        seen.extend(rows_of(&page));
+        has_gap |= page.gap.is_some();
+        position = ChangePosition::decode(&page.position.encode()).unwrap();
+    };
+    for step in 1..60 {
+        let at = regions.pick(2);
+        match regions.pick(12) {
+            0..4 => regions.write(at, step),
+            4..7 => regions.deliver(),
+            7..9 => read_in(&regions.replicas[at]),
+            9 => regions.replicas[at].crash(),
+            _ if trims => trim_one(&mut regions.replicas[at]),
+            _ => {}
+        }
+    }
+    while !regions.network.is_empty() {
+        regions.deliver();
+    }
+    read_in(&regions.replicas[regions.pick(2)]);
+    assert!(trims || !has_gap, "seed {seed}: a gap, although nothing was trimmed");
+    let missed = Vec::from_iter(regions.written.difference(&seen));
+    let is_excused = has_gap && !heals_gaps;
+    assert!(
+        missed.is_empty() || is_excused,
+        "INV-153, seed {seed}: missed {missed:?}"
+    );
+    has_gap
+}
+
+#[test]
+fn a_reader_that_changes_region_gets_every_change_or_a_gap() {
+    let mut gaps = 0;
+    for seed in 0..300 {
+        follow_two_regions(seed, false, false);
+        follow_two_regions(seed, true, true);
+        gaps += u32::from(follow_two_regions(seed, true, false));
+    }
+    assert!((30..270).contains(&gaps), "{gaps} of 300 readers had a gap");
+}
+
+#[test]
+fn a_position_continues_exactly_also_inside_a_record() {
+    let mut replica = logging(LOCAL, &[]);
+    let mut builder = BatchBuilder::new();
+    let keys = Vec::from_iter((0..30).map(|n| format!("r{n:02}")));
+    for key in &keys {
+        builder.begin_row(key.as_bytes()).unwrap();
+        builder.put(family("f"), b"q", NOW, &[7; 100_000]).unwrap();
+        builder.end_row().unwrap();
+    }
+    replica.write(1, builder.finish().unwrap());
+    let mut pages = vec![read(&replica, &from_start(), false)];
+    while let Some(last) = pages.last().filter(|page| page.has_more) {
+        pages.push(read(&replica, &last.position, false));
+    }
+    assert_eq!(pages.len(), 3);
+    assert_eq!(Vec::from_iter(pages.iter().flat_map(rows_of)), keys);
+    let right = from_start().within(&RowRange::prefix(b"r2"));
+    assert_eq!(rows_of(&read(&replica, &right, false)), keys[20..]);
+}
+
+#[test]
+fn writes_while_the_log_was_off_are_a_gap() {
+    let mut replica = logging(LOCAL, &[]);
+    replica.write(1, puts(&[("a", "f", "1")]));
+    let position = read(&replica, &from_start(), false).position;
+    alter(&mut replica, |schema| schema.changes_ms = None);
+    replica.write(2, puts(&[("b", "f", "2")]));
+    assert!(replica.engine.changes(2, usize::MAX).unwrap().is_empty());
+    alter(&mut replica, |schema| schema.changes_ms = NonZeroU64::new(1_000));
+    replica.write(3, puts(&[("c", "f", "3")]));
+
+    let refused = read(&replica, &position, false);
+    assert!(refused.gap.is_some() && rows_of(&refused).is_empty());
+    assert!(read(&replica, &refused.position, false).gap.is_some());
+    let later = ChangePosition::after(RowRange::all(), commit_ts(2).hlc);
+    assert_eq!(rows_of(&read(&replica, &later, false)), ["c"]);
+    let healed = read(&replica, &position, true);
+    assert_eq!(rows_of(&healed), ["c", "a", "b", "c"]);
+    assert_eq!(healed.snapshot_end.unwrap().through[0], (LOCAL, commit_ts(3).hlc));
+    assert!(!healed.has_more);
+}
+
+#[test]
+fn the_end_of_a_snapshot_covers_the_cells_of_a_former_peer() {
+    let mut replica = logging(LOCAL, &[REMOTE]);
+    let shipped = message(1, puts(&[("a", "f", "1")]));
+    deliver_batch(&mut replica, &shipped).unwrap();
+    alter(&mut replica, |schema| schema.peers.clear());
+    trim_one(&mut replica);
+    let through = read(&replica, &from_start(), true).snapshot_end.unwrap().through;
+    assert!(through.contains(&(REMOTE, shipped.closed_hlc)), "{through:?}");
+}
+
+#[test]
+fn loaded_cells_are_a_gap_of_their_timestamps() {
+    let mut source = Replica::with(&[], &["f"]);
+    source.write(1, puts(&[("old", "f", "1")]));
+    let cells: Vec<RowEntry> = source.content().row_entries;
+    let mut replica = logging(LOCAL, &[]);
+    replica.write(2, puts(&[("a", "f", "1")]));
+    let command = load::Load {
+        commit_ts: commit_ts(3),
+        cells: EntryBatch::from_entries(&cells),
+    };
+    replica.apply(load::encode(&command)).unwrap();
+    let page = read(&replica, &from_start(), false);
+    assert_eq!(rows_of(&page), ["a"]);
+    assert_eq!(page.gap.unwrap().timestamps, TimestampRange::one(NOW));
+    assert_eq!(rows_of(&read(&replica, &page.position, true)), ["a", "old"]);
+}
+
+#[test]
+fn quarantined_rows_are_logged_once_applied_or_become_a_gap() {
+    let mut replica = logging(LOCAL, &[REMOTE]);
+    deliver_batch(&mut replica, &message(1, puts(&[("a", "f", "1"), ("b", "g", "2")]))).unwrap();
+    deliver_batch(&mut replica, &message(2, puts(&[("c", "h", "3")]))).unwrap();
+    let first = read(&replica, &from_start(), false);
+    assert_eq!(rows_of(&first), ["a"]);
+    alter(&mut replica, |it| it.families = schema(0, &[], &["f", "g"]).families);
+    let second = read(&replica, &first.position, false);
+    assert_eq!(rows_of(&second), ["b"]);
+    replica.apply(discard::encode(REMOTE, &[(STREAM, 2)])).unwrap();
+    assert!(read(&replica, &second.position, false).gap.is_some());
+}
+
+/// A new link's stream starts after the writes that the copy is still to bring.
+#[test]
+fn the_frontier_and_snapshots_wait_for_a_sync_round() {
+    let mut replica = logging(LOCAL, &[]);
+    alter(&mut replica, |schema| {
+        schema.peers = vec![REMOTE];
+        schema.sync = Some(SyncRound {
+            id: 1,
+            coordinator: false,
+            keeps_history: false,
+        });
+    });
+    deliver_batch(&mut replica, &message(1, puts(&[("a", "f", "1")]))).unwrap();
+    let opened = read(&replica, &ChangePosition::at_end(RowRange::all(), true), true);
+    let during = read(&replica, &opened.position, true);
+    assert!(during.snapshot.is_none() && !during.has_more && during.position.has_snapshot());
+    assert_eq!(during.complete_through, Hlc::MIN);
+    alter(&mut replica, |schema| schema.sync = None);
+    let after = read(&replica, &during.position, true);
+    assert_eq!(rows_of(&after), ["a"]);
+    assert!(after.complete_through > Hlc::MIN && after.snapshot_end.is_none());
+}
+
+#[test]
+fn a_damaged_or_overlapping_token_is_refused() {
+    let token = |prefixes: [&[u8]; 2]| ChangeToken {
+        history: "h".to_owned(),
+        positions: prefixes.map(|it| from_start().within(&RowRange::prefix(it))).into(),
+    };
+    let bytes = token([b"a", b"b"]).encode();
+    assert_eq!(ChangeToken::decode(&bytes), Ok(token([b"a", b"b"])));
+    for at in 0..bytes.len() {
+        let mut damaged = bytes.to_vec();
+        damaged[at] ^= 1;
+        assert!(ChangeToken::decode(&damaged).is_err() && ChangeToken::decode(&bytes[..at]).is_err());
+    }
+    assert!(ChangeToken::decode(&token([b"a", b"ab"]).encode()).is_err());
+}
