@@ -1,8 +1,9 @@
 //! The top-level clap definition: global flags and the list of commands. Each command defines its own arguments.
 
 use crate::commands::{
-    access, aggregate, backup, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get,
-    import, increment, node, peer, profile, put, replication, request, review, rollup, scan, table, token,
+    access, aggregate, archive, backup, bench, cert, changes, check_put, cluster, completions, count, delete, digest,
+    dr, export, get, import, increment, node, peer, profile, put, replication, request, review, rollup, scan, table,
+    token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -18,7 +19,7 @@ Usage: tidemark COMMAND [OPTIONS]
 
 Data      get, scan, count, aggregate        Read rows, or statistics of them
           put, delete, increment, check-put  Change rows
-          import, export                     Load or save files: CSV, JSON, Parquet
+          import, export, changes, archive   Load or save files; follow or archive changes
 Tables    table, rollup, digest              Manage tables, and their statistics by time; hash one
           backup, undo                       Back up and restore; undo deletes
 Regions   peer, replication                  Connect regions, and replicate tables
@@ -66,6 +67,8 @@ Examples:
     CheckPut(check_put::CheckPut),
     Import(Box<import::Import>),
     Export(export::Export),
+    Changes(changes::Changes),
+    Archive(archive::Archive),
     /// Keep the count, sum, minimum and maximum of a table, by time and group, in another table
     #[command(
         subcommand,

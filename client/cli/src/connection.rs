@@ -4,6 +4,7 @@ use crate::failure::{Failure, Result};
 use crate::profiles::Profiles;
 use clap::Args;
 use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::path::PathBuf;
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, ConnectionString, RegionEndpoints, Secret, TlsFiles};
 
@@ -185,6 +186,31 @@ impl Settings {
         regions.filter(|region| !region.addresses.is_empty()).collect()
     }
 
+    /// The environment that gives another program these settings. `None` is a variable that must not be set.
+    pub(crate) fn variables(&self) -> [(&'static str, Option<OsString>); 9] {
+        let list = |items: &[String]| (!items.is_empty()).then(|| items.join(",").into());
+        let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
+        let mut regions = [&self.address, &self.region_addresses, &self.expect_region].map(|items| list(items));
+        // Only a connection string can give a third region.
+        if !self.further_regions.is_empty() {
+            let text = |it: RegionEndpoints| format!("{}={}", it.name.unwrap_or_default(), it.addresses.join(","));
+            let all: Vec<String> = self.regions().into_iter().map(text).collect();
+            regions = [Some(format!("tidemark://{}", all.join("/")).into()), None, None];
+        }
+        let [address, region_addresses, expect_region] = regions;
+        [
+            ("TIDEMARK_ADDRESS", address),
+            ("TIDEMARK_REGION_ADDRESSES", region_addresses),
+            ("TIDEMARK_EXPECT_REGION", expect_region),
+            ("TIDEMARK_CLUSTER", self.cluster.clone().map(OsString::from)),
+            ("TIDEMARK_CA", path(&self.ca)),
+            ("TIDEMARK_CERT", path(&self.cert)),
+            ("TIDEMARK_KEY", path(&self.key)),
+            ("TIDEMARK_TOKEN_FILE", path(&self.token_file)),
+            ("TIDEMARK_TOKEN", self.token.as_ref().map(|token| token.expose().into())),
+        ]
+    }
+
     /// Client options with the credentials and the expected cluster, and no region yet.
     pub(crate) fn options(&self) -> ClientOptionsBuilder {
         let mut options = ClientOptions::builder();
@@ -327,6 +353,17 @@ mod tests {
             at("c:1").regions()
         );
         assert!(resolve(Settings::default(), None, &[variables[0], ("TIDEMARK_TOKEN_FILE", "u")]).is_err());
+    }
+
+    #[test]
+    fn the_variables_give_another_program_the_same_settings() {
+        for address in ["a:1,b:1", "tidemark://e=a:1/w=b:1", "tidemark://e=a:1,b:1/w=c:1/n=d:1"] {
+            let settings = resolve(at(address), Some("prod"), &[]).unwrap();
+            let variables = settings.variables();
+            let value = |name: &str| variables.iter().find(|it| it.0 == name)?.1.clone()?.into_string().ok();
+            let read = Settings::from_environment(value).expanded().unwrap();
+            assert_eq!((read.variables(), read.ca), (variables, settings.ca));
+        }
     }
 
     #[test]

@@ -119,7 +119,7 @@ impl Context {
     }
 
     /// The connection settings. They are resolved on first use, so that local commands work despite a broken profile.
-    fn connection(&self) -> Result<&Connection> {
+    pub(crate) fn connection(&self) -> Result<&Connection> {
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }

@@ -194,6 +194,7 @@ pub(crate) mod tests {
                 failback: None,
             }),
             history_window: None,
+            changes_window: None,
             restore: None,
             rollup: None,
         }

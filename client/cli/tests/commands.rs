@@ -356,3 +356,39 @@ fn no_output_shows_a_token() {
     std::fs::write(file.path(), format!("[profiles.p]\ntoken = \"{TOKEN}\"\n")).expect("a file can be written");
     assert!(run(&["table", "list"], 2).contains("line 2"));
 }
+
+#[test]
+fn the_archive_program_gets_the_connection_by_its_environment() {
+    // In a directory of its own, because the real program may be next to the binary.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let own = dir.path().join("tidemark");
+    std::fs::hard_link(tidemark(&[]).get_program(), &own).unwrap();
+    let run = |line: &str| {
+        let mut command = Command::new(&own);
+        command
+            .env_clear()
+            .env("PATH", dir.path())
+            .env("TIDEMARK_TOKEN", "secret");
+        outcome(command.env("TIDEMARK_PROFILES", "/dev/null").args(line.split(' ')))
+    };
+    let (code, _, stderr) = run("archive run t --to lake");
+    assert!(code == 2 && stderr.contains("./x install --archive"), "{stderr}");
+
+    let program = dir.path().join("tidemark-archive");
+    let script = "#!/bin/sh\necho \"$* | $TIDEMARK_ADDRESS $TIDEMARK_TOKEN$TIDEMARK_TOKEN_FILE\"; exit 7";
+    std::fs::write(&program, script).unwrap();
+    std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    for (line, expected) in [
+        ("--address a:1 archive run t --help", "run t --help | a:1 secret"),
+        (
+            "archive run t --address=b:1 --token-file f --to lake",
+            "run t --to lake | b:1 f",
+        ),
+        (
+            "changes t --from 2026-03-01 --archive lake --address c:1",
+            "changes t --archive lake --from 2026-03-01T00:00:00Z | c:1 secret",
+        ),
+    ] {
+        assert_eq!(run(line), (7, format!("{expected}\n"), String::new()));
+    }
+}

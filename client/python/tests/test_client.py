@@ -248,6 +248,10 @@ def test_tls_certificates_tokens_and_grants(node, start_node, tmp_path):
     table.write(readings())
     connect(token=tokens["write"]).write(readings())
     assert connect(cert=admin).scan().to_arrow().num_rows == 12
+    cli(secure, "table", "alter", "t", "--changes", "1h")
+    assert next(connect(cert=admin).changes()).checkpoint
+    with pytest.raises(tidemark.AccessError, match="history"):
+        next(connect(token=tokens["read"]).changes())
     rejected = {
         "CREDENTIALS_MISSING": {},
         "TOKEN_REJECTED": {"token": "wrong"},

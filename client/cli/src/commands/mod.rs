@@ -2,9 +2,11 @@
 
 pub(crate) mod access;
 pub(crate) mod aggregate;
+pub(crate) mod archive;
 pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod cert;
+pub(crate) mod changes;
 pub(crate) mod check_put;
 pub(crate) mod cluster;
 pub(crate) mod completions;
@@ -51,6 +53,8 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::CheckPut(command) => check_put::run(command, &context).await,
         Command::Import(command) => import::run(*command, &context).await,
         Command::Export(command) => export::run(command, &context).await,
+        Command::Changes(command) => changes::run(command, &context).await,
+        Command::Archive(command) => archive::run(command, &context),
         Command::Replication(command) => replication::run(command, &context).await,
         Command::Rollup(command) => rollup::run(command, &context).await,
         Command::Dr(command) => dr::run(command, &context).await,

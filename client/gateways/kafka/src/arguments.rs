@@ -17,6 +17,8 @@ Examples:
   tidemark-kafka --brokers kafka:9093 --kafka-config sasl.properties --topic metrics --group tidemark \\
       --table metrics --format line-protocol --commit local
 
+To send a table's changes to a topic instead, see: tidemark-kafka publish --help
+
 {usage-heading} {usage}
 
 {all-args}";
@@ -107,7 +109,7 @@ pub(crate) enum Commit {
 }
 
 /// Takes no duration such as `1h`, with which every restart would skip other messages.
-fn past_time(text: &str) -> Result<Timestamp, &'static str> {
+pub(crate) fn past_time(text: &str) -> Result<Timestamp, &'static str> {
     let time = text.parse().or_else(|_| format!("{text}T00:00:00Z").parse());
     let time = time.map_err(|_| "give a date, or a time with its zone, such as 2026-03-01T12:00:00Z")?;
     if !(Timestamp::UNIX_EPOCH..=Timestamp::now()).contains(&time) {
@@ -117,7 +119,7 @@ fn past_time(text: &str) -> Result<Timestamp, &'static str> {
 }
 
 /// librdkafka would take a pattern too, which could match the dead-letter topic.
-fn topic_name(text: &str) -> Result<String, &'static str> {
+pub(crate) fn topic_name(text: &str) -> Result<String, &'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if !text.is_empty() && text.chars().all(is_allowed) {
         Ok(text.to_owned())

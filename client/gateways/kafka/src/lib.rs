@@ -19,6 +19,7 @@
 //! | `peek` | Reads outside the group: `--dry-run`, and the search for a corrupt batch |
 //! | `chunk`, `dead_letters` | Maps and writes messages, and sets aside those that cannot be stored |
 //! | `offsets` | Where partitions start and end, and what may be committed |
+//! | `publish` | The other direction: sends a table's change stream to a topic |
 //! | `failure`, `metrics`, `client_log` | Why a run ends, and what is exported and logged |
 
 mod arguments;
@@ -35,10 +36,12 @@ mod offsets;
 mod peek;
 mod pipeline;
 mod properties;
+mod publish;
 mod reader;
 mod run;
 mod service;
 mod topics;
 
 pub use arguments::Arguments;
+pub use publish::{PublishArguments, publish};
 pub use service::serve;

@@ -1,6 +1,7 @@
 //! The metrics, and the listener that serves them. docs/guides/kafka.md lists them.
 
 use crate::offsets::Partition;
+use anyhow::Context;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 const CONNECTIONS_MAX: usize = 16;
@@ -66,7 +68,7 @@ impl Metrics {
         }
     }
 
-    fn encode(&self) -> Result<String, std::fmt::Error> {
+    pub(crate) fn encode(&self) -> Result<String, std::fmt::Error> {
         // Computed here, so that they grow while the polling thread is blocked.
         let stalled = seconds_since(*self.progress_at.lock());
         let assigned_at = *self.assigned_at.lock();
@@ -133,8 +135,19 @@ fn seconds_since(moment: Option<Instant>) -> Gauge {
     gauge
 }
 
-/// Serves `GET /metrics`, one request per connection.
-pub(crate) async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
+/// Returns the current text of `/metrics`.
+type Encode = Arc<dyn Fn() -> Result<String, std::fmt::Error> + Send + Sync>;
+
+/// Serves `GET /metrics` in the background, one request per connection.
+pub(crate) fn listen(runtime: &Runtime, address: &str, encode: Encode) -> anyhow::Result<()> {
+    let listener = runtime.block_on(TcpListener::bind(address));
+    let listener = listener.with_context(|| format!("cannot listen on {address}; change --metrics-listen"))?;
+    tracing::info!("serving http://{}/metrics", listener.local_addr()?);
+    runtime.spawn(serve(listener, encode));
+    Ok(())
+}
+
+async fn serve(listener: TcpListener, encode: Encode) {
     let mut connections = JoinSet::new();
     loop {
         if connections.len() >= CONNECTIONS_MAX {
@@ -142,20 +155,20 @@ pub(crate) async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
         }
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.spawn(tokio::time::timeout(REQUEST_TIMEOUT, respond(stream, metrics.clone())));
+                connections.spawn(tokio::time::timeout(REQUEST_TIMEOUT, respond(stream, encode.clone())));
             }
             Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
         }
     }
 }
 
-async fn respond(mut stream: TcpStream, metrics: Arc<Metrics>) -> io::Result<()> {
+async fn respond(mut stream: TcpStream, encode: Encode) -> io::Result<()> {
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader.take(REQUEST_BYTES_MAX)).lines();
     let request = lines.next_line().await?.unwrap_or_default();
     while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
     let (status, content_type, body) = if request.split([' ', '?']).take(2).eq(["GET", "/metrics"]) {
-        ("200 OK", CONTENT_TYPE, metrics.encode().map_err(io::Error::other)?)
+        ("200 OK", CONTENT_TYPE, encode().map_err(io::Error::other)?)
     } else {
         ("404 Not Found", "text/plain", "use GET /metrics\n".to_owned())
     };

@@ -22,6 +22,14 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("metadata.max.age.ms", "900000"),
 ];
 
+const PUBLISHING_DEFAULTS: [(&str, &str); 3] = [
+    // The producer's own retries then neither repeat nor reorder records.
+    ("enable.idempotence", "true"),
+    // That of Kafka's Java client, so that a consumer can join the topic with others by key.
+    ("partitioner", "murmur2_random"),
+    ("queue.buffering.max.kbytes", "65536"),
+];
+
 /// INV-85 or the metrics depend on these.
 const FIXED: [(&str, &str); 6] = [
     ("enable.auto.commit", "false"),
@@ -68,6 +76,18 @@ pub(crate) fn load_for_dead_letters(arguments: &Arguments, consumer: &ClientConf
     }
     let mut config = combine(("--dead-letter-config", &read(path)?), &[])?;
     config.set("bootstrap.servers", brokers.as_ref().unwrap_or(&arguments.brokers));
+    checked(config)
+}
+
+/// The configuration of the producer of `publish`.
+pub(crate) fn load_for_publishing(brokers: &str, file: Option<&Path>, flags: &[String]) -> Result<ClientConfig> {
+    let mut config = combine(("--kafka-config", &read(file)?), flags)?;
+    config.set("bootstrap.servers", brokers);
+    for (key, value) in PUBLISHING_DEFAULTS {
+        if config.get(key).is_none() {
+            config.set(key, value);
+        }
+    }
     checked(config)
 }
 

@@ -17,16 +17,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_client::{Client, ClientOptions, ColumnTypes, ValueType};
-use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 /// The pause after a run has ended. It doubles while runs keep ending, because each one makes the group rebalance.
-const BACKOFF: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+pub(crate) const BACKOFF: Duration = Duration::from_millis(250);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A run that lasts this long resets the pause. It exceeds the time that a write or a dead letter takes to fail.
-const STABLE_AFTER: Duration = Duration::from_secs(120);
+pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// How often a corrupt batch is read again, since its broker may have been repaired.
 const CORRUPT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -58,10 +57,8 @@ pub fn serve(mut arguments: Arguments) -> Result<()> {
     metrics.record_progress();
     metrics.record_assignment(std::iter::empty());
     if let Some(address) = &arguments.metrics_listen {
-        let listener = runtime.block_on(TcpListener::bind(address.as_str()));
-        let listener = listener.with_context(|| format!("cannot listen on {address}; change --metrics-listen"))?;
-        tracing::info!("serving http://{}/metrics", listener.local_addr()?);
-        runtime.spawn(metrics::serve(listener, metrics.clone()));
+        let metrics = metrics.clone();
+        metrics::listen(&runtime, address, Arc::new(move || metrics.encode()))?;
     }
     let mut service = Service {
         stop: stop_on_signal(runtime.handle())?,
@@ -130,7 +127,7 @@ async fn repaired(config: ClientConfig, corrupt: Positions) -> Failure {
     }
 }
 
-fn stop_on_signal(runtime: &Handle) -> Result<watch::Receiver<bool>> {
+pub(crate) fn stop_on_signal(runtime: &Handle) -> Result<watch::Receiver<bool>> {
     let _context = runtime.enter();
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (sender, stop) = watch::channel(false);

@@ -19,6 +19,15 @@ const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
 /// Checks that a topic exists and is visible to the client. `flag` is the one that names it. Blocks.
 pub(crate) fn check<C: ClientContext>(client: &Client<C>, flag: &str, topic: &str) -> Result<(), Failure> {
+    count_partitions(client, flag, topic).map(drop)
+}
+
+/// Like [`check`], and returns the number of the topic's partitions.
+pub(crate) fn count_partitions<C: ClientContext>(
+    client: &Client<C>,
+    flag: &str,
+    topic: &str,
+) -> Result<usize, Failure> {
     use RDKafkaErrorCode::{InvalidTopic, TopicAuthorizationFailed, UnknownTopicOrPartition};
     let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT).map_err(|error| {
         Failure::Transient(format!(
@@ -28,7 +37,7 @@ pub(crate) fn check<C: ClientContext>(client: &Client<C>, flag: &str, topic: &st
     })?;
     let error = metadata.topics().iter().find_map(|topic| topic.error());
     match error.map(RDKafkaErrorCode::from) {
-        None => Ok(()),
+        None => Ok(metadata.topics().iter().map(|topic| topic.partitions().len()).sum()),
         Some(error @ (InvalidTopic | TopicAuthorizationFailed | UnknownTopicOrPartition)) => {
             Err(Failure::Setup(format!(
                 "cannot use the topic {topic}: {error}; correct {flag}, or create the topic and give this client \

@@ -8,9 +8,11 @@
 
 import pkgutil
 
+from ._changes import Change, ChangeGap, ChangePage, Checkpoint, Commit
 from ._client import Client, Partition, Scan, Table, Written, connect
 from ._errors import (
     AccessError,
+    ChangesGapError,
     InvalidArgumentError,
     NotFoundError,
     PeerPendingError,
@@ -23,7 +25,13 @@ __path__ = pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "AccessError",
+    "Change",
+    "ChangeGap",
+    "ChangePage",
+    "ChangesGapError",
+    "Checkpoint",
     "Client",
+    "Commit",
     "InvalidArgumentError",
     "NotFoundError",
     "Partition",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import operator
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import cached_property
@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import flight
 
+from . import _changes
 from . import _convert as convert
 from ._connection_string import is_connection_string, parse
 from ._convert import Condition, Key, Time
@@ -292,6 +293,31 @@ class Table:
                 selection[bound] = convert.in_zone(selection[bound], timezone)
         aggregate = {name: value for name, value in options.items() if value is not None}
         return Scan(self._client, {**self.scan(**selection)._command, "aggregate": aggregate})
+
+    def changes(
+        self,
+        *,
+        token: bytes | None = None,
+        from_time: Time | None = None,
+        snapshot: bool = False,
+        heal_gaps: bool = False,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+    ) -> Generator[_changes.ChangePage, None, None]:
+        """Follows the puts and deletes of all families, at least once, until an error or `close()`. It needs `grpcio`.
+
+        Args:
+            token: Continue after this `Checkpoint.token`. It replaces the start and the rows.
+            from_time: Start with the changes committed at this time. Default: at the first page.
+            snapshot: Also deliver the cells that the table already has.
+            heal_gaps: At a gap, deliver a snapshot of its rows instead of raising `ChangesGapError`.
+            prefix, start, end: Select row keys. `start` is included and `end` is not.
+        """
+        _changes.import_grpc()
+        from_micros = None if from_time is None else convert.micros(from_time)
+        first = _changes.first_request(from_micros, snapshot, prefix, start, end)
+        return _changes.follow(self._client._router, self.name, first, token, heal_gaps)
 
     def write(
         self,

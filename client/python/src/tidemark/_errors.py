@@ -1,6 +1,8 @@
-"""The package's exceptions, and how a failed Flight call becomes one."""
+"""The package's exceptions, and how a failed call becomes one."""
 
 import re
+
+from . import _protobuf as protobuf
 
 
 class TidemarkError(Exception):
@@ -32,6 +34,11 @@ class PeerPendingError(TidemarkError):
     """All records are durable in one region, but a peer region has not confirmed them in time."""
 
 
+class ChangesGapError(TidemarkError):
+    """The change log lacks changes that the reader has not seen. `heal_gaps=True` replaces them by a snapshot."""
+
+
+_CLASSES_BY_REASON: dict[str, type[TidemarkError]] = {"PEER_PENDING": PeerPendingError, "CHANGES_GAP": ChangesGapError}
 _CLASSES: dict[str, type[TidemarkError]] = {
     "INVALID_ARGUMENT": InvalidArgumentError,
     "NOT_FOUND": NotFoundError,
@@ -42,12 +49,21 @@ _CLASSES: dict[str, type[TidemarkError]] = {
 
 # For statuses without Tidemark's details, which come from the connection or a proxy.
 _TRANSPORT = {
-    "FlightUnauthenticatedError": ("UNAUTHENTICATED", "CREDENTIALS_MISSING"),
-    "FlightUnauthorizedError": ("PERMISSION_DENIED", "ACCESS_DENIED"),
-    "FlightUnavailableError": ("UNAVAILABLE", "NODE_UNREACHABLE"),
-    "FlightTimedOutError": ("DEADLINE_EXCEEDED", "RPC_TIMEOUT"),
-    "ArrowInvalid": ("INVALID_ARGUMENT", "REQUEST_INVALID"),
-    "ArrowNotImplementedError": ("UNSUPPORTED", "UNSUPPORTED"),
+    "UNAUTHENTICATED": ("UNAUTHENTICATED", "CREDENTIALS_MISSING"),
+    "PERMISSION_DENIED": ("PERMISSION_DENIED", "ACCESS_DENIED"),
+    "UNAVAILABLE": ("UNAVAILABLE", "NODE_UNREACHABLE"),
+    "DEADLINE_EXCEEDED": ("DEADLINE_EXCEEDED", "RPC_TIMEOUT"),
+    "INVALID_ARGUMENT": ("INVALID_ARGUMENT", "REQUEST_INVALID"),
+    "UNIMPLEMENTED": ("UNSUPPORTED", "UNSUPPORTED"),
+}
+# The gRPC codes of pyarrow's exceptions.
+_CODES = {
+    "FlightUnauthenticatedError": "UNAUTHENTICATED",
+    "FlightUnauthorizedError": "PERMISSION_DENIED",
+    "FlightUnavailableError": "UNAVAILABLE",
+    "FlightTimedOutError": "DEADLINE_EXCEEDED",
+    "ArrowInvalid": "INVALID_ARGUMENT",
+    "ArrowNotImplementedError": "UNIMPLEMENTED",
 }
 _TLS_FAILURE = re.compile(r"SSL_ERROR|CERTIFICATE_VERIFY|verification check failed|not in peer certificate")
 _WRAPPING = re.compile(r"^.*? with message: |\. (gRPC client debug context|Client context|Detail): .*", re.DOTALL)
@@ -55,7 +71,11 @@ _WRAPPING = re.compile(r"^.*? with message: |\. (gRPC client debug context|Clien
 
 def from_flight(error: Exception, details: bytes | None, address: str) -> TidemarkError:
     """Converts pyarrow's exception. `details` is the call's `google.rpc.Status`, if it had one."""
-    message = _WRAPPING.sub("", str(error))
+    return from_grpc(_CODES.get(type(error).__name__, "UNKNOWN"), _WRAPPING.sub("", str(error)), details, address)
+
+
+def from_grpc(code: str, message: str, details: bytes | None, address: str) -> TidemarkError:
+    """Converts a gRPC status, whose code is given by name."""
     info = _error_info(details or b"")
     if info:
         kind, reason = info.get("kind", "INTERNAL"), info["reason"]
@@ -65,9 +85,9 @@ def from_flight(error: Exception, details: bytes | None, address: str) -> Tidema
         kind, reason = "FAILED_PRECONDITION", "TLS_FAILED"
         message = f"{address}: {message}; check `ca`, and that the node's certificate lists this host"
     else:
-        kind, reason = _TRANSPORT.get(type(error).__name__, ("UNKNOWN_OUTCOME", "CONNECTION_LOST"))
-        message = f"{address}: {message or 'no Tidemark Flight service; check the port and the release'}"
-    cls = PeerPendingError if reason == "PEER_PENDING" else _CLASSES.get(kind, TidemarkError)
+        kind, reason = _TRANSPORT.get(code, ("UNKNOWN_OUTCOME", "CONNECTION_LOST"))
+        message = f"{address}: {message or 'no such Tidemark service; check the port and the release'}"
+    cls = _CLASSES_BY_REASON.get(reason) or _CLASSES.get(kind, TidemarkError)
     return cls(message, kind, reason)
 
 
@@ -80,7 +100,7 @@ def _error_info(status: bytes) -> dict[str, str]:
                 if _fields(info, 2) == [b"tidemark"]:
                     pairs = {_text(entry, 1): _text(entry, 2) for entry in _fields(info, 3)}
                     return {**pairs, "reason": _text(info, 1)}
-    except IndexError:
+    except (IndexError, protobuf.Malformed):
         pass
     return {}
 
@@ -90,21 +110,5 @@ def _text(message: bytes, number: int) -> str:
 
 
 def _fields(message: bytes, number: int) -> list[bytes]:
-    """The length-delimited protobuf fields with this number. The status has only those and varints."""
-    found, at = [], 0
-    while at < len(message):
-        tag, at = _varint(message, at)
-        value, at = _varint(message, at)
-        if tag & 7 == 2:
-            if tag >> 3 == number:
-                found.append(message[at : at + value])
-            at += value
-    return found
-
-
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    value = shift = 0
-    while data[at] & 0x80:
-        value |= (data[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-    return value | data[at] << shift, at + 1
+    """The length-delimited protobuf fields with this number."""
+    return [value for at, value in protobuf.fields(message) if at == number and isinstance(value, bytes)]

@@ -96,7 +96,7 @@ class Node:
             raise ValueError(f"a token is not sent to {address} without TLS; pass `ca`")
         self.region = region
         self.address = address
-        self._credentials = credentials
+        self.credentials = credentials
         self._ping_ms = int(min(max(timeout / 3, 1), 10) * 1000)
         self._connected_at = time.monotonic()
         self.flight = self.connect()
@@ -105,7 +105,7 @@ class Node:
     def connect(self) -> flight.FlightClient:
         """A new connection, for which a load balancer chooses a node again."""
         return flight.FlightClient(
-            f"{'grpc+tls' if self._credentials.tls else 'grpc'}://{self.address}",
+            f"{'grpc+tls' if self.credentials.tls else 'grpc'}://{self.address}",
             middleware=[_DetailsFactory()],
             generic_options=[
                 # Pings end the calls to a frozen or disconnected node, including those that cannot be cancelled.
@@ -115,7 +115,7 @@ class Node:
                 ("grpc.http2.max_pings_without_data", 0),
                 ("grpc.max_reconnect_backoff_ms", 1000),
             ],
-            **self._credentials.tls,
+            **self.credentials.tls,
         )
 
     def adopt(self, connection: flight.FlightClient) -> None:
@@ -130,12 +130,15 @@ class Node:
             self.adopt(self.connect())
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
-        headers = self._credentials.headers()
-        if self._credentials.cluster is not None:
-            headers.append((b"tidemark-expect-cluster", self._credentials.cluster.encode()))
+        return flight.FlightCallOptions(timeout=timeout, headers=self.headers())
+
+    def headers(self) -> list[tuple[bytes, bytes]]:
+        headers = self.credentials.headers()
+        if self.credentials.cluster is not None:
+            headers.append((b"tidemark-expect-cluster", self.credentials.cluster.encode()))
         if self.region is not None:
             headers.append((b"tidemark-expect-region", self.region.encode()))
-        return flight.FlightCallOptions(timeout=timeout, headers=headers)
+        return headers
 
 
 def _is_loopback(host: str) -> bool:

@@ -3,6 +3,7 @@
 pub mod broker;
 pub mod ingester;
 mod positions;
+mod publish;
 
 use anyhow::{Context, Result, ensure};
 use broker::{Broker, PASSWORD, Record, USER};

@@ -19,6 +19,7 @@ Examples:
   tidemark table alter telemetry --set-family m:ttl=365d,max-versions=none
   tidemark table alter telemetry --drop-family events --yes
   tidemark table alter telemetry --history 24h
+  tidemark table alter telemetry --changes 6h
   tidemark table alter telemetry --max-rpo 30s --on-max-rpo throttle",
     after_help = "\
 Run it in one region: the change also reaches the regions that the table is replicated with. Dropping a family, and \
@@ -48,6 +49,9 @@ pub(crate) struct Alter {
     /// and its families cannot be dropped, and no ttl can be lowered
     #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
     history: Option<Limit>,
+    /// Keep a log of puts and deletes for this long, for tidemark changes and other readers: 1s to 7d, or none
+    #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
+    changes: Option<Limit>,
     /// The longest replication lag that the table tolerates, from 1s to 30d; none removes the limit
     #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
     max_rpo: Option<Limit>,
@@ -91,6 +95,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         .rpo_throttle(alter.on_max_rpo.map(|action| action == RpoAction::Throttle));
     change.max_rpo = alter.max_rpo.map(|limit| limit.0);
     change.history = alter.history.map(|length| length.0);
+    change.changes = alter.changes.map(|length| length.0);
     change.end_restore = alter.end_restore;
     let named = families(&alter.set_family)?;
     if named.is_empty() && change == TableChange::default() {
@@ -111,6 +116,14 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
     if let Some(length) = change.history.filter(|length| *length < before.history_window) {
         let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
         losses.push(format!("deletes{} can no longer be undone", age.unwrap_or_default()));
+    }
+    if let Some(length) = change.changes
+        && length < before.changes_window
+    {
+        losses.push(match length.map(format_duration) {
+            Some(length) => format!("readers of the change stream that are more than {length} behind get a gap"),
+            None => "the change log is deleted, and its readers and archivers fail".to_owned(),
+        });
     }
     if change.end_restore && before.restore.is_some() {
         losses.push("the restore cannot be continued, and the table stays incomplete".to_owned());
@@ -196,6 +209,7 @@ mod tests {
             peers: vec!["west".into(), "north".into()],
             ownership: None,
             history_window: None,
+            changes_window: None,
             restore: None,
         };
         let loss = |text: &str| {

@@ -28,6 +28,7 @@ const FAILURES_SHOWN: usize = 10;
 const OUT_OF_REACH: &str = "\
 not erased, because this command cannot reach them:
   - backups and exports; take the next backup with --full, or `tidemark backup prune` keeps the older ones for it
+  - archives, and whatever else has read the table's changes
   - other tables, such as restored copies and rollups by row; delete and erase the rows there too
   - regions that no longer replicate the table, and the disks of removed nodes
   - volume snapshots, and the blocks that the file system has freed

@@ -216,3 +216,26 @@ async fn erasing_needs_every_node_and_survives_a_crash() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_log_delays_an_erasure_until_it_is_trimmed() {
+    run_test(async {
+        let mut cluster = TestCluster::one(1, "").await?;
+        cluster.create(&[]).await?;
+        run(&cluster, "table alter telemetry --changes 1h").await?;
+        write(&cluster, cells(READING, OWNER)).await?;
+        delete(&cluster).await?;
+        // A stop writes the log to a file.
+        cluster.world.regions[EAST].stop_all(Duration::from_secs(30))?;
+        cluster.world.start_all().await?;
+        let cli = cluster.cli(EAST)?;
+        cli.rejected(&ERASE, 1, &["change log", "--changes"]).await?;
+        run(&cluster, "table alter telemetry --changes 1s --yes").await?;
+        wait_for("the log to be trimmed", TIMEOUT, || async {
+            Ok((cli.run(&ERASE[..4]).await?.code == 2).then_some(()))
+        })
+        .await?;
+        erase_and_search(&cluster).await
+    })
+    .await;
+}

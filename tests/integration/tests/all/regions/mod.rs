@@ -2,6 +2,7 @@
 
 mod backlog;
 mod canary;
+mod changes;
 mod clocks;
 mod credentials;
 mod drill;
