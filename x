@@ -26,7 +26,8 @@ KUBERNETES_PACKAGES=(kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=
 GRPCURL_VERSION=1.9.3
 # For `./x interop s3`, unless weed is on the PATH.
 SEAWEEDFS_VERSION=4.18
-# For `./x interop azure pipeline`. The date pins its dependencies, whose later versions reject Debian 12's Node.js.
+# For `./x interop azure pipeline archive`. The date pins its dependencies, whose later versions reject Debian 12's
+# Node.js.
 AZURITE_VERSION=3.34.0
 AZURITE_DATE=2025-04-01
 # For bindgen and the compression libraries.
@@ -47,10 +48,12 @@ ESSENTIAL_TESTS=(conformance groups tablets catalog regions client scenarios)
 # How many commits keep their optimized binaries in the cache.
 BASELINES_MAX=10
 INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 azure systemd ansible python spark spark3 kafka
-    pipeline hbase sql upgrade dist)
-# tidemark-sql is a workspace of its own.
+    pipeline hbase sql archive upgrade dist)
+# tidemark-sql and tidemark-archive are workspaces of their own.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
 SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
+ARCHIVER_MANIFEST=client/archive/Cargo.toml
+ARCHIVER_BUILD=(--locked --manifest-path "$ARCHIVER_MANIFEST" --target-dir "$TARGET/archive")
 JDBC_VERSION=42.7.15
 NODE_PG_VERSION=8.23.1
 
@@ -74,9 +77,9 @@ Use
   demo [--seconds N] [--csv DIR] [--seed S] [--json FILE] [--keep] [--dir DIR]
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
-  install [--prefix DIR] [--kafka] [--hbase] [--sql]
+  install [--prefix DIR] [--kafka] [--hbase] [--sql] [--archive]
            build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka,
-           --hbase tidemark-hbase, and --sql tidemark-sql
+           --hbase tidemark-hbase, --sql tidemark-sql, and --archive tidemark-archive
   dist [--sql]
            build the release archive, its SBOM, the Helm chart, the Python wheel and their checksums into target/dist;
            --sql adds tidemark-sql, which the image needs
@@ -99,7 +102,7 @@ Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
            NAME: prometheus, console, grpcurl, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql,
-                 spark3, azure, ansible, upgrade, dist
+                 archive, spark3, azure, ansible, upgrade, dist
   interop ansible --archive FILE
            deploy that release archive, which needs tidemark-sql, on containers with systemd; needs root
   interop helm::clusters --archive FILE
@@ -307,7 +310,10 @@ install_linters() {
     cargo clippy --version >/dev/null 2>&1 || rustup component add clippy >&2
 }
 
-format() { cargo fmt --all "$@" && cargo fmt --manifest-path "$SQL_MANIFEST" "$@"; }
+format() {
+    cargo fmt --all "$@" && cargo fmt --manifest-path "$SQL_MANIFEST" "$@" &&
+        cargo fmt --manifest-path "$ARCHIVER_MANIFEST" "$@"
+}
 
 check_formatting() {
     install_linters
@@ -372,6 +378,13 @@ build_sql() {
     ln -f "$TARGET/sql/$1/tidemark-sql" "$TARGET/$1/tidemark-sql"
 }
 
+# The same for tidemark-archive.
+build_archiver() {
+    say "building tidemark-archive"
+    cargo build "${ARCHIVER_BUILD[@]}" --profile "${1/debug/dev}" &&
+        ln -f "$TARGET/archive/$1/tidemark-archive" "$TARGET/$1/tidemark-archive"
+}
+
 build_tests() {
     select_test_build
     say "building all binaries and tests"
@@ -418,7 +431,7 @@ copy_libraries() {
 }
 
 run_install() {
-    local prefix="$HOME/.local" binary libraries binaries=(tidemarkd tidemark) packages=() with_sql=
+    local prefix="$HOME/.local" binary libraries binaries=(tidemarkd tidemark) packages=() with_sql= with_archiver=
     while (($#)); do
         case "$1" in
             --prefix=?*) prefix="${1#--prefix=}" ;;
@@ -426,7 +439,8 @@ run_install() {
             --kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
             --hbase) binaries+=(tidemark-hbase) ;;
             --sql) with_sql=1 ;;
-            *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase] [--sql]" ;;
+            --archive) with_archiver=1 ;;
+            *) die "usage: ./x install [--prefix DIR] [--kafka] [--hbase] [--sql] [--archive]" ;;
         esac
         shift
     done
@@ -437,6 +451,10 @@ run_install() {
     if [[ -n $with_sql ]]; then
         build_sql release
         binaries+=(tidemark-sql)
+    fi
+    if [[ -n $with_archiver ]]; then
+        build_archiver release
+        binaries+=(tidemark-archive)
     fi
     # Copies RocksDB and its dependencies, so that the installation works without the clone and the download cache.
     if [[ -n "${ROCKSDB_LIB_DIR:-}" && "$ROCKSDB_LIB_DIR" != /usr/lib* ]]; then
@@ -467,6 +485,9 @@ run_check() {
     if [[ $package == tidemark-sql ]]; then
         check_formatting
         exec cargo clippy "${SQL_BUILD[@]}" -- --deny warnings
+    elif [[ $package == tidemark-archive ]]; then
+        check_formatting
+        exec cargo clippy "${ARCHIVER_BUILD[@]}" -- --deny warnings
     fi
     [[ -z "$package" ]] || grep -qxF "name = \"$package\"" Cargo.lock ||
         die "no crate '$1'; choose one of: $(sed -n 's/^name = "tidemark-\(.*\)"/\1/p' Cargo.lock | xargs)"
@@ -640,6 +661,11 @@ install_jars() {
     cp "$pom" "$dir/pom.xml"
 }
 
+install_delta() {
+    export TIDEMARK_TEST_DELTA="$CACHE/delta"
+    install_jars tests/interop/archive/pom.xml "$TIDEMARK_TEST_DELTA"
+}
+
 install_sql_drivers() {
     install_java
     export TIDEMARK_TEST_JDBC="$CACHE/jdbc/postgresql-$JDBC_VERSION.jar"
@@ -747,6 +773,7 @@ run_interop() {
                 fi
                 ;;
             sql) needs_python=1 && packages+=(postgresql odbc-postgresql unixodbc) && install_sql_drivers ;;
+            archive) install_azurite && install_kafka_broker && install_delta ;;
             upgrade | ansible) ;;
             dist) ((EUID == 0)) && packages+=(debootstrap util-linux) || die "the check 'dist' needs root" ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
@@ -806,6 +833,9 @@ check_interop() {
                 run_pytest tests --ignore-glob '*/test_spark*.py' -k "$test"
             ;;
         sql) build_sql debug && run_pytest ../gateways/sql/tests -k "$test" ;;
+        archive)
+            build_archiver debug && (install_python -archive && run_pytest ../../tests/interop/archive -k "$test")
+            ;;
         upgrade) run_integration_tests "upgrade::$test" ;;
         dist) check_archive ;;
         helm)

@@ -24,6 +24,6 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/tidemark
-          key: ${{ hashFiles('Cargo.lock', 'client/gateways/sql/Cargo.lock', 'rust-toolchain.toml', 'x') }}
+          key: ${{ hashFiles('Cargo.lock', 'client/**/Cargo.lock', 'rust-toolchain.toml', 'x') }}
       - name: The gate, and the checks with other programs
         run: .ci/run

@@ -19,7 +19,9 @@ RUN apt-get update \
 COPY --from=archive /release/ /usr/local/
 USER 7311:7311
 # Fails if the archive lacks a program, or the image a library.
-RUN for program in tidemarkd tidemark tidemark-kafka tidemark-hbase tidemark-sql; do $program --version || exit; done
+RUN for program in tidemarkd tidemark tidemark-kafka tidemark-hbase tidemark-sql tidemark-archive; do \
+        $program --version || exit; \
+    done
 # The default data directory, and that of --dev, are relative to this.
 WORKDIR /var/lib/tidemark
 VOLUME /var/lib/tidemark

@@ -11,12 +11,12 @@ install_checker() {
     command -v "${1%=*}" >/dev/null || conda_install "$1" "$prefix" || die "install ${1%=*}, and run this again"
 }
 
-# Runs the given checks of cargo-deny on both workspaces.
+# Runs the given checks of cargo-deny on all workspaces.
 check_dependencies() {
     local manifest
     find_cargo
     install_checker cargo-deny=0.19.0
-    for manifest in Cargo.toml "$SQL_MANIFEST"; do
+    for manifest in Cargo.toml "$SQL_MANIFEST" "$ARCHIVER_MANIFEST"; do
         cargo deny --locked --workspace --manifest-path "$manifest" check --config "$PWD/tests/tools/deny.toml" "$@"
     done
 }
@@ -27,7 +27,8 @@ check_release() {
     check_dependencies licenses sources
     install_checker actionlint=1.7.12
     actionlint .github/workflows/*.yml
-    for file in "$SQL_MANIFEST" client/python/pyproject.toml server/deploy/helm/tidemark/Chart.yaml; do
+    for file in "$SQL_MANIFEST" "$ARCHIVER_MANIFEST" client/python/pyproject.toml \
+        server/deploy/helm/tidemark/Chart.yaml; do
         if grep -E '^(version|appVersion)( =|:) ' "$file" | grep -vE " \"?$RELEASE\"?$"; then
             die "$file must have version $RELEASE"
         fi
@@ -61,16 +62,17 @@ add_shared_files() {
     {
         # The oracle enables features of regex-automata for the whole workspace, and they need another crate.
         python3 tests/tools/licenses.py "$doc/licenses/crates" Cargo.toml tidemark-{node,cli,kafka,hbase,oracle}
+        python3 tests/tools/licenses.py "$doc/licenses/crates" "$ARCHIVER_MANIFEST" tidemark-archive
         [[ ! -e $1/bin/tidemark-sql ]] ||
             python3 tests/tools/licenses.py "$doc/licenses/crates" "$SQL_MANIFEST" tidemark-sql
     } | sort -u >"$doc/licenses/crates.tsv"
 }
 
-# Lists the crates of both lock files, which include those that only tests use, and the libraries of a conda directory.
+# Lists the crates of all lock files, which include those that only tests use, and the libraries of a conda directory.
 write_sbom() {
     local work="$DIST/sbom"
     mkdir "$work"
-    cp --parents Cargo.lock "${SQL_MANIFEST%.toml}.lock" "$work"
+    cp --parents Cargo.lock "${SQL_MANIFEST%.toml}.lock" "${ARCHIVER_MANIFEST%.toml}.lock" "$work"
     cp -r "$1/conda-meta" "$work"
     SYFT_CHECK_FOR_APP_UPDATE=false syft scan "dir:$work" \
         --override-default-catalogers rust-cargo-lock-cataloger,conda-meta-cataloger --select-catalogers -file \
@@ -101,7 +103,7 @@ run_dist() {
     rm -rf "$DIST"
     local root
     root="$(realpath -m "$DIST/$ARCHIVE")"
-    PATH="$PATH:$root/bin" ./x install --prefix "$root" --kafka --hbase "$@"
+    PATH="$PATH:$root/bin" ./x install --prefix "$root" --kafka --hbase --archive "$@"
     install_pinned "rocksdb=$ROCKSDB_VERSION" "$DIST/rocksdb" >&2
     bundle_rocksdb "$root" "$DIST/rocksdb"
     write_sbom "$DIST/rocksdb"

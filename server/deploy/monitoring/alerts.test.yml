@@ -734,3 +734,36 @@ tests:
       - eval_time: 23m
         expr: count by (job) (ALERTS{alertname="TidemarkKafkaOffsetDiscarded",alertstate="firing"})
         exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: TidemarkArchiveBehind
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_lag_seconds{table="bad"}', values: '0+60x50'}
+      - {series: 'tidemark_archive_lag_seconds{table="good"}', values: '1800000000x5 600x45'}
+    promql_expr_test:
+      - {eval_time: 39m, expr: 'ALERTS{alertname="TidemarkArchiveBehind",alertstate="firing"}'}
+      - eval_time: 43m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchiveBehind",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]
+
+  - name: TidemarkArchiveMissing
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_lag_seconds{table="bad"}', values: '300x20 stale'}
+      - {series: 'tidemark_archive_lag_seconds{table="good"}', values: '300x50'}
+    promql_expr_test:
+      - {eval_time: 29m, expr: 'ALERTS{alertname="TidemarkArchiveMissing",alertstate="firing"}'}
+      - eval_time: 33m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchiveMissing",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]
+
+  - name: TidemarkArchiveIncomplete
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_snapshots_pending{table="bad"}', values: '4x370'}
+      - {series: 'tidemark_archive_snapshots_pending{table="good"}', values: '4x300 0x70'}
+    promql_expr_test:
+      - {eval_time: 359m, expr: 'ALERTS{alertname="TidemarkArchiveIncomplete",alertstate="firing"}'}
+      - eval_time: 362m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchiveIncomplete",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]

@@ -533,3 +533,32 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has discarded an offset, or uses one set by hand; its log says why."
           runbook_url: docs/guides/kafka.md#discarded-offsets
+
+  - name: tidemark-archive
+    rules:
+      # Not the least lag of a table's archivers, because they may write different archives.
+      - alert: TidemarkArchiveBehind
+        expr: tidemark_archive_lag_seconds > 1800
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.table }} at {{ $labels.instance }} is more than 30 minutes behind."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind
+
+      - alert: TidemarkArchiveMissing
+        expr: |
+          group by (cluster, table) (present_over_time(tidemark_archive_lag_seconds[24h]))
+          unless on (cluster, table) tidemark_archive_lag_seconds
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "No archiver of {{ $labels.table }} reports any more."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind
+
+      - alert: TidemarkArchiveIncomplete
+        expr: tidemark_archive_snapshots_pending > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.table }} has been waiting for a snapshot for six hours."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind

@@ -116,6 +116,19 @@ kafka: {}
 #    replicas: 2
 #    resources: {requests: {cpu: "1", memory: 512Mi}}
 
+# One Deployment of tidemark-archive per entry; see docs/guides/archive.md.
+archive: {}
+#  telemetry:
+#    table: telemetry
+#    # The URL of an object store. Its credentials come from extraEnvFrom or from the service account.
+#    location: az://lake/telemetry
+#    # A Secret whose key `token` holds an API token with `read` and `history` on the table.
+#    tokenSecretName: archive-token
+#    extraArgs: [--interval, 5m]
+#    # Further replicas do no harm, but each reads the whole stream.
+#    replicas: 1
+#    resources: {requests: {cpu: "1", memory: 1536Mi}}
+
 # CronJobs; see docs/operations/backup.md. The alert TidemarkJobOverdue assumes daily runs.
 jobs:
   # The URL of an object store. Its credentials come from extraEnvFrom or from the service account.
@@ -174,8 +187,8 @@ sql:
   resources:
     requests: {cpu: "1", memory: 4Gi}
 
-# Pod values. Here they apply to every workload. Under nodes, kafka.NAME, jobs, hbase or sql they apply to that one:
-# its maps are merged with these, and its lists are appended.
+# Pod values. Here they apply to every workload. Under nodes, kafka.NAME, archive.NAME, jobs, hbase or sql they apply
+# to that one: its maps are merged with these, and its lists are appended.
 podLabels: {}
 podAnnotations: {}
 serviceAccount:

@@ -98,8 +98,9 @@ async fn alerts_and_the_dashboard_name_only_metrics_that_exist() {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let names: Vec<&str> = words
             .filter(|word| word.starts_with("tidemark_") || word.starts_with("process_"))
-            // The scheduled jobs and Kafka ingest export these.
+            // The scheduled jobs, Kafka ingest and the archive export these.
             .filter(|word| !word.starts_with("tidemark_job_") && !word.starts_with("tidemark_kafka_"))
+            .filter(|word| !word.starts_with("tidemark_archive_"))
             .collect();
         let missing: Vec<_> = names.iter().filter(|name| !exported.contains(**name)).collect();
         assert!(!names.is_empty() && missing.is_empty(), "{file} names {missing:?}");

@@ -18,7 +18,7 @@ const ALL_OPTIONS: &str = "peerService.enabled=true,serviceMonitor.enabled=true,
     jobs.location=s3://backups,jobs.tokenSecretName=t";
 const ALL_GATEWAYS: &str = "sql.enabled=true,sql.tlsSecretName=t,hbase.enabled=true,hbase.insecure=true,\
     hbase.tokenSecretName=t,kafka.a.brokers=b:1,kafka.a.topics={t},kafka.a.group=g,kafka.a.table=t,\
-    kafka.a.tokenSecretName=t";
+    kafka.a.tokenSecretName=t,archive.a.table=t,archive.a.location=az://lake/t,archive.a.tokenSecretName=t";
 
 fn helm(arguments: &[&str]) -> Result<String> {
     let output = Command::new("helm")
@@ -160,7 +160,7 @@ fn pod_values_reach_every_workload_and_its_own_section_adds_to_them() {
         assert!(env.contains("\"ALL\""), "{name}");
         assert_eq!(env.contains("\"OWN\""), name == "tidemark-sql", "{name}");
     }
-    assert_eq!(count, 7);
+    assert_eq!(count, 8);
 }
 
 #[test]

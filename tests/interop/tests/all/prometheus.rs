@@ -275,6 +275,7 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
     for selector in selectors(&rules)
         .into_iter()
         .filter(|name| !name.starts_with("tidemark_job_") && !name.starts_with("tidemark_kafka_"))
+        .filter(|name| !name.starts_with("tidemark_archive_"))
     {
         prometheus
             .wait_for_series(&format!("count_over_time({selector}[1h])"))

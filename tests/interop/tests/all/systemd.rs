@@ -78,7 +78,7 @@ fn the_unit_is_valid_and_hardened() -> Result<()> {
 
 #[test]
 fn the_units_of_the_gateways_are_valid_and_hardened() -> Result<()> {
-    ["tidemark-hbase", "tidemark-sql"]
+    ["tidemark-hbase", "tidemark-sql", "tidemark-archive@"]
         .into_iter()
         .try_for_each(check_gateway)
 }
@@ -87,7 +87,8 @@ fn check_gateway(name: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join(format!("{name}.service"));
     let unit = fs::read_to_string(format!("{DEPLOY}/systemd/{name}.service"))?;
-    fs::write(&path, unit.replace(&format!("/usr/local/bin/{name}"), "/bin/true"))?;
+    let program = format!("/usr/local/bin/{}", name.trim_end_matches('@'));
+    fs::write(&path, unit.replace(&program, "/bin/true"))?;
     let warnings = run(analyze().arg("verify").arg(&path))?;
     ensure!(!warnings.contains(name), "{warnings}");
     let security = ["security", "--offline=true", "--threshold=15"];

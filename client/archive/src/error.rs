@@ -1,0 +1,54 @@
+//! Why a command fails. Every message ends with the next step.
+
+use tidemark_client::{ClientError, ErrorKind};
+use tidemark_location::{ACCESS_ACTION, OpenError, describe};
+
+pub type Result<T> = std::result::Result<T, ArchiveError>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    /// It has its own next step.
+    #[error(transparent)]
+    Tidemark(#[from] ClientError),
+    #[error("cannot {doing}: {cause}; {ACCESS_ACTION}")]
+    Store { doing: &'static str, cause: String },
+    /// A flag is wrong, or the location has something other than the table's archive. A retry does not help.
+    #[error("{0}")]
+    Refused(String),
+    #[error("the change stream has stalled; check the region with: tidemark cluster status")]
+    Stalled,
+    #[error("cannot write to standard output: {0}")]
+    Output(std::io::Error),
+}
+
+impl ArchiveError {
+    /// Whether it usually ends without an operator.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            ArchiveError::Tidemark(error) => error.kind().is_retryable() || error.kind() == ErrorKind::DeadlineExceeded,
+            ArchiveError::Stalled => true,
+            _ => false,
+        }
+    }
+}
+
+impl From<OpenError> for ArchiveError {
+    fn from(error: OpenError) -> ArchiveError {
+        ArchiveError::Refused(format!("cannot open the archive: {error}; {}", error.action()))
+    }
+}
+
+/// The errors of the connection flags.
+impl From<anyhow::Error> for ArchiveError {
+    fn from(error: anyhow::Error) -> ArchiveError {
+        ArchiveError::Refused(format!("{error:#}"))
+    }
+}
+
+/// For `map_err`: what was being done with the archive's files.
+pub fn cannot<E: std::error::Error>(doing: &'static str) -> impl Fn(E) -> ArchiveError {
+    move |error| ArchiveError::Store {
+        doing,
+        cause: describe(&error),
+    }
+}

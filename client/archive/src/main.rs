@@ -1,0 +1,76 @@
+//! # tidemark-archive: every change of a table, in a Delta table
+//!
+//! docs/guides/archive.md is its guide, and ADR 103 gives the reasons for its design.
+//!
+//! ```text
+//! change stream -> buffer -> Parquet files -> one Delta commit, which names the stream's token
+//! ```
+//!
+//! **Must not depend on:** server crates, or the contents of a token.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `arguments` | The command line |
+//! | `run` | `run`: follows the stream, commits, and starts again after a failure |
+//! | `buffer` | Sorts changes into files |
+//! | `record` | The schema, and the conversions between changes and Arrow |
+//! | `delta` | The Delta table and its progress objects |
+//! | `metrics` | The metrics and their listener |
+//! | `view` | `view`: the SQL that turns changes into readings |
+//! | `readings` | The same rules in Rust. When you change one of the two, change the other |
+//! | `load`, `replay` | `load` and `changes` |
+
+mod arguments;
+mod buffer;
+mod delta;
+mod error;
+mod limits;
+mod load;
+mod metrics;
+mod readings;
+mod record;
+mod replay;
+mod run;
+mod view;
+
+use arguments::{Arguments, Command};
+use clap::Parser;
+use error::ArchiveError;
+use std::io::{ErrorKind, IsTerminal, Write};
+use std::process::ExitCode;
+use tracing_subscriber::EnvFilter;
+
+/// The commands run on the main thread, where the kernel's blocking calls hold up neither connections nor metrics.
+#[tokio::main(worker_threads = 2)]
+async fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    log_to_stderr();
+    match execute(arguments).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(ArchiveError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn execute(arguments: Arguments) -> error::Result<()> {
+    let options = || Ok::<_, ArchiveError>(arguments.login.builder()?.build()?);
+    match &arguments.command {
+        Command::Run(run) => run::run(run, options()?).await,
+        Command::Changes(changes) => replay::replay(changes, options()?).await,
+        Command::Load(load) => load::load(load, options()?).await,
+        Command::View(view) => write!(std::io::stdout(), "{}", view::statement(view)).map_err(ArchiveError::Output),
+    }
+}
+
+/// The kernel logs each of its steps, and errors that this program handles.
+fn log_to_stderr() {
+    tracing_subscriber::fmt()
+        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,delta_kernel=off")))
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
+        .with_target(false)
+        .init();
+}

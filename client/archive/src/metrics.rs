@@ -1,0 +1,100 @@
+//! The metrics, and the listener that serves them. docs/guides/archive.md lists them.
+//!
+//! The lags come from the archive's last commit and are computed for each scrape, so they grow whatever has stalled.
+
+use crate::delta::Progress;
+use crate::error::{ArchiveError, Result};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use tidemark_client::Timestamp;
+use tidemark_serving::{HTTP_CONNECTIONS_MAX, Listener, Pages, bind};
+use tokio_util::sync::CancellationToken;
+
+/// See [`Metrics::encode`] for their meanings.
+#[derive(Default)]
+pub struct Metrics {
+    pub records: Counter,
+    pub bytes: Counter,
+    pub commits: Counter,
+    pub conflicts: Counter,
+    pub failures: Counter,
+    pub gaps: Counter,
+    snapshots_pending: Gauge,
+    /// 0 while it is unknown.
+    read_through_micros: AtomicI64,
+    complete_through_micros: AtomicI64,
+}
+
+impl Metrics {
+    /// Records what the archive has, whichever archiver has committed it.
+    pub fn record(&self, progress: &Progress) {
+        self.snapshots_pending.set(progress.snapshots_pending.into());
+        self.read_through_micros
+            .store(progress.read_through_micros, Ordering::Relaxed);
+        self.complete_through_micros
+            .store(progress.complete_through_micros, Ordering::Relaxed);
+    }
+
+    pub fn serve(self: Arc<Self>, address: SocketAddr, table: String, stop: CancellationToken) -> Result<()> {
+        let refused = |error| format!("cannot listen on {address}: {error}; change --metrics-listen");
+        let listener = Listener {
+            name: "metrics",
+            sockets: vec![bind(address).map_err(|error| ArchiveError::Refused(refused(error)))?],
+            connections_max: HTTP_CONNECTIONS_MAX,
+            open: Gauge::default(),
+            refused: Counter::default(),
+        };
+        let pages = Arc::new(Pages {
+            metrics: Box::new(move || self.encode(&table)),
+            problem: Box::new(|| None),
+            stop: stop.clone(),
+        });
+        tokio::spawn(listener.serve(stop, move |socket, _| pages.clone().serve(socket)));
+        Ok(())
+    }
+
+    fn encode(&self, table: &str) -> std::result::Result<String, std::fmt::Error> {
+        let labels = [("table".into(), table.to_owned().into())];
+        let mut registry = Registry::with_prefix_and_labels("tidemark_archive", labels.into_iter());
+        let help = "The age of the oldest change that the region has applied and the archive may lack";
+        registry.register("lag_seconds", help, age(&self.read_through_micros));
+        let help = "The same for the changes of all linked regions";
+        registry.register("complete_lag_seconds", help, age(&self.complete_through_micros));
+        let help = "Row ranges whose snapshot the archive does not have completely";
+        registry.register("snapshots_pending", help, self.snapshots_pending.clone());
+        for (name, help, counter) in [
+            ("records", "Records that this process has committed", &self.records),
+            ("written_bytes", "The bytes of their files", &self.bytes),
+            ("commits", "Commits of this process", &self.commits),
+            (
+                "conflicts",
+                "Commits in which another archiver was first",
+                &self.conflicts,
+            ),
+            ("failures", "Failures of Tidemark or the store", &self.failures),
+            ("gaps", "Gaps in the change log, which snapshots heal", &self.gaps),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry)?;
+        Ok(text)
+    }
+}
+
+/// An unknown time counts from 1970, so that it cannot pass for a small lag.
+fn age(micros: &AtomicI64) -> Gauge<f64, AtomicU64> {
+    let gauge = Gauge::<f64, AtomicU64>::default();
+    gauge.set(
+        Timestamp::now()
+            .as_micros()
+            .saturating_sub(micros.load(Ordering::Relaxed))
+            .max(0) as f64
+            / 1e6,
+    );
+    gauge
+}

@@ -1,0 +1,80 @@
+//! `changes`: prints the archived changes, and continues with the live stream at the archive's token.
+
+use crate::arguments::Changes;
+use crate::delta::Archive;
+use crate::error::{ArchiveError, Result};
+use crate::record::{Record, signed};
+use delta_kernel::expressions::{Expression, Predicate, lit};
+use futures::TryStreamExt;
+use std::io::{BufWriter, Write};
+use std::ops::ControlFlow;
+use tidemark_client::{Change, ChangesRequest, Client, ClientOptions, Hlc, Timestamp};
+
+pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
+    if arguments.until.is_some_and(|until| until <= arguments.from) {
+        return Err(ArchiveError::Refused("--from must be before --until".to_owned()));
+    }
+    let archive = Archive::open(&arguments.archive)?;
+    let version = archive.latest().await?;
+    let client = Client::connect(options).await?;
+    version.ensure_table(&client.admin().get_table(&arguments.table).await?)?;
+    let Some(progress) = &version.progress else {
+        let message = "the archive has no commit yet; check the log of: tidemark archive run";
+        return Err(ArchiveError::Refused(message.to_owned()));
+    };
+    if arguments.from.as_micros() < progress.started_micros {
+        tracing::warn!("--from is before the archive began; of that time, it has only the cells that existed then");
+    }
+    let commits = hlc_at(arguments.from)..arguments.until.map_or(Hlc::MAX, hlc_at);
+    let files = Predicate::and(
+        Expression::column(["hlc"]).ge(lit(signed(commits.start.0))),
+        Expression::column(["hlc"]).le(lit(signed(commits.end.0))),
+    );
+    let mut output = BufWriter::new(std::io::stdout().lock());
+    let is_wanted = |record: &Record| commits.contains(&record.commit.hlc);
+    let print_all = |change| print(&mut output, &change).map(ControlFlow::Continue);
+    let _: ControlFlow<()> = archive.read(&version, files, is_wanted, print_all)?;
+    output.flush().map_err(ArchiveError::Output)?;
+
+    let is_done = |through: Timestamp, snapshots| snapshots == 0 && arguments.until.is_some_and(|it| through >= it);
+    if is_done(
+        Timestamp::from_micros(progress.complete_through_micros),
+        progress.snapshots_pending,
+    ) {
+        return Ok(());
+    }
+    let mut pages = client
+        .table(&arguments.table)
+        .changes(ChangesRequest::resume(progress.token.clone()));
+    while let Some(page) = pages.try_next().await? {
+        for change in page
+            .changes
+            .iter()
+            .filter(|change| commits.contains(&change.commit.hlc))
+        {
+            print(&mut output, change)?;
+        }
+        output.flush().map_err(ArchiveError::Output)?;
+        // It does not wait for `complete_through`, which stands still while a peer is down.
+        if let Some(checkpoint) = page.checkpoint
+            && is_done(checkpoint.read_through, checkpoint.snapshots_pending)
+        {
+            if !is_done(checkpoint.complete_through, 0) {
+                let region = checkpoint.region;
+                tracing::info!("this is all that region {region} has; earlier changes of a peer may still arrive");
+            }
+            return Ok(());
+        }
+    }
+    Err(ArchiveError::Stalled)
+}
+
+fn hlc_at(time: Timestamp) -> Hlc {
+    Hlc::from_ms(time.as_millis().max(0) as u64)
+}
+
+/// The record of [`Change::to_json`], with its fields in their documented order.
+fn print(output: &mut impl Write, change: &Change) -> Result<()> {
+    serde_json::to_writer(&mut *output, change).map_err(|error| ArchiveError::Output(error.into()))?;
+    writeln!(output).map_err(ArchiveError::Output)
+}

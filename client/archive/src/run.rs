@@ -1,0 +1,252 @@
+//! `run`: follows the change stream, and commits it to the archive.
+//!
+//! ```text
+//! until SIGTERM:
+//!     read the archive's token, and open the stream there, or with a snapshot
+//!     for each page:
+//!         add it to the buffer, and write a full buffer to files
+//!         at a checkpoint, if the interval has passed: write the buffer, and commit the files with the token
+//!     after a failure, or if another archiver has committed: forget what is not committed
+//! ```
+//!
+//! A commit may have changes beyond its token. They come again, and a repeated record changes no reading.
+
+use crate::arguments::Run;
+use crate::buffer::Buffer;
+use crate::delta::{Archive, Outcome, PendingFile, Progress, Version};
+use crate::error::{ArchiveError, Result};
+use crate::limits::{BACKOFF, BACKOFF_MAX, COMMIT_FILES, PAGE_TIMEOUT, PENDING_FILES_MAX, STABLE_AFTER};
+use crate::metrics::Metrics;
+use futures::StreamExt;
+use std::sync::Arc;
+use std::time::Instant;
+use tidemark_client::{ChangePage, Changes, ChangesRequest, Checkpoint, Client, ClientOptions, Timestamp};
+use tokio_util::sync::CancellationToken;
+
+/// Archives until SIGTERM or SIGINT. Fails only for a wrong setup; after the start, everything else is retried.
+pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
+    let stop = tidemark_serving::stop_on_signal().map_err(anyhow::Error::from)?;
+    let mut archiver = Archiver {
+        arguments,
+        options,
+        archive: Archive::open(&arguments.to)?,
+        metrics: Arc::default(),
+        stop: stop.clone(),
+        client: None,
+        has_started: false,
+    };
+    if let Some(address) = arguments.metrics_listen {
+        archiver
+            .metrics
+            .clone()
+            .serve(address, arguments.table.clone(), stop.clone())?;
+    }
+    let mut backoff = BACKOFF;
+    while !stop.is_cancelled() {
+        let started = Instant::now();
+        let result = archiver.attempt().await;
+        if result.is_ok() || started.elapsed() >= STABLE_AFTER {
+            backoff = BACKOFF;
+        }
+        let Err(error) = result else { continue };
+        archiver.metrics.failures.inc();
+        if error.is_transient() {
+            tracing::warn!("starting again from the last commit in {backoff:?}: {error}");
+        } else if archiver.has_started && !matches!(error, ArchiveError::Refused(_)) {
+            tracing::error!("starting again from the last commit in {backoff:?}: {error}");
+        } else {
+            return Err(error);
+        }
+        stop.run_until_cancelled(tokio::time::sleep(backoff)).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+    Ok(())
+}
+
+struct Archiver<'a> {
+    arguments: &'a Run,
+    options: ClientOptions,
+    archive: Archive,
+    metrics: Arc<Metrics>,
+    stop: CancellationToken,
+    /// It outlives the attempts, because it knows which region is serving.
+    client: Option<Client>,
+    /// Whether the stream has ever delivered a page after a commit.
+    has_started: bool,
+}
+
+/// What has been read since the last commit.
+struct Pending {
+    base: Version,
+    since: Instant,
+    buffer: Buffer,
+    files: Vec<PendingFile>,
+    checkpoint: Option<Checkpoint>,
+}
+
+impl Archiver<'_> {
+    /// Succeeds if the process is stopping, or another archiver has committed.
+    async fn attempt(&mut self) -> Result<()> {
+        let stop = self.stop.clone();
+        let Some((base, mut pages)) = stop.run_until_cancelled(self.open()).await.transpose()? else {
+            return Ok(());
+        };
+        let mut pending = Pending::after(base);
+        let ending = loop {
+            let page = match stop
+                .run_until_cancelled(tokio::time::timeout(PAGE_TIMEOUT, pages.next()))
+                .await
+            {
+                None => break Ok(()),
+                Some(Ok(Some(Ok(page)))) => page,
+                Some(Ok(Some(Err(error)))) => break Err(error.into()),
+                Some(Ok(None) | Err(_)) => break Err(ArchiveError::Stalled),
+            };
+            self.has_started |= pending.base.progress.is_some();
+            let has_checkpoint = page.checkpoint.is_some();
+            if let Err(error) = self.add(&mut pending, page).await {
+                self.archive.discard(pending.files).await;
+                return Err(error);
+            }
+            if has_checkpoint && self.is_due(&pending) {
+                let Some(version) = self.commit(pending).await? else {
+                    return Ok(());
+                };
+                pending = Pending::after(version);
+            }
+        };
+        // What a lost region has delivered may exist nowhere else.
+        self.commit(pending).await?;
+        ending
+    }
+
+    async fn open(&mut self) -> Result<(Version, Changes)> {
+        let client = match &self.client {
+            Some(client) => client,
+            None => self.client.insert(Client::connect(self.options.clone()).await?),
+        };
+        let table = client.admin().get_table(&self.arguments.table).await?;
+        let base = self.archive.latest_or_create(&table).await?;
+        let request = match &base.progress {
+            Some(progress) => {
+                tracing::info!("archiving table {} after version {}", table.name, base.number());
+                self.metrics.record(progress);
+                ChangesRequest::resume(progress.token.clone())
+            }
+            None => {
+                tracing::info!("archiving table {}, starting with a snapshot", table.name);
+                ChangesRequest::snapshot()
+            }
+        };
+        Ok((base, client.table(&table.name).changes(request.heal_gaps(true))))
+    }
+
+    async fn add(&self, pending: &mut Pending, page: ChangePage) -> Result<()> {
+        for gap in &page.gaps {
+            tracing::warn!("healing a gap with a snapshot: {}", gap.cause);
+            self.metrics.gaps.inc();
+        }
+        for change in &page.changes {
+            pending.buffer.push(change);
+            if pending.buffer.bytes() >= self.arguments.buffer {
+                self.write_buffer(pending).await?;
+            }
+        }
+        if page.checkpoint.is_some() {
+            pending.checkpoint = page.checkpoint;
+        } else if pending.files.len() > PENDING_FILES_MAX {
+            return Err(ArchiveError::Stalled);
+        }
+        Ok(())
+    }
+
+    /// The first checkpoint is committed at once, so that a store that refuses writes is noticed at the start.
+    fn is_due(&self, pending: &Pending) -> bool {
+        pending.base.progress.is_none()
+            || pending.since.elapsed() >= self.arguments.interval
+            || pending.files.len() >= COMMIT_FILES
+    }
+
+    async fn write_buffer(&self, pending: &mut Pending) -> Result<()> {
+        for (key, contents) in pending.buffer.take() {
+            pending
+                .files
+                .push(self.archive.write_file(&pending.base, key, contents).await?);
+        }
+        Ok(())
+    }
+
+    /// Commits also without changes, because the log keeps a token's position only for a while. Returns `None` if
+    /// there is no checkpoint, or another archiver was first.
+    async fn commit(&self, mut pending: Pending) -> Result<Option<Version>> {
+        let Some(checkpoint) = pending.checkpoint.take() else {
+            self.archive.discard(pending.files).await;
+            return Ok(None);
+        };
+        let progress = progress_at(checkpoint, pending.base.progress.as_ref());
+        // The commit checks this too, but only after the buffer has been encoded and uploaded.
+        let outcome = if self.archive.is_overtaken(&pending.base)? {
+            Outcome::Overtaken
+        } else {
+            self.write_buffer(&mut pending).await?;
+            self.archive
+                .commit(&pending.base, &pending.files, progress.clone())
+                .await?
+        };
+        match outcome {
+            Outcome::Committed(version) => {
+                let records = pending.files.iter().map(|file| file.records).sum();
+                let bytes = pending.files.iter().map(|file| file.bytes).sum();
+                self.metrics.records.inc_by(records);
+                self.metrics.bytes.inc_by(bytes);
+                self.metrics.commits.inc();
+                self.metrics.record(&progress);
+                tracing::info!(
+                    records,
+                    bytes,
+                    region = progress.region,
+                    "committed version {}",
+                    version.number()
+                );
+                Ok(Some(version))
+            }
+            Outcome::Overtaken => {
+                tracing::info!("another archiver has committed first; continuing from its token");
+                self.metrics.conflicts.inc();
+                self.archive.discard(pending.files).await;
+                Ok(None)
+            }
+        }
+    }
+}
+
+impl Pending {
+    fn after(base: Version) -> Pending {
+        Pending {
+            base,
+            since: Instant::now(),
+            buffer: Buffer::default(),
+            files: Vec::new(),
+            checkpoint: None,
+        }
+    }
+}
+
+/// A stream that has just been opened does not know its times yet, and what the archive had stays true.
+fn progress_at(checkpoint: Checkpoint, previous: Option<&Progress>) -> Progress {
+    let known = |time: Timestamp, previous: Option<i64>| match time.as_micros() {
+        0 => previous.unwrap_or(0),
+        micros => micros,
+    };
+    Progress {
+        token: checkpoint.token.to_vec(),
+        started_micros: previous.map_or(Timestamp::now().as_micros(), |it| it.started_micros),
+        read_through_micros: known(checkpoint.read_through, previous.map(|it| it.read_through_micros)),
+        complete_through_micros: known(
+            checkpoint.complete_through,
+            previous.map(|it| it.complete_through_micros),
+        ),
+        snapshots_pending: checkpoint.snapshots_pending,
+        region: checkpoint.region,
+    }
+}
