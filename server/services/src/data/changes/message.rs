@@ -9,7 +9,7 @@ use tidemark_base::{
 };
 use tidemark_catalog::TableRecord;
 use tidemark_proto::v1::{self, mutation::Mutation};
-use tidemark_tablet::{ChangePage, EntryBatch};
+use tidemark_tablet::{ChangePage, EntryBatch, LoggedRows};
 
 /// A message ends with the row that reaches this size.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -44,7 +44,7 @@ pub(super) fn encode(
         cause: gap.cause(),
     });
     out.append(&v1::ReadChangesResponse {
-        gaps: gap.into_iter().collect(),
+        gaps: gap.into_iter().chain(dropped_family_gap(page, schema)).collect(),
         snapshot_ends: ends,
         ..v1::ReadChangesResponse::default()
     });
@@ -65,7 +65,8 @@ pub(super) fn snapshot_ends(
         return Vec::new();
     };
     let mut ends = Vec::new();
-    for family in &table.families {
+    // Records name a family, so an earlier one of the same name would lose its cells too.
+    for family in table.families.iter().filter(|family| family.generation == 0) {
         let Some(applied) = schema.family(family.settings.id) else {
             continue;
         };
@@ -91,6 +92,27 @@ pub(super) fn snapshot_ends(
         }));
     }
     ends
+}
+
+/// INV-153: the gap for logged changes of a family that has been dropped since. Its name and types are gone.
+pub(super) fn dropped_family_gap(page: &ChangePage, schema: &TableSchema) -> Option<v1::ChangeGap> {
+    let is_dropped = |mutation: MutationRef<'_>| match mutation {
+        MutationRef::Put { family, .. } => schema.is_dropped(family),
+        MutationRef::Delete { .. } => false,
+    };
+    let has_dropped = |logged: &LoggedRows| {
+        let is_delivered = |index: usize| logged.rows.binary_search_by_key(&index, |(at, _)| *at).is_ok();
+        logged.batch.families().iter().any(|family| schema.is_dropped(*family))
+            && logged.batch.rows().enumerate().any(|(index, row)| match row {
+                RowRef::Mutation { mut mutations, .. } => is_delivered(index) && mutations.any(is_dropped),
+                RowRef::RangeDelete { .. } => false,
+            })
+    };
+    page.logged.iter().any(has_dropped).then(|| v1::ChangeGap {
+        range: Some(wire_range(page.position.rows())),
+        timestamps: None,
+        cause: "their family was dropped before they were read, so no snapshot can bring them back".to_owned(),
+    })
 }
 
 /// The error for a gap that the reader does not heal.

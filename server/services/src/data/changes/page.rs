@@ -126,6 +126,12 @@ async fn run_here(
     }
     // The tablet may know a family that this node's catalog does not have yet, and the reverse.
     let schema = replica.schema().unwrap_or_else(|| table.schema.clone());
+    // The page has passed these changes, so the reader's position must stay before it.
+    if !request.heal_gaps
+        && let Some(gap) = message::dropped_family_gap(&page, &schema)
+    {
+        return Err(message::gap_error(&gap, &table.name));
+    }
     let now_micros = replica.now_micros();
     let ends = message::snapshot_ends(&page, &schema, record_of(table)?, now_micros);
     let encode = move || Ok(response(&page, message::encode(&page, &schema, ends, now_micros)?));

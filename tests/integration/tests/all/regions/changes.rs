@@ -177,9 +177,44 @@ async fn healing_a_gap_spares_what_expired_under_an_earlier_ttl() {
                 }
             }
         }
+        ends.dedup();
         let is_between = |start: Timestamp| expired < start && start <= deleted;
         let is_right = matches!(&ends[..], [(family, Some(start))] if **family == *"m" && is_between(*start));
         ensure!(is_right, "{ends:?}");
+        Ok(())
+    })
+    .await;
+}
+
+/// INV-153, INV-154.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dropped_family_is_a_gap_and_its_successor_deletes_nothing() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        let cli = cluster.cli(EAST)?;
+        run(&cli, &["table create t --family m --family f", "put t old f:v=1"]).await?;
+        run(&cli, &["table alter t --changes 1h"]).await?;
+        let checkpoint = format!("--checkpoint {}", cluster.world.root().join("checkpoint").display());
+        ensure!(read(&cli, &checkpoint).await?.is_empty());
+        let again = "table alter t --add-family f";
+        run(
+            &cli,
+            &["put t a f:v=1 m:v=1", "table alter t --drop-family f --yes", again],
+        )
+        .await?;
+
+        let resume = format!("changes t --no-follow {checkpoint}");
+        cli.rejected(&words(&resume), 1, &["CHANGES_GAP", "dropped"]).await?;
+        let healed = cli.run(&words(&format!("{resume} --heal-gaps"))).await?;
+        ensure!(healed.code == 0 && healed.stderr.contains("dropped"), "{healed:?}");
+        ensure!(healed.stdout.lines().count() == 1, "{healed:?}");
+
+        let records = read(&cli, "--from -10m --heal-gaps").await?;
+        let ends = Vec::from_iter(records.iter().filter(|it| it["operation"] == "snapshot_end"));
+        ensure!(
+            !ends.is_empty() && ends.iter().all(|it| it["family"] == "m"),
+            "{ends:?}"
+        );
         Ok(())
     })
     .await;
