@@ -1,7 +1,7 @@
 //! `load`: writes the readings of one day to a table.
 //!
 //! It resolves a range of timestamps in memory, and halves the range if that does not fit. The statistics of the files
-//! let each range skip most of them.
+//! let each range skip most of them. A fleet can have too many readings at one timestamp; those are divided by row.
 
 use crate::arguments::Load;
 use crate::delta::{Archive, Version};
@@ -11,9 +11,43 @@ use crate::readings::{Deletes, Readings};
 use crate::record::{DAY_MICROS, DELETE, DELETE_RANGE, PUT, Record, SNAPSHOT_END};
 use delta_kernel::expressions::{Expression, Predicate, Scalar, lit};
 use jiff::civil::Date;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::ops::{ControlFlow, Range};
 use tidemark_client::{Client, ClientOptions, Reason, RowMutation, Table};
+
+/// The rows whose hash has this remainder.
+#[derive(Clone, Copy)]
+struct Rows {
+    divisor: u64,
+    remainder: u64,
+}
+
+impl Rows {
+    const ALL: Rows = Rows {
+        divisor: 1,
+        remainder: 0,
+    };
+    /// Beyond this, a part is likely to be a single row.
+    const DIVISOR_MAX: u64 = 1 << 16;
+
+    fn contains(self, row: &[u8]) -> bool {
+        let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one(row);
+        self.divisor == 1 || hash() % self.divisor == self.remainder
+    }
+
+    fn halves(self) -> Result<[Rows; 2]> {
+        if self.divisor >= Rows::DIVISOR_MAX {
+            let message = "the changes of one row and timestamp do not fit in memory; raise --buffer";
+            return Err(ArchiveError::Refused(message.to_owned()));
+        }
+        let divisor = self.divisor * 2;
+        Ok([0, self.divisor].map(|added| Rows {
+            divisor,
+            remainder: self.remainder + added,
+        }))
+    }
+}
 
 pub async fn load(arguments: &Load, options: ClientOptions) -> Result<()> {
     let archive = Archive::open(&arguments.from)?;
@@ -31,12 +65,19 @@ pub async fn load(arguments: &Load, options: ClientOptions) -> Result<()> {
     let mut count = 0;
     while start < end {
         let timestamps = start..end.min(start + length);
-        let Some(readings) = resolve(&archive, &version, &timestamps, arguments.buffer)? else {
-            if length == 1 {
-                let message = "the changes of one timestamp do not fit in memory; raise --buffer";
-                return Err(ArchiveError::Refused(message.to_owned()));
+        let Some(readings) = resolve(&archive, &version, (&timestamps, Rows::ALL), arguments.buffer)? else {
+            if timestamps.end - start > 1 {
+                length = (timestamps.end - start + 1) / 2;
+                continue;
             }
-            length = (timestamps.end - start + 1) / 2;
+            let mut parts = Vec::from(Rows::ALL.halves()?);
+            while let Some(rows) = parts.pop() {
+                match resolve(&archive, &version, (&timestamps, rows), arguments.buffer)? {
+                    Some(readings) => write(&table, readings, &mut count).await?,
+                    None => parts.extend(rows.halves()?),
+                }
+            }
+            start = timestamps.end;
             continue;
         };
         if readings.bytes() < arguments.buffer / 4 {
@@ -49,8 +90,13 @@ pub async fn load(arguments: &Load, options: ClientOptions) -> Result<()> {
     writeln!(std::io::stdout(), "Loaded {count} readings of {day} into {into}.").map_err(ArchiveError::Output)
 }
 
-/// The readings with these timestamps, or `None` if they or their deletes do not fit in memory.
-fn resolve(archive: &Archive, version: &Version, micros: &Range<i64>, bytes_max: usize) -> Result<Option<Readings>> {
+/// The readings of these timestamps and rows, or `None` if they or their deletes do not fit in memory.
+fn resolve(
+    archive: &Archive,
+    version: &Version,
+    (micros, rows): (&Range<i64>, Rows),
+    bytes_max: usize,
+) -> Result<Option<Readings>> {
     let is = |operation: &str| Expression::column(["operation"]).eq(lit(operation));
     let until_full = |is_full| {
         Ok(if is_full {
@@ -63,6 +109,7 @@ fn resolve(archive: &Archive, version: &Version, micros: &Range<i64>, bytes_max:
     let files = Predicate::or_from([DELETE, DELETE_RANGE, SNAPSHOT_END].map(is));
     let overlaps = |it: &Record| {
         it.operation != PUT
+            && (it.operation != DELETE || rows.contains(it.row))
             && it.since.is_none_or(|since| since < micros.end)
             && it.until.is_none_or(|until| until > micros.start)
     };
@@ -79,7 +126,8 @@ fn resolve(archive: &Archive, version: &Version, micros: &Range<i64>, bytes_max:
         Expression::column(["timestamp"]).ge(lit(Scalar::Timestamp(micros.start))),
         Expression::column(["timestamp"]).lt(lit(Scalar::Timestamp(micros.end))),
     ]);
-    let is_inside = |it: &Record| it.timestamp.is_some_and(|timestamp| micros.contains(&timestamp));
+    let is_inside =
+        |it: &Record| it.timestamp.is_some_and(|timestamp| micros.contains(&timestamp)) && rows.contains(it.row);
     let flow = archive.read(version, files, is_inside, |put| {
         readings.add(&put, &deletes);
         until_full(readings.bytes() > bytes_max)

@@ -126,6 +126,12 @@ impl Archiver<'_> {
             None => self.client.insert(Client::connect(self.options.clone()).await?),
         };
         let table = client.admin().get_table(&self.arguments.table).await?;
+        if table.changes_window.is_none() && !self.has_started {
+            let name = &table.name;
+            let message =
+                format!("table {name} keeps no change log; turn it on: tidemark table alter {name} --changes 6h");
+            return Err(ArchiveError::Refused(format!("CHANGES_OFF: {message}")));
+        }
         let base = self.archive.latest_or_create(&table).await?;
         let request = match &base.progress {
             Some(progress) => {

@@ -74,6 +74,18 @@ def test_the_view_equals_a_scan_and_a_day_can_be_loaded(node, spawn, tmp_path):
     assert refused.returncode == 1 and "the TTL of table brief rejects" in refused.stderr
 
 
+def test_a_load_divides_one_timestamp_by_rows(node, spawn, tmp_path):
+    url = tmp_path / "archive"
+    create(node, "aligned")
+    for device in range(40):
+        cells = [f"m:c{column}={device}" for column in range(10)]
+        cli(node, "put", "aligned", f"d{device}", *cells, "--timestamp", f"{DAY}T12:00:00Z")
+    Archiver(spawn, node.address, "aligned", url).catch_up().stop()
+    create(node, "aligned_day", changes=None)
+    cli(node, "archive", "load", "--from", url, "--day", DAY, "--buffer", "64KiB", "--into", "aligned_day")
+    assert in_table(node, "aligned_day") == in_table(node, "aligned")
+
+
 def test_a_gap_is_healed_and_expired_readings_stay(node, spawn, spark, tmp_path):
     url = tmp_path / "archive"
     cli(node, "table", "create", "healed", *FAMILIES, "--family", "brief:type=float64,ttl=10s", "--split-at", "d5")
