@@ -126,7 +126,9 @@ fn damaged_files(mut scenario: Scenario) -> Scenario {
     scenario
         .topology
         .replace_damaged_log(scenario.shape.seed, &scenario.faults);
+    // The children of a split have no log from their start, so the replaced node needs a snapshot.
     scenario
+        .split(0, EAST, SHARED, "r-02")
         .nodes(WEST, topology::DAMAGED_REPLICAS)
         .requires([placement::RESEEDED, CoverageMark::SnapshotInstalled.name()])
 }
