@@ -3650,7 +3650,8 @@ pub struct RowChange {
     pub mutation: ::core::option::Option<RowMutation>,
     #[prost(message, optional, tag = "2")]
     pub commit: ::core::option::Option<CommitTimestamp>,
-    /// 0 for a change from the log. Otherwise it identifies the snapshot; later snapshots have greater numbers.
+    /// 0 for a change from the log. Otherwise the number of the snapshot: an hlc through which it has every delete that
+    /// still counts. A put in it is hidden only by deletes with a greater hlc, or with at least its number.
     #[prost(uint64, tag = "3")]
     pub snapshot: u64,
 }

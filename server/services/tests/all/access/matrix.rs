@@ -317,6 +317,8 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
         .filter(is_action)
         // Like a write, `Load` moves cells, and a restore sends it for every page.
         .filter(|rpc| rpc.method != "ListAccess" && rpc.method != "Load")
+        // These only read. They are listed with the admins because no other role here has `history`.
+        .filter(|rpc| !rpc.method.starts_with("ReadChanges"))
     {
         let method = format!("{}.{}", rpc.service, rpc.method);
         audited(
