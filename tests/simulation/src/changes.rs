@@ -18,7 +18,6 @@ use tidemark_base::CommitTs;
 use tidemark_client::{
     Change, ChangesRequest, Client, ClientError, Operation, ScanRequest, Table, TableChange, Timestamp, TimestampRange,
 };
-use tidemark_runtime::CoverageMark;
 
 /// A reader has continued with a token of another region.
 pub const READER_MOVED: &str = "a reader of changes moved to another region";
@@ -47,10 +46,7 @@ fn tables(scenario: &Scenario) -> impl Iterator<Item = &'static str> {
     let is_synced = scenario.sync.as_ref().is_some_and(|story| story.starts_linked);
     let owned = scenario.dr.as_ref().map(|_| dr::TABLE);
     let story = owned.or(is_synced.then_some(sync::TABLE));
-    // A race between rows and a schema change needs the set-up to end without another schema change on its way.
-    let has_race = scenario.required.contains(&CoverageMark::QuarantineUsed.name());
-    let all = [SHARED, failover::TABLE].into_iter().chain(story);
-    all.take(if has_race { 0 } else { usize::MAX })
+    [SHARED, failover::TABLE].into_iter().chain(story)
 }
 
 /// Reads until the clients stop.

@@ -173,7 +173,7 @@ fn slow_peer(mut scenario: Scenario) -> Scenario {
     scenario.shape.small_quarantine = true;
     let peer = 1 - audit::altered_region(scenario.shape.seed, 2);
     for host in 1..=NODES {
-        scenario = scenario.fault(0..5_000, Kind::SlowDisk(site::name(peer, host)));
+        scenario = scenario.fault(100..5_000, Kind::SlowDisk(site::name(peer, host)));
     }
     scenario.requires([CoverageMark::QuarantineUsed.name()])
 }
