@@ -1,7 +1,9 @@
-# Building Delta and running Spark would exceed the time of the gate, so the archive is tested once a night.
+# Building Delta and running Spark would exceed the time of the gate, so the archive is tested apart.
 name: Archive
 
 on:
+  pull_request:
+    paths: [client/archive/**, client/rust/**, client/gateways/serving/**]
   schedule:
     - cron: "47 2 * * *"
   workflow_dispatch:
@@ -20,5 +22,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: Lints
+        run: ./x check archive
       - name: The archive, DuckDB and Spark
         run: ./x interop archive

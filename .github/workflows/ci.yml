@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "7 2 * * *"
   workflow_call:
 
 permissions:
@@ -24,6 +26,9 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/tidemark
-          key: ${{ hashFiles('Cargo.lock', 'client/**/Cargo.lock', 'rust-toolchain.toml', 'x') }}
+          key: ${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'x') }}
       - name: The gate, and the checks with other programs
         run: .ci/run
+        env:
+          # The longest tests run every night and before a release.
+          NEXTEST_PROFILE: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 'default' || 'ci' }}

@@ -1,7 +1,9 @@
-# Building DataFusion would exceed the time of the gate, so the SQL gateway is compared with PostgreSQL once a night.
+# Building DataFusion would exceed the time of the gate, so the SQL gateway is compared with PostgreSQL apart.
 name: SQL
 
 on:
+  pull_request:
+    paths: [client/gateways/sql/**, client/rust/**, client/gateways/serving/**]
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
@@ -20,6 +22,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: Lints
+        run: ./x check sql
       - name: The gateway, PostgreSQL and the drivers
         run: ./x interop sql
         env:
