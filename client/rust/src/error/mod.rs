@@ -373,6 +373,11 @@ impl From<Status> for Failure {
         let mut error = if is_timeout(&status) {
             ClientError::new(ErrorKind::DeadlineExceeded, Reason::RpcTimeout, "the request timed out")
                 .with_action(TIMEOUT_ACTION)
+        } else if status.code() == Code::Unimplemented {
+            // It stays retryable, because during an upgrade the next node may know the request.
+            let message = format!("the server does not know this request: {}", describe(&status));
+            ClientError::new(ErrorKind::Unavailable, Reason::Unsupported, message)
+                .with_action("upgrade the servers to this client's release, or check that the address is Tidemark's")
         } else {
             ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
                 .with_action("check that the region's servers are running and that the address is correct")
@@ -451,6 +456,13 @@ fn kind_of(code: Code) -> ErrorKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_that_an_older_server_lacks_asks_for_an_upgrade() {
+        let error = Failure::from(Status::unimplemented("")).error;
+        assert_eq!(error.reason(), Reason::Unsupported);
+        assert!(error.kind().is_retryable());
+    }
 
     #[test]
     fn only_a_status_with_tidemark_details_counts_as_a_response() {

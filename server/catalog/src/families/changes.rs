@@ -26,10 +26,12 @@ impl CatalogView {
         let here = (self.version < needed).then_some(&self.region_name);
         let behind = Vec::from_iter(here.into_iter().chain(self.peers_below(needed)).map(String::as_str));
         let message = format!(
-            "a change log needs {needed} in every region, and {} is not known to have it",
-            behind.join(" and ")
+            "a change log needs {needed} in every region; not known to have it: {}",
+            behind.join(", ")
         );
         let error = Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message);
-        Err(error.action("upgrade each of those regions to 0.2, and run there: tidemark cluster finalize"))
+        let action = "upgrade those regions to 0.2, and run there: tidemark cluster finalize; if that is done, try \
+                      again in a minute";
+        Err(error.action(action))
     }
 }
