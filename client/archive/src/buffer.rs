@@ -1,10 +1,19 @@
 //! Sorts changes into the contents of files: by commit day and kind, and in a file by row, column and timestamp.
 //!
-//! It copies every key and value, because a slice would keep the stream's whole message in memory.
+//! It copies every key and value, because a slice would keep the stream's whole message in memory. A fleet sends
+//! only a point or two per device into one buffer, so nothing is allocated for each row:
+//!
+//! ```text
+//! keys      d7  d2  d7
+//! runs      d7, commit 1, 0..2    d2, commit 2, 2..3    d7, commit 3, 3..5      sorted by key for the file
+//! samples   a@1  b@1              a@1                   a@2  b@2                sorted within each row
+//! ```
 
 use crate::limits::LATE_AFTER;
 use crate::record::{DAY_MICROS, PUT, Record, ValueRef, delete_record};
-use std::collections::BTreeMap;
+use bytes::Bytes;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use tidemark_client::{Cell, Change, CommitTs, Operation, Value};
 
@@ -12,8 +21,6 @@ use tidemark_client::{Cell, Change, CommitTs, Operation, Value};
 const DAY_MAX: i64 = 2_932_896;
 /// About what a map's entry and its allocations take besides the key.
 const ENTRY_BYTES: usize = 160;
-/// A map allocates room for 11 entries at once.
-const ROW_BYTES: usize = 800;
 
 /// The changes since the last files were written.
 #[derive(Default)]
@@ -42,19 +49,32 @@ pub enum Kind {
 
 #[derive(Default)]
 pub struct FileContents {
-    rows: BTreeMap<Box<[u8]>, Families>,
+    /// The row keys of the runs.
+    keys: Vec<u8>,
+    runs: Vec<Run>,
+    samples: Vec<Sample>,
+    columns: Vec<Column>,
+    /// The index of each in `columns`.
+    column_indexes: HashMap<Column, usize>,
     /// The strings and bytes that the samples refer to.
     values: Vec<Value>,
     deletes: Vec<Change>,
 }
 
-type Families = BTreeMap<Arc<str>, Columns>;
-type Columns = BTreeMap<Box<[u8]>, Vec<Sample>>;
+/// A family and a qualifier.
+type Column = (Arc<str>, Bytes);
 
-struct Sample {
-    timestamp: i64,
+/// Consecutive puts of one row and commit.
+struct Run {
+    key: Range<usize>,
+    samples: Range<usize>,
     commit: CommitTs,
     snapshot: u64,
+}
+
+struct Sample {
+    column: usize,
+    timestamp: i64,
     value: SampleValue,
 }
 
@@ -99,31 +119,50 @@ impl Buffer {
 
 impl FileContents {
     pub fn records(&self) -> impl Iterator<Item = Record<'_>> {
-        let families = self
-            .rows
-            .iter()
-            .flat_map(|(row, it)| it.iter().map(move |family| (row, family)));
-        let puts = families.flat_map(move |(row, (family, columns))| {
-            columns.iter().flat_map(move |(qualifier, samples)| {
-                samples.iter().map(move |sample| Record {
-                    operation: PUT,
-                    row,
-                    family: Some(family),
-                    qualifier: Some(qualifier),
-                    timestamp: Some(sample.timestamp),
-                    value: self.value_of(sample),
-                    commit: sample.commit,
-                    snapshot: sample.snapshot,
-                    ..Record::default()
-                })
-            })
+        let rows = self.runs.chunk_by(|one, other| self.key(one) == self.key(other));
+        let mut names = Vec::from_iter(0..self.columns.len());
+        names.sort_unstable_by_key(|column| &self.columns[*column]);
+        let mut ranks = vec![0; names.len()];
+        for (rank, column) in names.into_iter().enumerate() {
+            ranks[column] = rank;
+        }
+        let puts = rows.flat_map(move |runs| self.sorted(runs, &ranks));
+        let puts = puts.map(|(run, sample)| {
+            let (family, qualifier) = &self.columns[sample.column];
+            Record {
+                operation: PUT,
+                row: self.key(run),
+                family: Some(family),
+                qualifier: Some(qualifier),
+                timestamp: Some(sample.timestamp),
+                value: self.value_of(sample),
+                commit: run.commit,
+                snapshot: run.snapshot,
+                ..Record::default()
+            }
         });
         puts.chain(self.deletes.iter().filter_map(delete_record))
     }
 
-    /// Returns the bytes that it has allocated.
+    /// The samples of one row, without those that the stream has repeated.
+    fn sorted<'a>(&'a self, runs: &'a [Run], ranks: &[usize]) -> Vec<(&'a Run, &'a Sample)> {
+        let mut all = Vec::with_capacity(runs.iter().map(|run| run.samples.len()).sum());
+        for run in runs {
+            all.extend(self.samples[run.samples.clone()].iter().map(|sample| (run, sample)));
+        }
+        let identity = |(run, it): &(&Run, &Sample)| (ranks[it.column], it.timestamp, run.commit, run.snapshot);
+        all.sort_by_key(identity);
+        all.dedup_by_key(|each| identity(each));
+        all
+    }
+
+    fn key(&self, run: &Run) -> &[u8] {
+        &self.keys[run.key.clone()]
+    }
+
+    /// Returns the bytes that it has added.
     fn push_put(&mut self, change: &Change, cell: &Cell) -> usize {
-        let mut bytes = 0;
+        let mut bytes = size_of::<Sample>();
         let value = match cell.typed() {
             Value::Float64(number) => SampleValue::Float64(number),
             Value::Int64(number) => SampleValue::Int64(number),
@@ -131,50 +170,58 @@ impl FileContents {
             other => {
                 bytes += 2 * size_of::<Value>() + cell.value.len();
                 self.values.push(match other {
-                    Value::Bytes(slice) => Value::Bytes(bytes::Bytes::copy_from_slice(&slice)),
+                    Value::Bytes(slice) => Value::Bytes(Bytes::copy_from_slice(&slice)),
                     text => text,
                 });
                 SampleValue::Other(self.values.len() - 1)
             }
         };
-        // `entry` would copy the keys for every sample.
-        let families = match self.rows.get_mut(&*change.row) {
-            Some(families) => families,
-            None => {
-                bytes += ROW_BYTES + change.row.len();
-                self.rows.entry(Box::from(&*change.row)).or_default()
-            }
-        };
-        let columns = families.entry(cell.family.clone()).or_default();
-        let samples = match columns.get_mut(&*cell.qualifier) {
-            Some(samples) => samples,
-            None => {
-                bytes += ENTRY_BYTES + cell.qualifier.len();
-                columns.entry(Box::from(&*cell.qualifier)).or_default()
-            }
-        };
-        let capacity = samples.capacity();
-        if samples.len() == capacity {
-            // Doubling would leave a third of the buffer unused.
-            samples.reserve_exact(capacity / 4 + 1);
-        }
-        samples.push(Sample {
+        let column = self.column_of(cell, &mut bytes);
+        let index = self.samples.len();
+        self.samples.push(Sample {
+            column,
             timestamp: cell.timestamp.as_micros(),
-            commit: change.commit,
-            snapshot: change.snapshot,
             value,
         });
-        bytes + (samples.capacity() - capacity) * size_of::<Sample>()
+        if let Some(run) = self.runs.last_mut()
+            && (run.commit, run.snapshot) == (change.commit, change.snapshot)
+            && self.keys[run.key.clone()] == change.row
+        {
+            run.samples.end += 1;
+            return bytes;
+        }
+        let key = self.keys.len()..self.keys.len() + change.row.len();
+        self.keys.extend_from_slice(&change.row);
+        self.runs.push(Run {
+            key,
+            samples: index..index + 1,
+            commit: change.commit,
+            snapshot: change.snapshot,
+        });
+        bytes + size_of::<Run>() + change.row.len()
     }
 
-    /// Also drops what the stream has repeated.
-    fn sort(&mut self) {
-        let identity = |sample: &Sample| (sample.timestamp, sample.commit, sample.snapshot);
-        let columns = self.rows.values_mut().flat_map(BTreeMap::values_mut);
-        for samples in columns.flat_map(BTreeMap::values_mut) {
-            samples.sort_unstable_by_key(identity);
-            samples.dedup_by_key(|sample| identity(sample));
+    /// Adds the size of a new column to `bytes`.
+    fn column_of(&mut self, cell: &Cell, bytes: &mut usize) -> usize {
+        // Most devices send the same columns in the same order.
+        let next = self.samples.last().map_or(0, |sample| sample.column + 1);
+        let is_it = |(family, qualifier): &Column| *qualifier == cell.qualifier && *family == cell.family;
+        if self.columns.get(next).is_some_and(is_it) {
+            return next;
         }
+        if let Some(index) = self.column_indexes.get(&(cell.family.clone(), cell.qualifier.clone())) {
+            return *index;
+        }
+        *bytes += 2 * ENTRY_BYTES + cell.qualifier.len();
+        let column = (cell.family.clone(), Bytes::copy_from_slice(&cell.qualifier));
+        self.column_indexes.insert(column.clone(), self.columns.len());
+        self.columns.push(column);
+        self.columns.len() - 1
+    }
+
+    fn sort(&mut self) {
+        let keys = &self.keys;
+        self.runs.sort_by_key(|run| &keys[run.key.clone()]);
         self.deletes.sort_by(|one, other| one.row.cmp(&other.row));
     }
 
