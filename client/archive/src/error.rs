@@ -15,6 +15,9 @@ pub enum ArchiveError {
     /// A flag is wrong, or the location has something other than the table's archive. A retry does not help.
     #[error("{0}")]
     Refused(String),
+    /// A new archive in its place would look healthy without the old readings.
+    #[error("the archive has disappeared; mount or restore it, or restart this process to begin a new one")]
+    Vanished,
     #[error("the change stream has stalled; check the region with: tidemark cluster status")]
     Stalled,
     #[error("cannot write to standard output: {0}")]

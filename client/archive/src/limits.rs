@@ -26,6 +26,8 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(30);
 pub const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// The stream has a checkpoint every second, so it is opened again after this long without a page.
 pub const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long the check of the table's links waits for a region.
+pub const LINK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one request to the object store is retried.
 pub const STORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The deletes and snapshot ends that `load` holds for one range of timestamps, at about 200 bytes each.

@@ -57,6 +57,9 @@ pub async fn load(arguments: &Load, options: ClientOptions) -> Result<()> {
     let table = client.table(&client.admin().get_table(&arguments.into).await?.name);
     let mut start = arguments.day.duration_since(Date::constant(1970, 1, 1)).as_micros() as i64;
     let end = start + DAY_MICROS;
+    if let Some(progress) = &version.progress {
+        progress.warn_of_gap();
+    }
     match &version.progress {
         Some(progress) if progress.snapshots_pending == 0 && progress.read_through_micros >= end => {}
         _ => tracing::warn!("the archive does not have all of {} yet", arguments.day),

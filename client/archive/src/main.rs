@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `arguments` | The command line |
 //! | `run` | `run`: follows the stream, commits, and starts again after a failure |
+//! | `links` | Finds regions whose writes cannot reach the archive |
 //! | `buffer` | Sorts changes into files |
 //! | `record` | The schema, and the conversions between changes and Arrow |
 //! | `delta` | The Delta table and its progress objects |
@@ -25,6 +26,7 @@ mod buffer;
 mod delta;
 mod error;
 mod limits;
+mod links;
 mod load;
 mod metrics;
 mod readings;

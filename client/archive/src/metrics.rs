@@ -23,7 +23,9 @@ pub struct Metrics {
     pub conflicts: Counter,
     pub failures: Counter,
     pub gaps: Counter,
+    pub unlinked_regions: Gauge,
     snapshots_pending: Gauge,
+    permanent_gap_seconds: Gauge,
     /// 0 while it is unknown.
     read_through_micros: AtomicI64,
     complete_through_micros: AtomicI64,
@@ -33,6 +35,8 @@ impl Metrics {
     /// Records what the archive has, whichever archiver has committed it.
     pub fn record(&self, progress: &Progress) {
         self.snapshots_pending.set(progress.snapshots_pending.into());
+        let found_micros = progress.permanent_gap.as_ref().map_or(0, |gap| gap.found_micros);
+        self.permanent_gap_seconds.set(found_micros / 1_000_000);
         self.read_through_micros
             .store(progress.read_through_micros, Ordering::Relaxed);
         self.complete_through_micros
@@ -66,6 +70,14 @@ impl Metrics {
         registry.register("complete_lag_seconds", help, age(&self.complete_through_micros));
         let help = "Row ranges whose snapshot the archive does not have completely";
         registry.register("snapshots_pending", help, self.snapshots_pending.clone());
+        let help = "When a gap was last found that no snapshot replaces; 0 if never";
+        registry.register(
+            "permanent_gap_timestamp_seconds",
+            help,
+            self.permanent_gap_seconds.clone(),
+        );
+        let help = "Regions whose copy of the table lacks a link to another";
+        registry.register("unlinked_regions", help, self.unlinked_regions.clone());
         for (name, help, counter) in [
             ("records", "Records that this process has committed", &self.records),
             ("written_bytes", "The bytes of their files", &self.bytes),

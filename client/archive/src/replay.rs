@@ -22,6 +22,7 @@ pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
         let message = "the archive has no commit yet; check the log of: tidemark archive run";
         return Err(ArchiveError::Refused(message.to_owned()));
     };
+    progress.warn_of_gap();
     if arguments.from.as_micros() < progress.started_micros {
         tracing::warn!("--from is before the archive began; of that time, it has only the cells that existed then");
     }

@@ -13,14 +13,14 @@
 
 use crate::arguments::Run;
 use crate::buffer::Buffer;
-use crate::delta::{Archive, Outcome, PendingFile, Progress, Version};
+use crate::delta::{Archive, Outcome, PendingFile, PermanentGap, Progress, Version};
 use crate::error::{ArchiveError, Result};
 use crate::limits::{BACKOFF, BACKOFF_MAX, COMMIT_FILES, PAGE_TIMEOUT, PENDING_FILES_MAX, STABLE_AFTER};
 use crate::metrics::Metrics;
 use futures::StreamExt;
 use std::sync::Arc;
 use std::time::Instant;
-use tidemark_client::{ChangePage, Changes, ChangesRequest, Checkpoint, Client, ClientOptions, Timestamp};
+use tidemark_client::{ChangePage, Changes, ChangesRequest, Checkpoint, Client, ClientOptions, TableInfo, Timestamp};
 use tokio_util::sync::CancellationToken;
 
 /// Archives until SIGTERM or SIGINT. Fails only for a wrong setup; after the start, everything else is retried.
@@ -33,6 +33,7 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
         metrics: Arc::default(),
         stop: stop.clone(),
         client: None,
+        has_archive: false,
         has_started: false,
     };
     if let Some(address) = arguments.metrics_listen {
@@ -71,6 +72,8 @@ struct Archiver<'a> {
     stop: CancellationToken,
     /// It outlives the attempts, because it knows which region is serving.
     client: Option<Client>,
+    /// Whether this process has ever opened the archive.
+    has_archive: bool,
     /// Whether the stream has ever delivered a page after a commit.
     has_started: bool,
 }
@@ -82,6 +85,7 @@ struct Pending {
     buffer: Buffer,
     files: Vec<PendingFile>,
     checkpoint: Option<Checkpoint>,
+    permanent_gap: Option<PermanentGap>,
 }
 
 impl Archiver<'_> {
@@ -122,8 +126,8 @@ impl Archiver<'_> {
 
     async fn open(&mut self) -> Result<(Version, Changes)> {
         let client = match &self.client {
-            Some(client) => client,
-            None => self.client.insert(Client::connect(self.options.clone()).await?),
+            Some(client) => client.clone(),
+            None => self.client.insert(Client::connect(self.options.clone()).await?).clone(),
         };
         let table = client.admin().get_table(&self.arguments.table).await?;
         if table.changes_window.is_none() && !self.has_started {
@@ -132,11 +136,20 @@ impl Archiver<'_> {
                 format!("table {name} keeps no change log; turn it on: tidemark table alter {name} --changes 6h");
             return Err(ArchiveError::Refused(format!("CHANGES_OFF: {message}")));
         }
-        let base = self.archive.latest_or_create(&table).await?;
+        if !self.has_archive {
+            self.archive.create_if_absent(&table).await?;
+            self.has_archive = true;
+            let (interval, metrics) = (self.arguments.interval, self.metrics.clone());
+            tokio::spawn(crate::links::watch(client.clone(), table.clone(), interval, metrics));
+        } else if !self.archive.exists().await? {
+            return Err(ArchiveError::Vanished);
+        }
+        let base = self.archive.latest().await?;
+        base.ensure_table(&table)?;
         let request = match &base.progress {
             Some(progress) => {
                 tracing::info!("archiving table {} after version {}", table.name, base.number());
-                self.metrics.record(progress);
+                self.record_inherited(progress, &client.active_region(), &table);
                 ChangesRequest::resume(progress.token.clone())
             }
             None => {
@@ -147,10 +160,32 @@ impl Archiver<'_> {
         Ok((base, client.table(&table.name).changes(request.heal_gaps(true))))
     }
 
+    /// Another region's commit says nothing of this one's writes unless they are linked. The lag must then grow, or an
+    /// archiver that loses every commit to that region would look healthy.
+    fn record_inherited(&self, progress: &Progress, region: &str, table: &TableInfo) {
+        if progress.region == region || table.peers.contains(&progress.region) {
+            self.metrics.record(progress);
+        } else {
+            tracing::warn!(
+                "the last commit is from region {}, which has no link with {region}; if an archiver still runs there, \
+                 stop one of the two",
+                progress.region
+            );
+        }
+    }
+
     async fn add(&self, pending: &mut Pending, page: ChangePage) -> Result<()> {
-        for gap in &page.gaps {
-            tracing::warn!("healing a gap with a snapshot: {}", gap.cause);
-            self.metrics.gaps.inc();
+        for gap in page.gaps {
+            if gap.permanent {
+                tracing::error!(rows = ?gap.rows, "no snapshot replaces a gap: {}", gap.cause);
+                pending.permanent_gap = Some(PermanentGap {
+                    found_micros: Timestamp::now().as_micros(),
+                    cause: gap.cause,
+                });
+            } else {
+                tracing::warn!("healing a gap with a snapshot: {}", gap.cause);
+                self.metrics.gaps.inc();
+            }
         }
         for change in &page.changes {
             pending.buffer.push(change);
@@ -189,7 +224,7 @@ impl Archiver<'_> {
             self.archive.discard(pending.files).await;
             return Ok(None);
         };
-        let progress = progress_at(checkpoint, pending.base.progress.as_ref());
+        let progress = progress_at(checkpoint, pending.permanent_gap.take(), pending.base.progress.as_ref());
         // The commit checks this too, but only after the buffer has been encoded and uploaded.
         let outcome = if self.archive.is_overtaken(&pending.base)? {
             Outcome::Overtaken
@@ -234,12 +269,13 @@ impl Pending {
             buffer: Buffer::default(),
             files: Vec::new(),
             checkpoint: None,
+            permanent_gap: None,
         }
     }
 }
 
 /// A stream that has just been opened does not know its times yet, and what the archive had stays true.
-fn progress_at(checkpoint: Checkpoint, previous: Option<&Progress>) -> Progress {
+fn progress_at(checkpoint: Checkpoint, permanent_gap: Option<PermanentGap>, previous: Option<&Progress>) -> Progress {
     let known = |time: Timestamp, previous: Option<i64>| match time.as_micros() {
         0 => previous.unwrap_or(0),
         micros => micros,
@@ -254,5 +290,6 @@ fn progress_at(checkpoint: Checkpoint, previous: Option<&Progress>) -> Progress 
         ),
         snapshots_pending: checkpoint.snapshots_pending,
         region: checkpoint.region,
+        permanent_gap: permanent_gap.or_else(|| previous?.permanent_gap.clone()),
     }
 }

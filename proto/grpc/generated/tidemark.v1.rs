@@ -3666,6 +3666,9 @@ pub struct ChangeGap {
     /// For people: when the changes were made, and why they are missing.
     #[prost(string, tag = "3")]
     pub cause: ::prost::alloc::string::String,
+    /// No snapshot replaces these changes.
+    #[prost(bool, tag = "4")]
+    pub permanent: bool,
 }
 /// Stands for deletes that were made in a gap, and that the table no longer remembers. A put is deleted if it lies in
 /// `range`, `family` and `timestamps`, has the origin of `through` and at most its hlc, and was not part of this

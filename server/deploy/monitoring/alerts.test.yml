@@ -757,6 +757,28 @@ tests:
         expr: count by (table) (ALERTS{alertname="TidemarkArchiveMissing",alertstate="firing"})
         exp_samples: [{labels: '{table="bad"}', value: 1}]
 
+  - name: TidemarkArchiveUnlinked
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_unlinked_regions{table="bad"}', values: '2x40'}
+      - {series: 'tidemark_archive_unlinked_regions{table="good"}', values: '2x10 0x30'}
+    promql_expr_test:
+      - {eval_time: 29m, expr: 'ALERTS{alertname="TidemarkArchiveUnlinked",alertstate="firing"}'}
+      - eval_time: 32m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchiveUnlinked",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]
+
+  - name: TidemarkArchivePermanentGap
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_permanent_gap_timestamp_seconds{table="bad"}', values: '0x5 300x1500'}
+      - {series: 'tidemark_archive_permanent_gap_timestamp_seconds{table="good"}', values: '0x1505'}
+    promql_expr_test:
+      - eval_time: 8m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchivePermanentGap",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]
+      - {eval_time: 25h, expr: 'ALERTS{alertname="TidemarkArchivePermanentGap",alertstate="firing"}'}
+
   - name: TidemarkArchiveIncomplete
     interval: 1m
     input_series:

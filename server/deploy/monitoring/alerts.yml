@@ -562,3 +562,18 @@ groups:
         annotations:
           summary: "The archive of {{ $labels.table }} has been waiting for a snapshot for six hours."
           runbook_url: docs/guides/archive.md#the-archive-is-behind
+
+      - alert: TidemarkArchiveUnlinked
+        expr: tidemark_archive_unlinked_regions > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.table }} misses the writes of a region that has no link."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind
+
+      - alert: TidemarkArchivePermanentGap
+        expr: time() - (tidemark_archive_permanent_gap_timestamp_seconds > 0) < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.table }} can lack changes that no snapshot replaces."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind

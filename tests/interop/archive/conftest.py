@@ -70,11 +70,11 @@ def spawn(tmp_path):
 
 
 class Archiver:
-    """A `tidemark-archive run` that commits every second."""
+    """A `tidemark-archive run` that commits every second, unless it has another `interval`."""
 
-    def __init__(self, spawn, address, table, url, *flags, env={}):
+    def __init__(self, spawn, address, table, url, *flags, env={}, interval="1s"):
         self.metrics = free_address()
-        flags = ["--address", address, "--interval", "1s", "--metrics-listen", self.metrics, *flags]
+        flags = ["--address", address, "--interval", interval, "--metrics-listen", self.metrics, *flags]
         self.process = spawn(BIN_DIR / "tidemark-archive", "run", table, "--to", url, *flags, env=env)
         wait_for("the archiver", lambda: self.is_running() and "archiving table" in self.process.log.read_text())
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import time
 
 import pyarrow as pa
@@ -122,6 +123,21 @@ def test_a_gap_is_healed_and_expired_readings_stay(node, spawn, spark, tmp_path)
     assert in_table(node, "healed_day") == in_table(node, "healed", since=DAY, until="2026-03-02")
 
 
+def test_a_gap_that_can_hide_deletes_is_reported(node, spawn, tmp_path):
+    url = tmp_path / "archive"
+    cli(node, "table", "create", "limited", "--family", "state:max-versions=1")
+    cli(node, "table", "alter", "limited", "--changes", "1s")
+    archiver = Archiver(spawn, node.address, "limited", url).catch_up()
+    assert archiver.metric("permanent_gap_timestamp_seconds") == 0
+    archiver.stop()
+    cli(node, "put", "limited", "d1", "state:v=1")
+    replay = ["changes", "limited", "--address", node.address, "--archive", url, "--from", "-1h", "--until", "now"]
+    wait_for("the log to be trimmed", lambda: "CHANGES_GAP" in archive(*replay).stderr or time.sleep(1))
+    Archiver(spawn, node.address, "limited", url).catch_up().stop()
+    assert Archiver(spawn, node.address, "limited", url).catch_up().metric("permanent_gap_timestamp_seconds") > 0
+    assert "family state has a version limit" in archive(*replay).stderr
+
+
 def first_healing_snapshot(url):
     query = f"SELECT min(snapshot) FROM delta_scan('{url}') WHERE operation = 'snapshot_end'"
     return connect_duckdb(url).execute(query).fetchone()[0]
@@ -173,6 +189,7 @@ def test_a_wrong_setup_is_refused(node, spawn, tmp_path):
         (["changes", "second", "--from", "-1h", "--archive", url], "belongs to another table: first"),
         (["run", "unlogged", "--to", tmp_path / "other"], "--changes 6h"),
         (["run", "absent", "--to", tmp_path / "other"], "absent"),
+        (["run", "first", "--to", tmp_path], "but no Delta log"),
         (["run", "first", "--to", "/dev/null/archive"], "check the location"),
         (["load", "--from", tmp_path / "empty", "--day", DAY, "--into", "second"], "has no archive"),
     ]:
@@ -217,6 +234,13 @@ def test_the_lag_grows_while_the_store_or_the_region_fails(start_node, spawn, tm
     wait_for("the lag", lambda: archiver.metric("lag_seconds") > 5 and archiver.metric("failures_total"))
     (url / "_tidemark").unlink()
     (url / "aside").rename(url / "_tidemark")
+    archiver.catch_up()
+    # As when its volume is unmounted.
+    url.rename(tmp_path / "away")
+    wait_for("the error", lambda: archiver.is_running() and "has disappeared" in archiver.process.log.read_text())
+    assert not list(url.glob("_delta_log/*.json"))
+    shutil.rmtree(url, ignore_errors=True)
+    (tmp_path / "away").rename(url)
     archiver.catch_up().stop()
     assert in_duckdb(url) == in_table(node, "t")
 

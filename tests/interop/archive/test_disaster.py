@@ -47,10 +47,31 @@ def delete_some(node, row):
     cli(node, "delete", "t", "--start", "d4", "--end", "d7", "--since", "-3s", "--until", "-2s", "--yes")
 
 
-def test_the_view_equals_a_scan_after_a_failover_and_a_failback(start_node, spawn, broker, spark, tmp_path):
+def start_regions(start_node):
     east, west = start_node("--region", "east"), start_node("--region", "west", "--region-id", 2)
     cli(east, "peer", "add", "west", "--addresses", west.address)
     cli(west, "peer", "add", "east", "--addresses", east.address)
+    return east, west
+
+
+def test_a_region_without_a_link_is_reported(start_node, spawn, tmp_path):
+    east, west = start_regions(start_node)
+    cli(east, "table", "create", "t", "--family", "m:type=float64")
+    cli(east, "replication", "enable", "t", "--peer", "west", "--mode", "active-active")
+    cli(east, "table", "alter", "t", "--changes", "1h")
+    url = tmp_path / "archive"
+    of_both = Archiver(spawn, f"tidemark://east={east.address}/west={west.address}", "t", url).catch_up()
+    # It loses every commit.
+    of_west = Archiver(spawn, west.address, "t", url, interval="3s").catch_up()
+    assert of_both.metric("unlinked_regions") == 0
+    cli(east, "replication", "disable", "t", "--peer", "west", "--yes")
+    wait_for("the missing link", lambda: of_both.metric("unlinked_regions"))
+    wait_for("the lag of west", lambda: of_west.metric("lag_seconds") > 15)
+    assert "has no link with west" in of_west.process.log.read_text()
+
+
+def test_the_view_equals_a_scan_after_a_failover_and_a_failback(start_node, spawn, broker, spark, tmp_path):
+    east, west = start_regions(start_node)
     families = ["--family", "m:type=float64,default=true", "--family", "brief:type=float64,ttl=20s"]
     cli(east, "table", "create", "t", *families, "--split-at", "d5")
     cli(east, "replication", "enable", "t", "--peer", "west", "--mode", "active-passive")

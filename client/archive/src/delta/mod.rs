@@ -12,7 +12,7 @@ mod progress;
 mod read;
 mod write;
 
-pub use progress::Progress;
+pub use progress::{PermanentGap, Progress};
 pub use write::{Outcome, PendingFile};
 
 use crate::error::{ArchiveError, Result, cannot};
@@ -100,18 +100,33 @@ impl Archive {
         self.version_of(snapshot.map_err(cannot("read the Delta log"))?).await
     }
 
-    /// The newest version of this table's archive. Creates the archive if the location has no Delta table.
-    pub async fn latest_or_create(&self, table: &TableInfo) -> Result<Version> {
-        // Another archiver may create it at the same time.
-        if !self.exists().await?
-            && let Err(error) = self.create(table)
-            && !self.exists().await?
-        {
-            return Err(error);
+    /// Creates this table's archive, unless the location has a Delta table.
+    pub async fn create_if_absent(&self, table: &TableInfo) -> Result<()> {
+        if self.exists().await? {
+            return Ok(());
         }
-        let version = self.latest().await?;
-        version.ensure_table(table)?;
-        Ok(version)
+        let created = self.ensure_empty().await.and_then(|()| self.create(table));
+        // Another archiver may create it at the same time.
+        if created.is_err() && self.exists().await? {
+            return Ok(());
+        }
+        created
+    }
+
+    /// Other files may be an archive that has lost its log, and Delta's VACUUM would delete them.
+    async fn ensure_empty(&self) -> Result<()> {
+        let root = &self.location.root;
+        let listing = self.location.objects.list_with_delimiter(Some(root)).await;
+        let listing = listing.map_err(cannot("list the archive"))?;
+        let objects = listing.objects.iter().map(|object| &object.location);
+        let paths = objects.chain(&listing.common_prefixes).filter(|path| *path != root);
+        let is_harmless = |name: &str| name.starts_with('.') || ["lost+found", "_delta_log"].contains(&name);
+        match paths.filter_map(|path| path.filename()).find(|name| !is_harmless(name)) {
+            None => Ok(()),
+            Some(name) => Err(ArchiveError::Refused(format!(
+                "the location has {name}, but no Delta log; choose an empty location, or restore its _delta_log"
+            ))),
+        }
     }
 
     fn create(&self, table: &TableInfo) -> Result<()> {

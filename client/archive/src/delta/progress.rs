@@ -31,6 +31,25 @@ pub struct Progress {
     pub complete_through_micros: i64,
     pub snapshots_pending: u32,
     pub region: String,
+    /// The last one. The log of the archiver that has met them has all.
+    pub permanent_gap: Option<PermanentGap>,
+}
+
+/// Changes that the archive lacks for good.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct PermanentGap {
+    pub found_micros: i64,
+    pub cause: String,
+}
+
+impl Progress {
+    /// For commands that read the archive.
+    pub fn warn_of_gap(&self) {
+        if let Some(gap) = &self.permanent_gap {
+            let found = jiff::Timestamp::from_microsecond(gap.found_micros).unwrap_or_default();
+            tracing::warn!("the archive can lack changes from before {found:.0}: {}", gap.cause);
+        }
+    }
 }
 
 impl Archive {

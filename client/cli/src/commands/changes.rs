@@ -17,7 +17,9 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tidemark_client::{ChangeGap, ChangePage, ChangesRequest, Checkpoint, Client, ClientError, Reason, Timestamp};
+use tidemark_client::{
+    ChangeGap, ChangePage, ChangesRequest, Checkpoint, Client, ClientError, Reason, RowRange, Timestamp,
+};
 use tokio::task::JoinHandle;
 
 /// How long a full pipe may delay the exit after a signal.
@@ -92,8 +94,11 @@ pub(crate) async fn run(changes: Changes, context: &Context) -> Result<()> {
         return archive::execute(&changes.archive_arguments(url), context);
     }
     let request = changes.request()?.heal_gaps(changes.heal_gaps);
-    let end = changes.until.or(changes.no_follow.then(Timestamp::now));
     let client = context.client().await?;
+    let end = match changes.until {
+        None if changes.no_follow => Some(changes.end_of_log(&client).await?),
+        until => until,
+    };
     let mut pages = client.table(&changes.table).changes(request);
     let mut printer = PagePrinter::new(BufWriter::new(io::stdout()), changes.until);
     let mut stop = stop_on_signal()?;
@@ -125,14 +130,31 @@ pub(crate) async fn run(changes: Changes, context: &Context) -> Result<()> {
 }
 
 impl Changes {
-    fn request(&self) -> Result<ChangesRequest> {
+    fn rows(&self) -> Result<RowRange> {
         let selection = Selection {
             prefix: self.prefix.clone(),
             start: self.start.clone(),
             end: self.end.clone(),
             ..Selection::default()
         };
-        let rows = selection.range()?;
+        selection.range()
+    }
+
+    /// The present time by the servers' clocks. With this machine's, `--no-follow` could end too early, or never.
+    async fn end_of_log(&self, client: &Client) -> Result<Timestamp> {
+        let mut pages = client
+            .table(&self.table)
+            .changes(ChangesRequest::now().rows(self.rows()?));
+        while let Some(page) = pages.try_next().await.map_err(|error| self.explain(error))? {
+            if let Some(checkpoint) = page.checkpoint {
+                return Ok(checkpoint.read_through);
+            }
+        }
+        Err(Failure::new(ExitStatus::Partial, "the change stream has ended"))
+    }
+
+    fn request(&self) -> Result<ChangesRequest> {
+        let rows = self.rows()?;
         if let Some(path) = &self.checkpoint {
             match std::fs::read(path) {
                 Ok(token) => {
@@ -237,8 +259,13 @@ async fn report_end(changes: &Changes, client: &Client, checkpoint: &Checkpoint,
 
 fn report_gap(gap: &ChangeGap) {
     let end = gap.rows.end.as_deref();
+    let outcome = if gap.permanent {
+        "no snapshot replaces"
+    } else {
+        "a snapshot follows for"
+    };
     say(format_args!(
-        "warning: a snapshot follows for a gap in the rows from \"{}\" to {}: {}",
+        "warning: {outcome} a gap in the rows from \"{}\" to {}: {}",
         escape(&gap.rows.start),
         end.map_or("the end".to_owned(), |end| format!("\"{}\"", escape(end))),
         gap.cause

@@ -56,13 +56,17 @@ class Change:
 
 @dataclass(frozen=True)
 class ChangeGap:
-    """Changes that the log cannot supply: their rows and cell timestamps, and a text for people."""
+    """Changes that the log cannot supply: their rows and cell timestamps, and a text for people.
+
+    If it is `permanent`, no snapshot replaces them.
+    """
 
     row: bytes
     end_row: bytes | None
     since: int | None
     until: int | None
     cause: str
+    permanent: bool
 
 
 @dataclass(frozen=True)
@@ -176,7 +180,8 @@ def _page(message: bytes) -> ChangePage:
             changes += _row_changes(protobuf.message(body))
         elif number == 2:
             gap = protobuf.message(body)
-            gaps.append(ChangeGap(**_rows(gap.get(1)), **_times(gap.get(2)), cause=gap.get(3, b"").decode()))
+            cause = gap.get(3, b"").decode()
+            gaps.append(ChangeGap(**_rows(gap.get(1)), **_times(gap.get(2)), cause=cause, permanent=bool(gap.get(4))))
         elif number == 3:
             end = protobuf.message(body)
             scope = {"family": end[3].decode(), **_rows(end.get(2)), **_times(end.get(4))}

@@ -79,6 +79,8 @@ pub struct ChangeGap {
     pub timestamps: TimestampRange,
     /// For people: when the changes were made, and why they are missing.
     pub cause: String,
+    /// No snapshot replaces these changes.
+    pub permanent: bool,
 }
 
 /// A place in a change stream.

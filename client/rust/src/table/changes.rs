@@ -156,6 +156,7 @@ fn page_of(message: v1::ReadChangesResponse) -> Result<ChangePage> {
         rows: rows_of(gap.range),
         timestamps: timestamps_of(gap.timestamps),
         cause: gap.cause,
+        permanent: gap.permanent,
     });
     Ok(ChangePage {
         changes,

@@ -45,7 +45,7 @@ impl Metrics {
         let mut registry = Registry::with_prefix("tidemark_kafka_publish");
         for (name, help, counter) in [
             ("records", "Records acknowledged, including repeats", &self.records),
-            ("gaps", "Gaps that a snapshot replaces", &self.gaps),
+            ("gaps", "Gaps that were passed", &self.gaps),
             ("rewinds", "Returns to the last checkpoint", &self.rewinds),
         ] {
             registry.register(name, help, counter.clone());

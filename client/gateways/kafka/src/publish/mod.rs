@@ -160,7 +160,11 @@ impl Publisher {
         while let Some(page) = pages.try_next().await.map_err(stream_failure)? {
             for gap in &page.gaps {
                 self.metrics.gaps.inc();
-                tracing::warn!("a snapshot follows for a gap: {}", gap.cause);
+                if gap.permanent {
+                    tracing::error!("no snapshot replaces a gap: {}", gap.cause);
+                } else {
+                    tracing::warn!("a snapshot follows for a gap: {}", gap.cause);
+                }
             }
             let deliveries = producer.send(&page.changes).await?;
             if sent.send((deliveries, page.checkpoint)).await.is_err() {

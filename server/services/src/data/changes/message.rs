@@ -18,7 +18,7 @@ const MESSAGE_BYTES: usize = 256 << 10;
 pub(super) fn encode(
     page: &ChangePage,
     schema: &TableSchema,
-    ends: Vec<v1::SnapshotEnd>,
+    ending: v1::ReadChangesResponse,
     now_micros: i64,
 ) -> Result<Vec<Bytes>> {
     let mut out = Messages {
@@ -42,12 +42,13 @@ pub(super) fn encode(
         range: Some(wire_range(out.rows)),
         timestamps: wire_timestamps(gap.timestamps),
         cause: gap.cause(),
+        permanent: false,
     });
     out.append(&v1::ReadChangesResponse {
         gaps: gap.into_iter().chain(dropped_family_gap(page, schema)).collect(),
-        snapshot_ends: ends,
         ..v1::ReadChangesResponse::default()
     });
+    out.append(&ending);
     if !out.open.is_empty() {
         out.done.push(out.open.into());
     }
@@ -55,18 +56,18 @@ pub(super) fn encode(
 }
 
 /// INV-154: leaves out every cell that the table can lack without a delete, because an archive must keep those.
-pub(super) fn snapshot_ends(
+/// Where that leaves deletes unreported, it adds a permanent gap (INV-153).
+pub(super) fn snapshot_ending(
     page: &ChangePage,
     schema: &TableSchema,
     table: &TableRecord,
     now_micros: i64,
-) -> Vec<v1::SnapshotEnd> {
+) -> v1::ReadChangesResponse {
+    let mut ending = v1::ReadChangesResponse::default();
     let Some(end) = &page.snapshot_end else {
-        return Vec::new();
+        return ending;
     };
-    let mut ends = Vec::new();
-    // Records name a family, so an earlier one of the same name would lose its cells too.
-    for family in table.families.iter().filter(|family| family.generation == 0) {
+    for family in &table.families {
         let Some(applied) = schema.family(family.settings.id) else {
             continue;
         };
@@ -80,9 +81,24 @@ pub(super) fn snapshot_ends(
             from: last_lacking.saturating_add((last_lacking > 0).into()),
             to: i64::MAX,
         });
-        if both.iter().any(|it| it.max_versions.is_some()) || timestamps.from > timestamps.to {
+        if timestamps.from > timestamps.to {
             continue;
         }
+        // Records name a family, so an earlier one of the same name would lose its cells too.
+        if both.iter().any(|it| it.max_versions.is_some()) || family.generation > 0 {
+            ending.gaps.push(v1::ChangeGap {
+                range: Some(wire_range(page.position.rows())),
+                timestamps: wire_timestamps(timestamps),
+                cause: format!(
+                    "family {} has a version limit or the name of a dropped family, so the snapshot lacks the deletes \
+                     of the gap that the table has purged; repeat those deletes",
+                    applied.name
+                ),
+                permanent: true,
+            });
+            continue;
+        }
+        let ends = &mut ending.snapshot_ends;
         ends.extend(end.through.iter().map(|&(region, hlc)| v1::SnapshotEnd {
             snapshot: end.id,
             range: Some(wire_range(page.position.rows())),
@@ -91,7 +107,7 @@ pub(super) fn snapshot_ends(
             through: Some(wire_commit(CommitTs { epoch: 0, hlc, region })),
         }));
     }
-    ends
+    ending
 }
 
 /// INV-153: the gap for logged changes of a family that has been dropped since. Its name and types are gone.
@@ -111,7 +127,8 @@ pub(super) fn dropped_family_gap(page: &ChangePage, schema: &TableSchema) -> Opt
     page.logged.iter().any(has_dropped).then(|| v1::ChangeGap {
         range: Some(wire_range(page.position.rows())),
         timestamps: None,
-        cause: "their family was dropped before they were read, so no snapshot can bring them back".to_owned(),
+        cause: "their family was dropped before they were read".to_owned(),
+        permanent: true,
     })
 }
 
@@ -126,7 +143,11 @@ pub(super) fn gap_error(gap: &v1::ChangeGap, table: &str) -> Error {
     };
     let message = format!("changes of {rows} are missing: {}", gap.cause);
     let error = Error::new(ErrorKind::FailedPrecondition, Reason::ChangesGap, message);
-    let action = "continue with --heal-gaps, which sends a snapshot of the rows; or start at a later time";
+    let action = if gap.permanent {
+        "no snapshot replaces them; continue without them with --heal-gaps"
+    } else {
+        "continue with --heal-gaps, which sends a snapshot of the rows; or start at a later time"
+    };
     error.object(format!("table {table}")).action(action)
 }
 

@@ -133,8 +133,8 @@ async fn run_here(
         return Err(message::gap_error(&gap, &table.name));
     }
     let now_micros = replica.now_micros();
-    let ends = message::snapshot_ends(&page, &schema, record_of(table)?, now_micros);
-    let encode = move || Ok(response(&page, message::encode(&page, &schema, ends, now_micros)?));
+    let ending = message::snapshot_ending(&page, &schema, record_of(table)?, now_micros);
+    let encode = move || Ok(response(&page, message::encode(&page, &schema, ending, now_micros)?));
     let encoded = tidemark_runtime::spawn_blocking(encode).await;
     encoded.map_err(|error| Error::internal(format!("encoding changes panicked: {error}")))?
 }

@@ -215,6 +215,9 @@ async fn a_dropped_family_is_a_gap_and_its_successor_deletes_nothing() {
             !ends.is_empty() && ends.iter().all(|it| it["family"] == "m"),
             "{ends:?}"
         );
+        let healed = cli.run(&words("changes t --no-follow --from -10m --heal-gaps")).await?;
+        let is_report = |line: &str| line.contains("no snapshot replaces") && line.contains("family f has");
+        ensure!(healed.stderr.lines().any(is_report), "{healed:?}");
         Ok(())
     })
     .await;
