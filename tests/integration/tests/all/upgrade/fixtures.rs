@@ -1,7 +1,8 @@
 //! Opens the data directories and the backup that each release has left in tests/integration/fixtures.
 //!
 //! A fixture has two regions of one node after `kill -9`: sealed blocks, a split, unflushed log entries, a backlog and
-//! a quarantine. It is never regenerated. `UPDATE=1` records that of a new release.
+//! a quarantine. From 0.2.0 on, it also has a change log and a reader's token. It is never regenerated. `UPDATE=1`
+//! records that of a new release.
 
 use super::*;
 use std::process::Command;
@@ -15,6 +16,7 @@ use tidemark_integration::cluster::TABLE;
 const DAY: Duration = Duration::from_secs(86_400);
 /// 2024-01-01.
 const READINGS_FROM_MICROS: i64 = 1_704_067_200_000_000;
+const CHECKPOINT: &str = "checkpoint";
 const DIGEST: &str = "digest telemetry --now 2070-01-01T00:00:00Z";
 
 fn tar(arguments: &[&str], archive: &Path, dir: &Path) -> Result<()> {
@@ -40,11 +42,21 @@ async fn write_readings(cluster: &TestCluster, points: std::ops::Range<i64>) -> 
     Ok(())
 }
 
+fn read_changes(dir: &Path) -> String {
+    let checkpoint = dir.join(CHECKPOINT);
+    format!(
+        "changes telemetry --no-follow --heal-gaps --checkpoint {}",
+        checkpoint.display()
+    )
+}
+
 /// Gives the table a history. Its last steps are only in the logs.
 async fn play(cluster: &TestCluster, dir: &Path) -> Result<()> {
     let east = |command: &'static str| run(cluster, EAST, command);
     let spec = TableSpec::new(TABLE, schema::families(DAY * 365 * 50));
     cluster.clients[EAST].admin().create_table(spec).await?;
+    east("table alter telemetry --changes 6h").await?;
+    run(cluster, EAST, &read_changes(dir)).await?;
     write_readings(cluster, 0..100).await?;
     cluster.add_peers().await?;
     east("replication enable telemetry").await?;
@@ -172,9 +184,12 @@ async fn check(archive: &Path) -> Result<()> {
         Ok(Some(()))
     })
     .await?;
-    run(&cluster, EAST, "put telemetry device-1 m:temperature=1 --wait-for-peer")
-        .await
-        .map(drop)
+    run(&cluster, EAST, "put telemetry device-1 m:temperature=1 --wait-for-peer").await?;
+    if dir.path().join(CHECKPOINT).exists() {
+        let changes = run(&cluster, WEST, &read_changes(dir.path())).await?;
+        ensure!(changes.contains("device-9"), "the token has skipped changes");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
