@@ -201,9 +201,14 @@ impl Archiver<'_> {
         Ok(())
     }
 
-    /// The first checkpoint is committed at once, so that a store that refuses writes is noticed at the start.
+    /// The first checkpoint is committed at once, so that a store that refuses writes is noticed at the start. So is
+    /// the end of a snapshot, because the view is incomplete without it.
     fn is_due(&self, pending: &Pending) -> bool {
-        pending.base.progress.is_none()
+        let Some(progress) = &pending.base.progress else {
+            return true;
+        };
+        let has_no_snapshot = pending.checkpoint.as_ref().is_some_and(|it| it.snapshots_pending == 0);
+        (progress.snapshots_pending > 0 && has_no_snapshot)
             || pending.since.elapsed() >= self.arguments.interval
             || pending.files.len() >= COMMIT_FILES
     }
