@@ -98,6 +98,17 @@ impl Demo {
         assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
     }
 
+    /// Runs a command in east.
+    fn run(&self, line: &str) -> Result<()> {
+        let output = Command::new(binary("tidemark")?)
+            .args(["--address", self.nodes()[0]["grpc"].as_str().unwrap()])
+            .args(["--ca", self.path("ca"), "--cert", self.path("admin_cert")])
+            .args(line.split(' '))
+            .output()?;
+        ensure!(output.status.success(), "{line}: {output:?}");
+        Ok(())
+    }
+
     async fn scrape(&self, node: usize) -> Result<String> {
         let files = TlsFiles {
             ca: self.path("ca").into(),
@@ -270,6 +281,8 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
     ] {
         prometheus.wait_for_series(alert).await?;
     }
+    demo.run("table create boilers --family m:type=float64")?;
+    demo.run("rollup create hourly --from boilers --every 1h")?;
     // Some series exist only during an outage, and others only before it.
     let rules = fs::read_to_string(monitoring("alerts.yml"))?;
     for selector in selectors(&rules)
