@@ -46,6 +46,15 @@ fn previous_release() -> Option<PathBuf> {
     std::env::var_os("TIDEMARK_TEST_UPGRADE_FROM").map(PathBuf::from)
 }
 
+/// Prepares regions whose nodes start with the old release.
+fn old_world(options: WorldOptions) -> Result<World> {
+    let mut world = World::prepare(options)?;
+    for node in world.regions.iter_mut().flat_map(|region| &mut region.nodes) {
+        Release::Old.install(node)?;
+    }
+    Ok(world)
+}
+
 /// Runs a CLI command that has no quoted arguments.
 async fn run(cluster: &TestCluster, region: usize, command: &str) -> Result<String> {
     cluster.cli(region)?.ok(&Vec::from_iter(command.split(' '))).await
@@ -225,12 +234,7 @@ async fn follow_changes(cluster: &TestCluster) -> Result<()> {
 async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
     use Release::{New, Old};
     run_test(async {
-        let (mut world, witness) = (World::prepare(WorldOptions::two(3))?, tempfile::tempdir()?);
-        world
-            .regions
-            .iter_mut()
-            .flat_map(|region| &mut region.nodes)
-            .try_for_each(|node| Old.install(node))?;
+        let (world, witness) = (old_world(WorldOptions::two(3))?, tempfile::tempdir()?);
         let mut regions = Protected::start(world, &format!("file://{}", witness.path().display())).await?;
         settle(&regions).await?;
         // The children of a split have no log from their start, so a new replica needs a snapshot.

@@ -110,7 +110,7 @@ async fn restart(cluster: &mut TestCluster, region: usize, release: Release) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_region_is_not_linked_and_an_older_node_does_not_join() {
     run_test(async {
-        let mut cluster = TestCluster::two(1).await?;
+        let mut cluster = TestCluster::start_prepared(old_world(WorldOptions::two(1))?).await?;
         cluster.create(&[]).await?;
         restart(&mut cluster, EAST, Release::New).await?;
         run(&cluster, EAST, "cluster finalize --yes").await?;
@@ -135,19 +135,23 @@ async fn an_older_region_is_not_linked_and_an_older_node_does_not_join() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_records_the_version_of_a_request_first_or_exits() {
     async fn ping_from_finalized_node(node: &NodeProcess) -> Result<()> {
+        let version = match previous_release() {
+            Some(_) => VersionRange::RELEASE.newest,
+            None => VersionRange::RELEASE.newest.next(),
+        };
         let header = Some(RequestHeader {
             cluster: node.spec().region.clone(),
             region: node.spec().region_id.into(),
             from: 9,
             to: 1,
-            cluster_version: VersionRange::RELEASE.newest.next().0,
+            cluster_version: version.0,
             ..RequestHeader::default()
         });
         let mut client = InternodeClient::connect(format!("http://{}", node.spec().grpc)).await?;
         Ok(client.ping(PingRequest { header }).await.map(drop)?)
     }
     run_test(async {
-        let mut cluster = TestCluster::one(1, "").await?;
+        let mut cluster = TestCluster::start_prepared(old_world(WorldOptions::one(1))?).await?;
         let node = cluster.world.regions[EAST].node(1)?;
         ensure!(ping_from_finalized_node(node).await.is_err());
         ensure_exits(node, REFUSED)?;
