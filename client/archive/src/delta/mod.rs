@@ -110,7 +110,10 @@ impl Archive {
         if created.is_err() && self.exists().await? {
             return Ok(());
         }
-        created
+        created?;
+        // A volume that is not mounted looks the same as a first start.
+        tracing::warn!("beginning a new archive; if you expected an existing one, stop and check the URL or the mount");
+        Ok(())
     }
 
     /// Other files may be an archive that has lost its log, and Delta's VACUUM would delete them.
