@@ -28,6 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/review.proto",
         "tidemark/v1/erase.proto",
         "tidemark/v1/status.proto",
+        "tidemark/v1/verify.proto",
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
         "tidemark/replication/v1/peer_call.proto",

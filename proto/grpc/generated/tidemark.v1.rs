@@ -833,6 +833,30 @@ pub struct TableBackup {
     #[prost(string, repeated, tag = "7")]
     pub unknown_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// How long something may be away at the current rate of writes, before the region stops keeping the writes for it.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutageBudget {
+    /// "node": another node of the region, which needs snapshots after a longer outage.
+    /// "peer": a peer region of the table, whose link then expires.
+    /// "reader": a reader of the table's changes, which then gets a gap.
+    #[prost(string, tag = "1")]
+    pub absent: ::prost::alloc::string::String,
+    /// Empty for a node.
+    #[prost(string, tag = "2")]
+    pub table: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub seconds: u64,
+    /// The time that a setting asks for, if one does.
+    #[prost(uint64, optional, tag = "4")]
+    pub wanted_seconds: ::core::option::Option<u64>,
+    /// The budget is shorter than wanted, and ClusterHealth reports that.
+    #[prost(bool, tag = "5")]
+    pub short: bool,
+    /// The node whose disk or memory sets the limit.
+    #[prost(uint64, tag = "6")]
+    pub node: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EraseRowsRequest {
     #[prost(string, tag = "1")]
@@ -913,6 +937,125 @@ impl EraseStage {
             _ => None,
         }
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyReplicationRequest {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub peer: ::prost::alloc::string::String,
+    /// Absent = all rows.
+    #[prost(message, optional, tag = "3")]
+    pub rows: ::core::option::Option<RowRange>,
+    /// This region or the peer. Wherever the two differ, all regions get that region's cells, and the other's are lost.
+    /// Writes made during the repair are kept. Empty = change nothing.
+    #[prost(string, tag = "4")]
+    pub repair_from: ::prost::alloc::string::String,
+    /// The number of differences to list in all responses together, up to 10,000. Further ones are only counted.
+    #[prost(uint32, tag = "5")]
+    pub limit: u32,
+    /// From the previous response; empty in the first call. The other fields must not change between calls.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub resume_token: ::prost::bytes::Bytes,
+    /// Compares only the cells with these timestamps. Absent = all. It cannot be combined with `repair_from`, and fails
+    /// with UNSUPPORTED if a node of 0.2.0 takes part. A called node of 0.2.0 ignores it, so check the response's field.
+    #[prost(message, optional, tag = "7")]
+    pub timestamps: ::core::option::Option<TimestampRange>,
+    /// The call begins no further scan after it has compared this many bytes; 0 = no limit. To limit the rate, wait
+    /// between calls according to `bytes_compared`. It may change between calls.
+    #[prost(uint64, tag = "8")]
+    pub bytes_max: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifyReplicationResponse {
+    /// The differences that this call found.
+    #[prost(message, repeated, tag = "1")]
+    pub differences: ::prost::alloc::vec::Vec<Difference>,
+    /// The totals of all calls so far.
+    #[prost(message, optional, tag = "2")]
+    pub totals: ::core::option::Option<VerifyTotals>,
+    /// The progress of the current pass, in this region's tablets.
+    #[prost(uint32, tag = "3")]
+    pub tablets_done: u32,
+    #[prost(uint32, tag = "4")]
+    pub tablets: u32,
+    /// This is the second pass, which compares the repaired rows again.
+    #[prost(bool, tag = "5")]
+    pub rechecking: bool,
+    /// Empty in the last response.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub resume_token: ::prost::bytes::Bytes,
+    /// This is the last response, and the regions were equal or were made equal.
+    #[prost(bool, tag = "7")]
+    pub equal: bool,
+    /// The request's `timestamps`. If this is absent, the totals and `equal` are not limited to a time range.
+    #[prost(message, optional, tag = "8")]
+    pub timestamps: ::core::option::Option<TimestampRange>,
+    /// An estimate of the stored size of the cells that this call has read in each region. Absent from 0.2.0.
+    #[prost(uint64, optional, tag = "9")]
+    pub bytes_compared: ::core::option::Option<u64>,
+}
+/// Cells of one column that differ in the same way, or an unreadable range of rows.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Difference {
+    /// changed, missing, extra, rewritten or unreadable; see VerifyTotals.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The row, or the first row of an unreadable range.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub row: ::prost::bytes::Bytes,
+    #[prost(string, tag = "3")]
+    pub family: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub qualifier: ::prost::bytes::Bytes,
+    /// The timestamps of the oldest and the newest of the cells, both inclusive.
+    #[prost(int64, tag = "5")]
+    pub oldest_micros: i64,
+    #[prost(int64, tag = "6")]
+    pub newest_micros: i64,
+    /// 0 for an unreadable range.
+    #[prost(uint64, tag = "7")]
+    pub cells: u64,
+    /// The second pass found it, so the repair did not remove it.
+    #[prost(bool, tag = "8")]
+    pub after_repair: bool,
+    /// For an unreadable range: its end, the error and the next step.
+    #[prost(string, tag = "9")]
+    pub detail: ::prost::alloc::string::String,
+}
+/// The counts of a verification. Those of differences are in cells, and exclude the second pass.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyTotals {
+    /// Cells compared.
+    #[prost(uint64, tag = "1")]
+    pub cells: u64,
+    /// Rows with a differing cell.
+    #[prost(uint64, tag = "2")]
+    pub rows_differing: u64,
+    /// Cells that have another value at the peer.
+    #[prost(uint64, tag = "3")]
+    pub changed: u64,
+    /// Cells that the peer lacks.
+    #[prost(uint64, tag = "4")]
+    pub missing: u64,
+    /// Cells that only the peer has.
+    #[prost(uint64, tag = "5")]
+    pub extra: u64,
+    /// Cells that have the same value at the peer, but from another write.
+    #[prost(uint64, tag = "6")]
+    pub rewritten: u64,
+    /// Row ranges that were not compared because stored data is corrupt.
+    #[prost(uint64, tag = "7")]
+    pub unreadable: u64,
+    /// Cells for which a repair was written.
+    #[prost(uint64, tag = "8")]
+    pub repaired: u64,
+    /// Cells that still differed in the second pass.
+    #[prost(uint64, tag = "9")]
+    pub remaining: u64,
+    /// Bytes of the messages between the regions, without transport overhead and shipped repairs.
+    #[prost(uint64, tag = "10")]
+    pub bytes_exchanged: u64,
 }
 /// A column family. A table has at most 64.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1464,6 +1607,10 @@ pub struct LinkStatus {
     /// One entry per tablet, if requested.
     #[prost(message, repeated, tag = "14")]
     pub streams: ::prost::alloc::vec::Vec<StreamStatus>,
+    /// While a failback is pending after a failover: the ID of the latest sync round since that failover, or 0 if there
+    /// has been none. Absent if that is unknown.
+    #[prost(uint64, optional, tag = "15")]
+    pub round_since_failover: ::core::option::Option<u64>,
     /// Age of this region's oldest write that the peer has not applied (R23).
     #[prost(uint64, tag = "20")]
     pub lag_ms: u64,
@@ -1602,111 +1749,6 @@ pub struct SyncStatus {
     #[prost(string, repeated, tag = "5")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyReplicationRequest {
-    #[prost(string, tag = "1")]
-    pub table: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub peer: ::prost::alloc::string::String,
-    /// Absent = all rows.
-    #[prost(message, optional, tag = "3")]
-    pub rows: ::core::option::Option<RowRange>,
-    /// This region or the peer. Wherever the two differ, all regions get that region's cells, and the other's are lost.
-    /// Writes made during the repair are kept. Empty = change nothing.
-    #[prost(string, tag = "4")]
-    pub repair_from: ::prost::alloc::string::String,
-    /// The number of differences to list in all responses together, up to 10,000. Further ones are only counted.
-    #[prost(uint32, tag = "5")]
-    pub limit: u32,
-    /// From the previous response; empty in the first call. The other fields must not change between calls.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub resume_token: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VerifyReplicationResponse {
-    /// The differences that this call found.
-    #[prost(message, repeated, tag = "1")]
-    pub differences: ::prost::alloc::vec::Vec<Difference>,
-    /// The totals of all calls so far.
-    #[prost(message, optional, tag = "2")]
-    pub totals: ::core::option::Option<VerifyTotals>,
-    /// The progress of the current pass, in this region's tablets.
-    #[prost(uint32, tag = "3")]
-    pub tablets_done: u32,
-    #[prost(uint32, tag = "4")]
-    pub tablets: u32,
-    /// This is the second pass, which compares the repaired rows again.
-    #[prost(bool, tag = "5")]
-    pub rechecking: bool,
-    /// Empty in the last response.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub resume_token: ::prost::bytes::Bytes,
-    /// This is the last response, and the regions were equal or were made equal.
-    #[prost(bool, tag = "7")]
-    pub equal: bool,
-}
-/// Cells of one column that differ in the same way, or an unreadable range of rows.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Difference {
-    /// changed, missing, extra, rewritten or unreadable; see VerifyTotals.
-    #[prost(string, tag = "1")]
-    pub kind: ::prost::alloc::string::String,
-    /// The row, or the first row of an unreadable range.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub row: ::prost::bytes::Bytes,
-    #[prost(string, tag = "3")]
-    pub family: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", tag = "4")]
-    pub qualifier: ::prost::bytes::Bytes,
-    /// The timestamps of the oldest and the newest of the cells, both inclusive.
-    #[prost(int64, tag = "5")]
-    pub oldest_micros: i64,
-    #[prost(int64, tag = "6")]
-    pub newest_micros: i64,
-    /// 0 for an unreadable range.
-    #[prost(uint64, tag = "7")]
-    pub cells: u64,
-    /// The second pass found it, so the repair did not remove it.
-    #[prost(bool, tag = "8")]
-    pub after_repair: bool,
-    /// For an unreadable range: its end, the error and the next step.
-    #[prost(string, tag = "9")]
-    pub detail: ::prost::alloc::string::String,
-}
-/// The counts of a verification. Those of differences are in cells, and exclude the second pass.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyTotals {
-    /// Cells compared.
-    #[prost(uint64, tag = "1")]
-    pub cells: u64,
-    /// Rows with a differing cell.
-    #[prost(uint64, tag = "2")]
-    pub rows_differing: u64,
-    /// Cells that have another value at the peer.
-    #[prost(uint64, tag = "3")]
-    pub changed: u64,
-    /// Cells that the peer lacks.
-    #[prost(uint64, tag = "4")]
-    pub missing: u64,
-    /// Cells that only the peer has.
-    #[prost(uint64, tag = "5")]
-    pub extra: u64,
-    /// Cells that have the same value at the peer, but from another write.
-    #[prost(uint64, tag = "6")]
-    pub rewritten: u64,
-    /// Row ranges that were not compared because stored data is corrupt.
-    #[prost(uint64, tag = "7")]
-    pub unreadable: u64,
-    /// Cells for which a repair was written.
-    #[prost(uint64, tag = "8")]
-    pub repaired: u64,
-    /// Cells that still differed in the second pass.
-    #[prost(uint64, tag = "9")]
-    pub remaining: u64,
-    /// Bytes of the messages between the regions, without transport overhead and shipped repairs.
-    #[prost(uint64, tag = "10")]
-    pub bytes_exchanged: u64,
-}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {}
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -1838,6 +1880,36 @@ pub struct TableProbe {
     /// The regions that this copy is or was linked with.
     #[prost(string, repeated, tag = "9")]
     pub known: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if the table is not replicated, and from a node of 0.2.0.
+    #[prost(message, optional, tag = "10")]
+    pub freshness: ::core::option::Option<Freshness>,
+}
+/// What one node knows about how current the regions' copies of a table are. It is up to 5 s old.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Freshness {
+    /// This region has been down or was replaced as the owner, and does not have its peers' writes of that time yet.
+    #[prost(bool, tag = "1")]
+    pub recovering: bool,
+    /// The peers whose writes this region may lack: since it lost contact with them, or for longer than `max_rpo_ms`.
+    #[prost(string, repeated, tag = "2")]
+    pub behind: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How far each peer is behind this region. A peer whose lag is unknown has no entry.
+    #[prost(message, repeated, tag = "3")]
+    pub lags: ::prost::alloc::vec::Vec<PeerLag>,
+    /// The table's max-rpo, or 30 s if it has none.
+    #[prost(uint64, tag = "4")]
+    pub max_rpo_ms: u64,
+    /// The peers that this region does not reach. It lacks their writes if they report a lag of over 2 s for it.
+    #[prost(string, repeated, tag = "5")]
+    pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerLag {
+    #[prost(string, tag = "1")]
+    pub peer: ::prost::alloc::string::String,
+    /// The age of this region's oldest write that the peer lacks; 0 if it has all.
+    #[prost(uint64, tag = "2")]
+    pub lag_ms: u64,
 }
 /// The tablets whose replicas are on the same nodes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2001,6 +2073,9 @@ pub struct ClusterStatusResponse {
     pub load: ::core::option::Option<RegionLoad>,
     #[prost(message, optional, tag = "9")]
     pub backups: ::core::option::Option<RegionBackups>,
+    /// Each node reports its 32 shortest. Nodes of 0.2.0 report none.
+    #[prost(message, repeated, tag = "10")]
+    pub budgets: ::prost::alloc::vec::Vec<OutageBudget>,
 }
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2213,7 +2288,7 @@ pub enum StreamState {
     Lagging = 2,
     /// The sync round that created the link has not ended, so one side may lack the other's older rows.
     Bootstrapping = 3,
-    /// The peer has not responded since the stream started, so what it has is unconfirmed.
+    /// Either region is electing a leader, or the peer has not responded yet. What the peer has is unconfirmed.
     Connecting = 4,
     /// An operator paused shipping; the feed is retained.
     Paused = 5,

@@ -74,6 +74,14 @@ impl VerifyTotals {
     }
 }
 
+impl Finding {
+    /// False for a problem that does not make it riskier to restart a node or to run a drill. Such a problem must not
+    /// hold up maintenance, because the maintenance may be what resolves it.
+    pub fn blocks_maintenance(&self) -> bool {
+        !matches!(self.kind.as_str(), "CREDENTIAL_EXPIRING" | "BUDGET_SHORT")
+    }
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.kind, self.message)

@@ -78,3 +78,20 @@ fn no_released_declaration_has_changed() -> Result<()> {
     }
     Ok(())
 }
+
+/// Users' imports depend on these options, so they are part of the API.
+#[test]
+fn every_public_file_names_its_package_in_go_java_and_csharp() -> Result<()> {
+    for path in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tidemark/v1"))? {
+        let text = fs::read_to_string(&path)?;
+        for option in [
+            r#"option csharp_namespace = "Tidemark.V1";"#,
+            r#"option go_package = "tidemark/v1;tidemarkv1";"#,
+            "option java_multiple_files = true;",
+            r#"option java_package = "tidemark.v1";"#,
+        ] {
+            assert!(text.contains(option), "{} lacks: {option}", path.display());
+        }
+    }
+    Ok(())
+}

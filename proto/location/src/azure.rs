@@ -33,6 +33,25 @@ pub(crate) fn variables() -> Variables {
     all.filter(|(_, value)| !value.trim().is_empty()).collect()
 }
 
+/// When the shared access signature in the environment expires, as its parameter `se` says. `None` if there is no
+/// signature, or if a stored access policy holds its expiry.
+pub fn azure_signature_expiry() -> Option<String> {
+    signature_expiry(&variables())
+}
+
+fn signature_expiry(variables: &Variables) -> Option<String> {
+    let signature = match variables.get(CONNECTION_STRING) {
+        Some(text) => *parse(text).ok()?.get("SharedAccessSignature")?,
+        None => {
+            let is_signature = |name: &str| matches!(name.to_ascii_lowercase().parse(), Ok(Key::SasKey));
+            let mut of_azure = variables.iter().filter(|(name, _)| name.starts_with("AZURE_"));
+            of_azure.find(|(name, _)| is_signature(name))?.1
+        }
+    };
+    let mut parameters = url::form_urlencoded::parse(signature.trim().trim_start_matches('?').as_bytes());
+    parameters.find_map(|(name, value)| (name == "se").then(|| value.into_owned()))
+}
+
 /// The settings for `url`. The connection string overrides the other variables.
 pub(crate) fn builder(url: &Url, variables: &Variables) -> Result<MicrosoftAzureBuilder, OpenError> {
     let mut builder = MicrosoftAzureBuilder::new();
@@ -193,6 +212,15 @@ mod tests {
             let error = settings("abfss://c@a.dfs.core.windows.net", &[(CONNECTION_STRING, text)]).unwrap_err();
             assert!(error.contains(part) && !error.contains("SECRET"), "{error}");
         }
+    }
+
+    #[test]
+    fn the_expiry_of_a_signature_is_found_in_either_variable() {
+        let expiry = |name: &str, value: &str| signature_expiry(&[(name.to_owned(), value.to_owned())].into());
+        let text = "AccountName=a;SharedAccessSignature=sv=1&se=2030-01-02T03%3A04Z&sig=s";
+        assert_eq!(expiry(CONNECTION_STRING, text).unwrap(), "2030-01-02T03:04Z");
+        assert_eq!(expiry("AZURE_STORAGE_SAS_KEY", "?se=2030-01-02").unwrap(), "2030-01-02");
+        assert_eq!(expiry(CONNECTION_STRING, "AccountName=a;AccountKey=k"), None);
     }
 
     #[test]

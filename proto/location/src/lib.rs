@@ -13,6 +13,7 @@
 mod azure;
 mod message;
 
+pub use azure::azure_signature_expiry;
 pub use message::{describe, is_immutable};
 
 use object_store::aws::AmazonS3Builder;
