@@ -5,7 +5,7 @@
 
 use crate::log::{MemoryLog, record};
 use crate::snapshot::receive::Receiver;
-use crate::snapshot::{self, NodeSnapshots, Outcome, SnapshotError};
+use crate::snapshot::{self, NodeSnapshots, OfferResponse, Outcome, SnapshotError};
 use crate::types::{AppliedState, LogPosition};
 use crate::{adapter::types, group::liveness, group::quiesce, read::vote_check, transport::wire};
 use bytes::Bytes;
@@ -50,6 +50,7 @@ pub const DECODERS: &[Decoder] = &[
     ("raft-snapshot", "chunk", |b| snapshot::is_message(owned(b))),
     ("raft-snapshot", "end", snapshot_end),
     ("raft-snapshot", "offer", |b| snapshot::decode_offer(b).is_ok()),
+    ("raft-snapshot", "offer response", |b| OfferResponse::decode(b).is_ok()),
     ("raft-snapshot", "end response", |b| Outcome::decode(b).is_ok()),
     ("raft-state", "applied state", applied_state),
     ("raft-state", "position", |b| LogPosition::decode(b).is_ok()),
@@ -86,7 +87,7 @@ fn receiver() -> Receiver {
 }
 
 fn snapshot_begin(bytes: &[u8]) -> bool {
-    let started = receiver().begin(owned(bytes));
+    let started = receiver().begin(owned(bytes), None);
     !matches!(started, Err(SnapshotError::Malformed(_)))
 }
 

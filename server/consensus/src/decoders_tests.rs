@@ -92,6 +92,8 @@ async fn connection(transport: Arc<Recorder>) -> Connection {
         transport,
         settings: Arc::default(),
         snapshots: NodeSnapshots::for_tests(Path::new("/dev/null")),
+        outgoing: std::sync::Weak::new(),
+        log: crate::log::MemoryLog::new(),
         machine: crate::adapter::state_machine::MachineShared::open(GroupId(7), machine).unwrap(),
         needs: Arc::default(),
         vote_pause: Arc::default(),
@@ -116,8 +118,9 @@ async fn snapshot_messages() {
     };
     let sent = Arc::new(Recorder::default());
     let connection = connection(sent.clone()).await;
-    let vote = crate::adapter::types::raft_vote(&VOTE);
-    snapshot::send::send(&connection, vote, files).await.unwrap();
+    let transfer = snapshot::send::Transfer::new(connection, VOTE);
+    assert_eq!(transfer.offer().await.unwrap(), None, "the response of 0.2.0");
+    transfer.send(&files).await.unwrap();
     let sent = sent.0.lock().clone();
     let named = |(kind, body): &(MessageKind, Bytes)| match kind {
         MessageKind::SnapshotOffer => example("raft-snapshot", "offer", body),
@@ -130,6 +133,11 @@ async fn snapshot_messages() {
     assert_eq!(examples.len(), 4);
     let response = Outcome::Installed(VOTE).encode();
     examples.push(example("raft-snapshot", "end-response", response));
+    let response = snapshot::OfferResponse {
+        durable_index: 7,
+        competing_index: Some(9),
+    };
+    examples.push(example("raft-snapshot", "offer-response", response.encode()));
     corpus::holds(&examples);
 }
 

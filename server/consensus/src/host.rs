@@ -18,11 +18,12 @@ use crate::log::{Completion, LogError, LogState, LogStore};
 use crate::metrics::ConsensusMetrics;
 use crate::read::read_index::ReadIndexQueue;
 use crate::read::vote_check::{self, VoteChecker};
-use crate::retention::budget::RetentionBudget;
+use crate::retention::budget::{RetentionBudget, RetentionLimit};
 use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
-use crate::snapshot::NodeSnapshots;
-use crate::snapshot::receive::{self, Receiver};
+use crate::snapshot::outgoing::Outgoing;
+use crate::snapshot::receive::Receiver;
+use crate::snapshot::{self, NodeSnapshots};
 use crate::state_machine::StateMachine;
 use crate::transport::{MessageKind, RaftMessage, Transport};
 use crate::types::Vote;
@@ -98,24 +99,25 @@ struct Groups {
 }
 
 impl Host {
-    /// Prepares the snapshot directory, removing leftovers of an earlier process, and starts the periodic tasks. No
-    /// group is running yet.
+    /// Prepares the snapshot directory and starts the periodic tasks. No group is running yet.
     pub fn open(options: HostOptions) -> BoxFuture<'static, Result<Host, ConsensusError>> {
         Box::pin(async move {
             options.settings.validate()?;
             let raft_config = Arc::new(types::config(&options.settings)?);
-            let root = options.snapshot_dir.clone();
-            tidemark_runtime::spawn_blocking(move || receive::prepare_root(&root))
-                .await
-                .map_err(|error| ConsensusError::Io(error.to_string()))?
-                .map_err(ConsensusError::Io)?;
             let timeout = Duration::from_millis(2 * options.settings.heartbeat_ms);
             let proposal_kib = options.settings.proposal_bytes_in_flight_max.div_ceil(1024);
-            let (settings, metrics) = (
-                Arc::new(options.settings),
-                Arc::new(ConsensusMetrics::new(&options.metrics)),
+            let settings = Arc::new(options.settings);
+            let metrics = Arc::new(ConsensusMetrics::new(&options.metrics));
+            let snapshots = NodeSnapshots::new(
+                options.snapshot_dir,
+                options.rng_source.next_u64() >> 16,
+                settings.clone(),
+                options.clock.clone(),
+                metrics.clone(),
             );
-            let (first_id, rate) = (options.rng_source.next_u64() >> 16, settings.snapshot_rate_bytes);
+            let recovering = snapshots.clone();
+            let recovered = snapshot::blocking(move || recovering.recover()).await;
+            recovered.map_err(|error| ConsensusError::Io(error.to_string()))?;
             let inner = Arc::new(HostInner {
                 node: options.node,
                 log: options.log,
@@ -125,13 +127,7 @@ impl Host {
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
                 apply_budget: ByteBudget::new(settings.apply_bytes_max),
                 batch_slots: Arc::default(),
-                snapshots: NodeSnapshots::new(
-                    options.snapshot_dir,
-                    first_id,
-                    rate,
-                    options.clock.clone(),
-                    metrics.clone(),
-                ),
+                snapshots,
                 retention: Arc::new(RetentionBudget::new(settings.clone(), metrics.clone())),
                 metrics,
                 settings,
@@ -178,21 +174,7 @@ impl Host {
 
     async fn start(&self, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, ConsensusError> {
         let inner = &self.inner;
-        // INV-04: entries whose sync failed are still in the log's memory. A restarted replica would find them, write
-        // nothing, and acknowledge them. Only a process restart discards them.
-        if let Some(reason) = inner.log.poisoned() {
-            return Err(LogError::Poisoned(reason).into());
-        }
-        // INV-01: entries appended by a previous incarnation of the replica are visible before they are durable.
-        // openraft treats everything it finds at start as durable, and would acknowledge the leader's retry without
-        // writing anything.
-        durably(|done| inner.log.wait_durable(id, done)).await?;
-        let opening = tidemark_runtime::spawn_blocking(move || MachineShared::open(id, machine));
-        let shared = opening
-            .await
-            .map_err(|error| ConsensusError::Stopped(error.to_string()))?
-            .map_err(|fault| ConsensusError::Stopped(fault.to_string()))?;
-        self.align_log(id, &shared).await?;
+        let shared = self.open_machine(id, machine).await?;
         let members_changed = MembersChanged::default();
         let log = RaftLog {
             store: inner.log.clone(),
@@ -203,12 +185,15 @@ impl Host {
             vote_pause: Arc::default(),
         };
         let needs: Arc<Mutex<MemberNeeds>> = Arc::default();
+        let outgoing: Arc<Outgoing> = Arc::default();
         let network = Network {
             group: id,
             node: inner.node,
             transport: inner.transport.clone(),
             settings: inner.settings.clone(),
             snapshots: inner.snapshots.clone(),
+            outgoing: Arc::downgrade(&outgoing),
+            log: inner.log.clone(),
             machine: shared.clone(),
             needs: needs.clone(),
             acknowledged: Arc::default(),
@@ -219,6 +204,7 @@ impl Host {
         let machine = Machine {
             shared: shared.clone(),
             log: log.clone(),
+            needs: needs.clone(),
             budget: inner.apply_budget.clone(),
         };
         let raft = openraft::Raft::new(inner.node.0, inner.raft_config.clone(), network, log, machine)
@@ -252,6 +238,7 @@ impl Host {
             snapshots: inner.snapshots.clone(),
             retention: inner.retention.clone(),
             needs,
+            outgoing,
             receiver: Mutex::new(Receiver::new(id, inner.snapshots.clone())),
             read_queue: ReadIndexQueue::new(inner.settings.read_waiters_max),
             freshness: Freshness::new(inner.clock.clone(), inner.settings.read_waiters_max),
@@ -270,6 +257,31 @@ impl Host {
             members_changed,
             last_transfer: Mutex::default(),
         }))
+    }
+
+    /// Opens a group's state machine, and prepares its log for openraft.
+    async fn open_machine(
+        &self,
+        id: GroupId,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Arc<MachineShared>, ConsensusError> {
+        let inner = &self.inner;
+        // INV-04: entries whose sync failed are still in the log's memory. A restarted replica would find them, write
+        // nothing, and acknowledge them. Only a process restart discards them.
+        if let Some(reason) = inner.log.poisoned() {
+            return Err(LogError::Poisoned(reason).into());
+        }
+        // INV-01: entries appended by a previous incarnation of the replica are visible before they are durable.
+        // openraft treats everything it finds at start as durable, and would acknowledge the leader's retry without
+        // writing anything.
+        durably(|done| inner.log.wait_durable(id, done)).await?;
+        let opening = tidemark_runtime::spawn_blocking(move || MachineShared::open(id, machine));
+        let shared = opening
+            .await
+            .map_err(|error| ConsensusError::Stopped(error.to_string()))?
+            .map_err(|fault| ConsensusError::Stopped(fault.to_string()))?;
+        self.align_log(id, &shared).await?;
+        Ok(shared)
     }
 
     /// Makes the log and the vote consistent with the state machine's applied position.
@@ -323,6 +335,11 @@ impl Host {
         self.inner.retention.set_spare_disk_bytes(bytes);
     }
 
+    /// How much log this node may retain for absent or lagging members.
+    pub fn retention_limit(&self) -> RetentionLimit {
+        self.inner.retention.limit()
+    }
+
     /// The groups whose last snapshot this node has rejected, and would reject again with this much free space.
     pub fn lacks_space_for(&self, free_bytes: u64) -> Vec<GroupId> {
         let mut too_large = self.inner.snapshots.too_large.lock();
@@ -362,6 +379,7 @@ impl Host {
     pub fn destroy_group(&self, id: GroupId) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             self.stop_group(id).await;
+            self.inner.snapshots.parked.discard(id);
             durably(|done| self.inner.log.destroy(id, done)).await
         })
     }
@@ -388,6 +406,7 @@ impl Host {
             let host = self.clone();
             let changing = tokio::spawn(async move {
                 host.stop_group(id).await;
+                host.inner.snapshots.parked.discard(id);
                 let changed = change(host.inner.log.clone()).await;
                 host.inner.groups.lock().starting.remove(&id);
                 changed
@@ -464,7 +483,7 @@ async fn housekeeping(host: Weak<HostInner>, clock: SharedClock) {
         next_tick(&clock, interval).await;
         let groups: Vec<Group> = match host.upgrade() {
             Some(inner) => {
-                inner.snapshots.reservations.count_round();
+                inner.snapshots.count_round();
                 inner.retention.publish();
                 inner.groups.lock().running.values().cloned().collect()
             }

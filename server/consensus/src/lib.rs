@@ -64,6 +64,7 @@ mod types;
 pub use error::{ConsensusError, HandleError, ProposeError, ReadError};
 pub use group::Group;
 pub use group::batch_slots::BatchSlot;
+pub use group::force::FORCED_TERM_GAP;
 pub use group::propose::Pending;
 pub use group::status::{LeaderStatus, Leadership};
 pub use host::{Host, HostOptions};
@@ -73,9 +74,10 @@ pub use log::{
     Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, SystemDisk,
 };
 pub use members::{MemberChange, MemberStep, MemberTarget, Members};
+pub use retention::budget::RetentionLimit;
 pub use settings::ConsensusSettings;
 pub use state_machine::{
     ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, StateMachine, StateMachineFault, VerifyError,
 };
 pub use transport::{MessageKind, RaftMessage, Transport, TransportError};
-pub use types::{AppliedState, Entry, GroupStatus, LogPosition, Payload, Proposed, Role, Vote};
+pub use types::{AppliedState, Entry, GroupStatus, LogPosition, LogSize, Payload, Proposed, Role, Vote};

@@ -67,7 +67,7 @@ impl ConsensusMetrics {
             ),
             failed_transfers: counter(
                 "tidemark_snapshots_failed",
-                "Outgoing snapshot transfers that failed after the receiver had accepted them.",
+                "Outgoing snapshot transfers that failed or were interrupted after the receiver had accepted them.",
             ),
         }
     }

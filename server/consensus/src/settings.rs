@@ -33,7 +33,8 @@ pub struct ConsensusSettings {
     pub snapshot_lag_entries: u64,
     /// Bytes kept for the same purpose; the smaller limit applies.
     pub snapshot_lag_bytes: u64,
-    /// Bytes of log that all groups together retain beyond that, for absent or lagging members.
+    /// Bytes of log that all groups together retain beyond that, for absent or lagging members. The spare disk space
+    /// limits them too.
     pub retention_bytes_max: u64,
     /// Memory for the index of those entries.
     pub retention_memory_bytes_max: u64,
@@ -61,6 +62,8 @@ pub struct ConsensusSettings {
     pub snapshot_chunk_timeout_ms: u64,
     /// Timeout in milliseconds for installing a received snapshot. The time to verify it is added.
     pub snapshot_install_timeout_ms: u64,
+    /// Milliseconds for which both sides keep the files of an interrupted snapshot transfer, so that it can resume.
+    pub snapshot_resume_ms: u64,
     /// Milliseconds between housekeeping rounds, which purge logs, request flushes and expire abandoned snapshots.
     pub housekeeping_ms: u64,
     /// Idle milliseconds after which a group quiesces, rounded up to whole housekeeping rounds; 0 means never.
@@ -79,7 +82,7 @@ impl Default for ConsensusSettings {
             snapshot_chunk_bytes: 512 << 10,
             snapshot_lag_entries: 8192,
             snapshot_lag_bytes: 16 << 20,
-            retention_bytes_max: 32 << 30,
+            retention_bytes_max: u64::MAX,
             retention_memory_bytes_max: 512 << 20,
             snapshot_rate_bytes: 128 << 20,
             log_bytes_before_flush: 64 << 20,
@@ -92,6 +95,7 @@ impl Default for ConsensusSettings {
             read_waiters_max: 65_536,
             snapshot_chunk_timeout_ms: 5_000,
             snapshot_install_timeout_ms: 120_000,
+            snapshot_resume_ms: 300_000,
             housekeeping_ms: 500,
             quiesce_after_ms: 3_000,
         }

@@ -220,6 +220,25 @@ pub struct GroupStatus {
     pub matched: BTreeMap<NodeId, u64>,
 }
 
+/// An amount of Raft log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogSize {
+    /// The number of entries.
+    pub entries: u64,
+    /// The bytes of their payloads.
+    pub payload_bytes: u64,
+}
+
+impl LogSize {
+    /// The approximate size of an entry's record on disk, without its payload.
+    const RECORD_HEADER_BYTES: u64 = 48;
+
+    /// The approximate size of the entries on disk.
+    pub fn disk_bytes(&self) -> u64 {
+        self.payload_bytes + self.entries * LogSize::RECORD_HEADER_BYTES
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

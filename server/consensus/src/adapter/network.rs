@@ -3,11 +3,13 @@
 use crate::adapter::commit_notice::{NoticeFilter, Urgency};
 use crate::adapter::elections::{VOTE_TIMEOUT, VotePause};
 use crate::adapter::state_machine::MachineShared;
-use crate::adapter::types::{LeaderId, Membership, RaftVote, Types};
+use crate::adapter::types::{self, LeaderId, LogId, Membership, RaftVote, Types};
 use crate::group::log_reversion::AckedIndexes;
+use crate::log::LogStore;
 use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
-use crate::snapshot::{NodeSnapshots, SnapshotError, SnapshotFiles, send};
+use crate::snapshot::outgoing::Outgoing;
+use crate::snapshot::{NodeSnapshots, SnapshotError, SnapshotFiles};
 use crate::transport::wire::{self, AppendAck};
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
@@ -16,13 +18,13 @@ use futures::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use parking_lot::Mutex;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
@@ -37,6 +39,9 @@ pub(crate) struct Network {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) settings: Arc<ConsensusSettings>,
     pub(crate) snapshots: Arc<NodeSnapshots>,
+    /// The group owns its transfers. Each of them holds a connection, so a strong reference would be a cycle.
+    pub(crate) outgoing: Weak<Outgoing>,
+    pub(crate) log: Arc<dyn LogStore>,
     pub(crate) machine: Arc<MachineShared>,
     pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     pub(crate) acknowledged: Arc<AckedIndexes>,
@@ -56,15 +61,19 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Connection {
-        Connection {
-            network: self.clone(),
-            target: NodeId(target),
-            failure: String::new(),
-        }
+        Connection::new(self.clone(), NodeId(target))
     }
 }
 
 impl Connection {
+    fn new(network: Network, target: NodeId) -> Connection {
+        Connection {
+            network,
+            target,
+            failure: String::new(),
+        }
+    }
+
     pub(crate) async fn send(
         &self,
         kind: MessageKind,
@@ -93,6 +102,36 @@ impl Connection {
         self.send(kind, body, timeout)
             .await
             .map_err(|error| self.rpc_error(error, action, timeout))
+    }
+
+    /// Gives the target a state that includes entry `last`, with a snapshot if the target has no such state yet.
+    async fn catch_up(
+        &mut self,
+        vote: RaftVote,
+        last: Option<LogId>,
+    ) -> Result<SnapshotResponse<Types>, SnapshotError> {
+        let not_yet = |reason: &str| SnapshotError::NotAccepted(reason.to_owned());
+        let connection = Connection::new(self.network.clone(), self.target);
+        let index = last.map_or(0, |last| last.index);
+        let outgoing = self.network.outgoing.upgrade();
+        let started = outgoing.and_then(|outgoing| outgoing.start(connection, types::vote(&vote), index));
+        let transfer = started.ok_or_else(|| not_yet("the transfer of an earlier term is still running"))?;
+        transfer.await.map_err(|_| not_yet("the transfer was cancelled"))??;
+        // INV-155: openraft takes the response as the target's acknowledgement of `last` and of this leader. The files
+        // may have come from another leader, so an empty append obtains that acknowledgement.
+        let request = AppendEntriesRequest {
+            vote,
+            prev_log_id: last,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let option = RPCOption::new(Duration::from_millis(self.network.settings.snapshot_chunk_timeout_ms));
+        match self.append_entries(request, option).await {
+            Ok(Ok(_)) => Ok(SnapshotResponse::new(vote)),
+            Ok(Err(AppendError::HigherVote(higher))) => Ok(SnapshotResponse::new(higher)),
+            Ok(Err(AppendError::Conflict { .. })) => Err(not_yet("it has received an earlier snapshot")),
+            Err(error) => Err(not_yet(&error.to_string())),
+        }
     }
 
     /// Logs each distinct error once: it recurs for every group while the follower is down or has no free reservation.
@@ -236,7 +275,7 @@ impl RaftNetworkV2<Types> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sending = send::send(self, vote, snapshot.snapshot);
+        let sending = self.catch_up(vote, snapshot.meta.last_log_id);
         let sent = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             sent = sending => sent,

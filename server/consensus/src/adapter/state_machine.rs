@@ -8,7 +8,7 @@
 use crate::adapter::log_storage::DurableFloor;
 use crate::adapter::types::{self, LogId, OpaqueBytes, SnapshotMeta, StoredMembership, Types};
 use crate::error::ConsensusError;
-use crate::snapshot::interrupted::Interrupted;
+use crate::retention::members::MemberNeeds;
 use crate::snapshot::{SnapshotDir, SnapshotFiles};
 use crate::state_machine::{
     ApplyError, CheckpointError, CheckpointVerifier, StateMachine, StateMachineFault, VerifyError,
@@ -53,7 +53,6 @@ pub(crate) struct MachineShared {
     expanded_bytes: fn(&[u8]) -> usize,
     /// Held while a checkpoint is written, which keeps the state machine's files open. Taken before `slot`.
     checkpointing: Mutex<()>,
-    pub(crate) interrupted: Interrupted,
     /// The last of this replica's checkpoints to be verified was corrupt.
     sent_corrupt_files: AtomicBool,
     /// A batch is being applied, or waits for the node's budget. Not set during the pauses for a full disk.
@@ -84,7 +83,6 @@ impl MachineShared {
             fault: Mutex::new(None),
             durable: Arc::new(AtomicU64::new(durable)),
             checkpointing: Mutex::default(),
-            interrupted: Interrupted::default(),
             sent_corrupt_files: AtomicBool::new(false),
             applying: AtomicBool::new(false),
             running: AtomicBool::new(false),
@@ -136,7 +134,6 @@ impl MachineShared {
     /// Closes the state machine. Blocks while its files close.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Release);
-        self.interrupted.clear();
         let _no_checkpoint = self.checkpointing.lock();
         let machine = self.slot.lock().machine.take();
         drop(machine);
@@ -350,8 +347,9 @@ impl MachineShared {
 /// openraft's handle to the state machine.
 pub(crate) struct Machine {
     pub(crate) shared: Arc<MachineShared>,
-    /// Provides the last purged index: a follower cannot catch up from a checkpoint below it.
     pub(crate) log: crate::adapter::log_storage::RaftLog,
+    /// Knows the snapshots that other members are receiving.
+    pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     /// The expanded size of what all groups of the node are applying.
     pub(crate) budget: ByteBudget,
 }
@@ -367,6 +365,14 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Machine {
+    /// The position of the earliest snapshot that a member is receiving, and from which this log still continues.
+    fn earliest_transfer(&self) -> Option<LogPosition> {
+        let index = self.needs.lock().earliest_snapshot()?;
+        let purged = self.log.store.state(self.log.group).purged;
+        let in_log = self.log.store.position(self.log.group, index);
+        in_log.or(purged.filter(|purged| purged.index == index))
+    }
+
     async fn apply_batch(
         &self,
         entries: &mut Vec<Entry>,
@@ -471,7 +477,6 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> Result<(), io::Error> {
         debug_assert_eq!(meta.last_log_id, snapshot.state.position.as_ref().map(types::log_id));
-        self.shared.interrupted.clear();
         // openraft has committed to this snapshot and nothing can be applied before it, so retry until it is installed.
         loop {
             let (shared, files) = (self.shared.clone(), snapshot.clone());
@@ -494,15 +499,16 @@ impl RaftStateMachine<Types> for Machine {
         if self.shared.applied.lock().position.is_none() {
             return Ok(None);
         }
-        let purged = self.log.store.state(self.log.group).purged.map_or(0, |p| p.index);
         // The files are created later, if the follower accepts the transfer; see `snapshot::send`.
-        let Some(files) = self.shared.interrupted.get(purged) else {
-            return self.shared.metadata_snapshot().map(Some);
-        };
-        Ok(Some(Snapshot {
-            meta: self.shared.meta(&files.state)?,
-            snapshot: files,
-        }))
+        let mut snapshot = self.shared.metadata_snapshot()?;
+        // openraft continues with the log after the position given here, which the follower must therefore have
+        // reached. So it must not be later than a snapshot that is already under way.
+        if let Some(position) = self.earliest_transfer()
+            && position.index < snapshot.snapshot.index()
+        {
+            snapshot.meta.last_log_id = Some(types::log_id(&position));
+        }
+        Ok(Some(snapshot))
     }
 }
 

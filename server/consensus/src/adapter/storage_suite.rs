@@ -79,6 +79,7 @@ fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Sender) 
             budget: tidemark_runtime::ByteBudget::new(1 << 20),
             shared,
             log: log.clone(),
+            needs: Arc::default(),
         },
         dir: tempfile::tempdir().unwrap(),
         checkpoints: 0,

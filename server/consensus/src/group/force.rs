@@ -16,6 +16,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::NodeId;
 
+/// How far a forced term exceeds the survivors'. Other nodes may have heard of later terms from the lost replicas.
+pub const FORCED_TERM_GAP: u64 = 1_000;
+
 impl Group {
     /// The voter sets of the last membership in this replica's log: none, one, or the two of a joint configuration.
     pub fn configurations(&self) -> Vec<BTreeSet<NodeId>> {

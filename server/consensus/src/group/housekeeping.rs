@@ -37,18 +37,29 @@ impl Group {
         })
     }
 
-    /// Drops the checkpoint of an interrupted transfer. Its hard links keep deleted files on the disk.
+    /// Drops the checkpoints of interrupted transfers. Their hard links keep deleted files on the disk.
     pub fn release_checkpoint(&self) {
-        self.inner.machine.interrupted.clear();
+        self.inner.outgoing.end_interrupted();
+    }
+
+    fn expire_transfers(&self) {
+        let inner = &self.inner;
+        inner.outgoing.retain_members(|node| {
+            let status = self.status();
+            status.voters.contains(&node) || status.learners.contains(&node)
+        });
+        if inner.retention.is_disk_full() {
+            self.release_checkpoint();
+        }
+        if let Some(mut receiver) = inner.receiver.try_lock() {
+            receiver.count_round(inner.machine.durable_index());
+        }
     }
 
     /// Runs one housekeeping round.
     pub(crate) async fn housekeep(&self) {
         let inner = &self.inner;
-        inner.machine.interrupted.count_round();
-        if let Some(mut receiver) = inner.receiver.try_lock() {
-            receiver.count_round();
-        }
+        self.expire_transfers();
         if inner.quiescence.skips_round() {
             return;
         }

@@ -7,7 +7,7 @@
 pub(crate) mod admission;
 pub(crate) mod batch_slots;
 pub(crate) mod candidacy;
-mod force;
+pub(crate) mod force;
 pub(crate) mod freshness;
 mod housekeeping;
 mod install;
@@ -46,6 +46,7 @@ use crate::retention::budget::RetentionBudget;
 use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
 use crate::snapshot::NodeSnapshots;
+use crate::snapshot::outgoing::Outgoing;
 use crate::snapshot::receive::Receiver;
 use crate::transport::Transport;
 use openraft::errors::Fatal;
@@ -72,6 +73,7 @@ pub(crate) struct GroupInner {
     pub(crate) snapshots: Arc<NodeSnapshots>,
     pub(crate) retention: Arc<RetentionBudget>,
     pub(crate) needs: Arc<Mutex<MemberNeeds>>,
+    pub(crate) outgoing: Arc<Outgoing>,
     pub(crate) receiver: Mutex<Receiver>,
     pub(crate) read_queue: ReadIndexQueue,
     pub(crate) freshness: Freshness,
@@ -112,9 +114,10 @@ impl Group {
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(group = %self.inner.id, %error, "group did not stop cleanly");
         }
+        self.inner.outgoing.end_all();
         let inner = self.inner.clone();
         let closing = move || {
-            inner.receiver.lock().abandon();
+            inner.receiver.lock().park();
             inner.machine.close();
             inner.retention.release(inner.id);
         };

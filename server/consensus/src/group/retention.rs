@@ -3,6 +3,7 @@
 //! ```text
 //! request  := empty
 //! response := index u64       every member has the log up to here, except those that need a snapshot
+//!             | flag u8       1 if a member is receiving a snapshot at that index; absent from 0.2.0
 //! ```
 
 use crate::codec;
@@ -29,9 +30,9 @@ impl Group {
         let needs = if leads {
             self.needs_as_leader(&status, upto)
         } else {
-            let is_outdated = upto > purged.max(inner.needs.lock().replicated());
-            if is_outdated && let Some(index) = self.ask_leader(status.leader).await {
-                inner.needs.lock().set_replicated(index);
+            let is_outdated = upto > purged.max(inner.needs.lock().replicated().index);
+            if is_outdated && let Some(need) = self.ask_leader(status.leader).await {
+                inner.needs.lock().set_replicated(need);
             }
             let mut needs = inner.needs.lock();
             needs.record_purge(purged);
@@ -75,7 +76,7 @@ impl Group {
         needs.as_leader(&matched.collect(), tail, status.last_index.unwrap_or(0))
     }
 
-    async fn ask_leader(&self, leader: Option<NodeId>) -> Option<u64> {
+    async fn ask_leader(&self, leader: Option<NodeId>) -> Option<Need> {
         let message = RaftMessage {
             group: self.inner.id,
             kind: MessageKind::ReplicatedIndex,
@@ -83,7 +84,11 @@ impl Group {
         };
         let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms);
         let response = self.inner.transport.send(leader?, message, timeout).await.ok()?;
-        Reader::new(&response).u64().ok()
+        let mut reader = Reader::new(&response);
+        Some(Need {
+            index: reader.u64().ok()?,
+            follows_snapshot: reader.u8().is_ok_and(|flag| flag == 1),
+        })
     }
 
     /// Responds to a follower that is about to purge. It wakes no quiescent replica.
@@ -94,8 +99,11 @@ impl Group {
         }
         // Only housekeeping knows the tail, so no member counts as caught up here.
         self.needs_as_leader(&status, u64::MAX);
-        let mut out = Vec::with_capacity(8);
-        codec::put_u64(&mut out, self.inner.needs.lock().replicated());
+        let need = self.inner.needs.lock().replicated();
+        let mut out = Vec::with_capacity(9);
+        // The follower purges up to this index without asking again. A later snapshot starts at the applied index.
+        codec::put_u64(&mut out, need.index.min(status.applied_index.unwrap_or(0)));
+        out.push(u8::from(need.follows_snapshot));
         Ok(out.into())
     }
 }

@@ -14,11 +14,11 @@ use super::attached::{self, FileSet, Job};
 use super::disk::{LogDisk, SystemDisk};
 use super::index::{GroupIndex, Released};
 use super::recovery;
-use super::segment::Segment;
+use super::stored::EntryLocation;
 use super::writer::{self, Writer};
 use super::{ADMISSION_KIB_MAX, Completion, LogError, LogState, LogStore, Rewrite};
-use crate::types::{Entry, LogPosition, Payload, Vote};
-use crate::{attachments, codec};
+use crate::attachments;
+use crate::types::{Entry, LogPosition, LogSize, Payload, Vote};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::collections::{BTreeMap, VecDeque};
@@ -172,6 +172,7 @@ pub(crate) struct Shared {
     pub(crate) wake_task: Notify,
     pub(crate) admission: Arc<Semaphore>,
     pub(crate) sequence: AtomicU64,
+    appended_bytes: AtomicU64,
     pub(crate) poisoned: Mutex<Option<String>>,
     pub(crate) stalled: AtomicBool,
     pub(crate) bytes_on_disk: AtomicU64,
@@ -251,6 +252,7 @@ impl FileLog {
             wake_task: Notify::new(),
             admission: Arc::new(Semaphore::new(queue_kib)),
             sequence: AtomicU64::new(1),
+            appended_bytes: AtomicU64::new(0),
             poisoned: Mutex::new(None),
             stalled: AtomicBool::new(false),
             bytes_on_disk: AtomicU64::new(recovered.segments.iter().map(|segment| segment.size()).sum()),
@@ -309,6 +311,14 @@ impl FileLog {
     /// Number of segment files.
     pub fn segments(&self) -> u64 {
         self.shared.segments.load(Ordering::Relaxed)
+    }
+
+    /// What has been appended since the log was opened.
+    pub fn appended(&self) -> LogSize {
+        LogSize {
+            entries: self.shared.sequence.load(Ordering::Relaxed) - 1,
+            payload_bytes: self.shared.appended_bytes.load(Ordering::Relaxed),
+        }
     }
 
     /// Number of syncs so far. Compared with the number of entries, it shows how well group commit batches.
@@ -410,9 +420,7 @@ impl Drop for FileLog {
 enum Source {
     Memory(Entry),
     Disk {
-        segment: Arc<Segment>,
-        offset: u32,
-        len: u32,
+        location: EntryLocation,
         position: LogPosition,
         files: Option<Arc<FileSet>>,
     },
@@ -426,31 +434,26 @@ impl FileLog {
         let mut sources = Vec::new();
         let mut bytes = 0usize;
         for at in from..to.min(last.index + 1) {
-            let Some(slot) = index.slot(at) else { continue };
-            bytes += slot.payload_len as usize;
+            let source = if let Some(entry) = index.cached(at) {
+                bytes += entry.payload.len();
+                Source::Memory(entry)
+            } else if let Some(stored) = index.stored(at) {
+                bytes += stored.payload_len as usize;
+                Source::Disk {
+                    location: stored.location,
+                    position: LogPosition {
+                        term: stored.term,
+                        leader: stored.leader,
+                        index: at,
+                    },
+                    files: index.files.get(&at).filter(|files| files.is_stored()).cloned(),
+                }
+            } else {
+                continue;
+            };
             if bytes > bytes_max && !sources.is_empty() {
                 break;
             }
-            let position = LogPosition {
-                term: slot.term,
-                leader: slot.leader,
-                index: at,
-            };
-            let source = match (&slot.cached, &slot.location) {
-                (Some(payload), _) => Source::Memory(Entry {
-                    position,
-                    payload: codec::payload_from(slot.kind, payload.clone())
-                        .expect("the slot was built from a valid payload"),
-                }),
-                (None, Some(location)) => Source::Disk {
-                    segment: location.segment.clone(),
-                    offset: location.offset,
-                    len: location.len,
-                    position,
-                    files: index.files.get(&at).filter(|files| files.is_stored()).cloned(),
-                },
-                (None, None) => unreachable!("an entry stays cached until it has a location on disk"),
-            };
             sources.push(source);
         }
         sources
@@ -476,6 +479,10 @@ impl LogStore for FileLog {
 
     fn append(&self, group: GroupId, entries: Vec<Entry>, done: Completion) -> Result<(), LogError> {
         let first_sequence = self.shared.sequence.fetch_add(entries.len() as u64, Ordering::Relaxed);
+        let payload_bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
+        self.shared
+            .appended_bytes
+            .fetch_add(payload_bytes as u64, Ordering::Relaxed);
         let store = |entry: &Entry| Some((entry.position.index, self.store_files(entry)?));
         let files: BTreeMap<u64, Arc<FileSet>> = entries.iter().filter_map(store).collect();
         self.submit(group, Some(done), |index| {
@@ -559,12 +566,10 @@ impl LogStore for FileLog {
             let (entry, files) = match source {
                 Source::Memory(entry) => (entry, None),
                 Source::Disk {
-                    segment,
-                    offset,
-                    len,
+                    location,
                     position,
                     files,
-                } => (segment.read_entry(offset, len, group.id, position)?, files),
+                } => (location.read(group.id, position)?, files),
             };
             let Some(files) = files else {
                 entries.push(entry);
@@ -610,10 +615,7 @@ impl LogStore for FileLog {
 
     fn is_cached(&self, group: GroupId, from: u64, to: u64) -> bool {
         let Some(group) = self.group(group) else { return true };
-        let index = group.index.lock();
-        let end = index.last().map_or(0, |last| last.index + 1).min(to);
-        let from = from.max(index.purged.map_or(0, |purged| purged.index + 1));
-        (from..end).all(|at| index.slot(at).is_none_or(|slot| slot.cached.is_some()))
+        from >= to || group.index.lock().is_cached_from(from)
     }
 
     fn tail_start(&self, group: GroupId, upto: u64, entries_max: u64, bytes_max: u64) -> u64 {

@@ -1,43 +1,54 @@
 //! The in-memory index of one group's log: entry positions, their locations on disk, and cached payloads.
 //!
 //! Both log stores use it, under a lock held by the caller. It does no I/O and changes in call order, ahead of the
-//! disk.
+//! disk. The newest entries are slots, which hold their payloads. When the cache evicts an entry, the entry moves from
+//! the first slot to the end of the compact [`StoredEntries`].
 
 use super::attached::FileSet;
-use super::segment::Segment;
+use super::stored::{EntryLocation, SegmentUse, StoredEntries, StoredEntry};
 use super::{LogError, LogState};
-use crate::codec;
-use crate::types::{Entry, LogPosition, Vote};
-use bytes::Bytes;
+use crate::types::{Entry, LogPosition, Payload, Vote};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 
-/// The location of an entry's record on disk.
+/// A cached entry. Its log index follows from its offset in the deque.
 #[derive(Clone, Debug)]
-pub(crate) struct EntryLocation {
-    pub(crate) segment: Arc<Segment>,
-    /// Offset of the record in the file.
-    pub(crate) offset: u32,
-    /// Length of the whole record.
-    pub(crate) len: u32,
+struct Slot {
+    term: u64,
+    leader: NodeId,
+    /// Unique per appended entry, so that the writer can detect an entry that was replaced while being written.
+    sequence: u64,
+    /// Prefix sum of the payload bytes before this entry. Only differences are meaningful.
+    bytes_before: u64,
+    /// `None` until the entry is durable.
+    location: Option<EntryLocation>,
+    payload: Payload,
 }
 
-/// One entry. Its log index follows from its offset in the deque.
-#[derive(Clone, Debug)]
-pub(crate) struct Slot {
-    pub(crate) term: u64,
-    pub(crate) leader: NodeId,
-    /// Unique per appended entry, so that the writer can detect an entry that was replaced while being written.
-    pub(crate) sequence: u64,
-    pub(crate) kind: u8,
-    pub(crate) payload_len: u32,
-    /// Prefix sum of payload bytes up to and including this entry, set by the index. Only differences are meaningful.
-    pub(crate) bytes_through: u64,
-    /// `None` until the entry is durable.
-    pub(crate) location: Option<EntryLocation>,
-    /// `None` if the payload is only on disk. At least one of `location` and `cached` is set.
-    pub(crate) cached: Option<Bytes>,
+impl Slot {
+    fn bytes_through(&self) -> u64 {
+        self.bytes_before + self.payload.len() as u64
+    }
+}
+
+/// Which entry a record that has been written belongs to, besides its index.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Origin {
+    /// The entry that was appended with this sequence number.
+    Appended { sequence: u64 },
+    /// The entry whose record is in the sealed segment with this number.
+    Moved { segment: u64 },
+}
+
+impl Origin {
+    /// The sequence number of an appended entry.
+    pub(crate) fn sequence(self) -> Option<u64> {
+        match self {
+            Origin::Appended { sequence } => Some(sequence),
+            Origin::Moved { .. } => None,
+        }
+    }
 }
 
 /// The deque never shrinks below this capacity.
@@ -46,7 +57,7 @@ const CAPACITY_SLOTS_MIN: usize = 64;
 /// What the entries that were removed from the index occupy. The writer releases it once the removal is durable.
 #[derive(Debug, Default)]
 pub(crate) struct Released {
-    pub(crate) locations: Vec<EntryLocation>,
+    pub(crate) segments: Vec<SegmentUse>,
     pub(crate) files: Vec<Arc<FileSet>>,
 }
 
@@ -61,13 +72,28 @@ pub(crate) struct GroupIndex {
     pub(crate) committed_dirty: bool,
     /// The attached files, by the index of their entry.
     pub(crate) files: BTreeMap<u64, Arc<FileSet>>,
-    /// Index of the first slot.
-    first: u64,
+    /// The entries before the first slot, without gaps.
+    stored: StoredEntries,
+    /// Index of the first slot, or of the next entry if there is no slot.
+    first_slot: u64,
     slots: VecDeque<Slot>,
+    /// Payload bytes of all entries.
     bytes: u64,
 }
 
 impl GroupIndex {
+    /// The index of a log that recovery has read. `stored` has no gaps, and follows `purged`.
+    pub(crate) fn recovered(purged: Option<LogPosition>, stored: StoredEntries) -> GroupIndex {
+        let last = stored.last_index().or(purged.map(|purged| purged.index));
+        GroupIndex {
+            purged,
+            first_slot: last.map_or(0, |last| last + 1),
+            bytes: stored.payload_bytes_from(0),
+            stored,
+            ..GroupIndex::default()
+        }
+    }
+
     pub(crate) fn state(&self) -> LogState {
         LogState {
             vote: self.vote,
@@ -81,24 +107,51 @@ impl GroupIndex {
 
     /// The last entry, or the last purged one if the log is empty.
     pub(crate) fn last(&self) -> Option<LogPosition> {
-        if self.slots.is_empty() {
+        if self.is_empty() {
             self.purged
         } else {
             self.position(self.next() - 1)
         }
     }
 
+    fn is_empty(&self) -> bool {
+        self.first() == self.next()
+    }
+
+    fn first(&self) -> u64 {
+        self.stored.first_index().unwrap_or(self.first_slot)
+    }
+
     fn next(&self) -> u64 {
-        self.first + self.slots.len() as u64
+        self.first_slot + self.slots.len() as u64
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&Slot> {
-        self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
-    }
-
-    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+    fn slot(&self, index: u64) -> Option<&Slot> {
         self.slots
-            .get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
+            .get(usize::try_from(index.checked_sub(self.first_slot)?).ok()?)
+    }
+
+    fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+        let offset = usize::try_from(index.checked_sub(self.first_slot)?).ok()?;
+        self.slots.get_mut(offset)
+    }
+
+    /// The entry at `index`, if its payload is in memory.
+    pub(crate) fn cached(&self, index: u64) -> Option<Entry> {
+        Some(Entry {
+            payload: self.slot(index)?.payload.clone(),
+            position: self.position(index)?,
+        })
+    }
+
+    /// The entry at `index`, if it is only on disk.
+    pub(crate) fn stored(&self, index: u64) -> Option<StoredEntry> {
+        self.stored.get(index)
+    }
+
+    /// True if reading the entries from `index` on needs no disk.
+    pub(crate) fn is_cached_from(&self, index: u64) -> bool {
+        self.stored.last_index().is_none_or(|last| last < index)
     }
 
     /// True if the last entry is durable. Entries are written in order, so all earlier ones are durable too.
@@ -106,17 +159,77 @@ impl GroupIndex {
         self.slots.back().is_none_or(|slot| slot.location.is_some())
     }
 
-    pub(crate) fn position(&self, index: u64) -> Option<LogPosition> {
-        self.slot(index).map(|slot| LogPosition {
-            term: slot.term,
-            leader: slot.leader,
-            index,
-        })
+    /// True if the entry at `position` is on disk, or in the frame being written (up to `sequence`).
+    pub(crate) fn is_written(&self, position: &LogPosition, sequence: u64) -> bool {
+        let slot = self.slot(position.index);
+        self.position(position.index) == Some(*position)
+            && slot.is_none_or(|slot| slot.location.is_some() || slot.sequence <= sequence)
     }
 
-    /// Slots with their indexes, front to back.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = (u64, &Slot)> {
-        (self.first..).zip(self.slots.iter())
+    pub(crate) fn position(&self, index: u64) -> Option<LogPosition> {
+        let position = |term, leader| LogPosition { term, leader, index };
+        match self.slot(index) {
+            Some(slot) => Some(position(slot.term, slot.leader)),
+            None => self.stored(index).map(|entry| position(entry.term, entry.leader)),
+        }
+    }
+
+    /// Where the entry at `index` is on disk, if it is durable.
+    pub(crate) fn location(&self, index: u64) -> Option<EntryLocation> {
+        match self.slot(index) {
+            Some(slot) => slot.location.clone(),
+            None => self.stored(index).map(|entry| entry.location),
+        }
+    }
+
+    /// The indexes of the entries whose records are in the segment with this number, ascending.
+    pub(crate) fn indexes_in(&self, segment: u64) -> impl Iterator<Item = u64> {
+        let is_in_segment = move |slot: &Slot| slot.location.as_ref().is_some_and(|at| at.segment.number == segment);
+        let slots = (self.first_slot..).zip(&self.slots);
+        let cached = slots.filter_map(move |(index, slot)| is_in_segment(slot).then_some(index));
+        self.stored.indexes_in(segment).chain(cached)
+    }
+
+    /// Records where an entry has been written, and updates the segments' live bytes. Returns false if the entry has
+    /// been purged or replaced meanwhile, so that the record is already garbage.
+    pub(crate) fn set_location(&mut self, index: u64, origin: Origin, location: EntryLocation) -> bool {
+        let old = self.location(index);
+        let is_same_entry = match origin {
+            Origin::Appended { sequence } => self.slot(index).is_some_and(|slot| slot.sequence == sequence),
+            // A replacement would be in a later segment, because this one is sealed.
+            Origin::Moved { segment } => old.as_ref().is_some_and(|old| old.segment.number == segment),
+        };
+        if !is_same_entry {
+            return false;
+        }
+        location.segment.add_live(u64::from(location.len));
+        if let Some(old) = old {
+            old.segment.release(u64::from(old.len));
+        }
+        if let Some(slot) = self.slot_mut(index) {
+            slot.location = Some(location);
+        } else if let Some(entry) = self.stored(index) {
+            self.stored.insert(index, StoredEntry { location, ..entry });
+        }
+        true
+    }
+
+    /// Drops the payloads of the durable entries that were appended with sequence numbers up to `sequence`.
+    pub(crate) fn evict_through(&mut self, sequence: u64) {
+        while let Some(slot) = self.slots.front().filter(|slot| slot.sequence <= sequence)
+            && let Some(location) = slot.location.clone()
+        {
+            let entry = StoredEntry {
+                term: slot.term,
+                leader: slot.leader,
+                payload_len: u32::try_from(slot.payload.len()).expect("limits keep every payload far below 4 GiB"),
+                location,
+            };
+            self.stored.insert(self.first_slot, entry);
+            self.slots.pop_front();
+            self.first_slot += 1;
+        }
+        self.shrink_capacity();
     }
 
     /// Rejects an entry that would leave a gap. An empty log that was never purged may start at any index.
@@ -139,56 +252,47 @@ impl GroupIndex {
 
     /// Appends an entry. The caller has called `check_follows`.
     pub(crate) fn push(&mut self, entry: &Entry, sequence: u64) {
-        let bytes = match &entry.payload {
-            crate::Payload::Blank => Bytes::new(),
-            crate::Payload::Command(bytes) | crate::Payload::Membership(bytes) => bytes.clone(),
-        };
-        let slot = Slot {
+        if self.is_empty() {
+            self.first_slot = entry.position.index;
+        }
+        debug_assert_eq!(entry.position.index, self.next(), "INV-02: a log has no gaps");
+        self.bytes += entry.payload.len() as u64;
+        self.slots.push_back(Slot {
             term: entry.position.term,
             leader: entry.position.leader,
             sequence,
-            kind: codec::payload_code(&entry.payload),
-            payload_len: u32::try_from(bytes.len()).expect("limits keep every payload far below 4 GiB"),
-            bytes_through: 0,
+            bytes_before: self.slots.back().map_or(0, Slot::bytes_through),
             location: None,
-            cached: Some(bytes),
-        };
-        self.push_slot(entry.position.index, slot);
+            payload: entry.payload.clone(),
+        });
     }
 
-    pub(crate) fn push_slot(&mut self, index: u64, mut slot: Slot) {
-        if self.slots.is_empty() {
-            self.first = index;
-        }
-        debug_assert_eq!(index, self.next(), "INV-02: a log has no gaps");
-        let before = self.slots.back().map_or(0, |last| last.bytes_through);
-        slot.bytes_through = before + u64::from(slot.payload_len);
-        self.bytes += u64::from(slot.payload_len);
-        self.slots.push_back(slot);
+    /// The number of slots before `index`.
+    fn slots_before(&self, index: u64) -> usize {
+        index.saturating_sub(self.first_slot).min(self.slots.len() as u64) as usize
     }
 
     pub(crate) fn truncate_from(&mut self, from: u64) -> Released {
-        let keep = usize::try_from(from.saturating_sub(self.first))
-            .unwrap_or(usize::MAX)
-            .min(self.slots.len());
-        let removed: Vec<Slot> = self.slots.drain(keep..).collect();
-        self.release(removed)
+        let slots: Vec<Slot> = self.slots.drain(self.slots_before(from)..).collect();
+        let stored = self.stored.remove_from(from);
+        self.first_slot = stored.first_index().unwrap_or(self.first_slot);
+        self.release(stored, slots)
     }
 
     pub(crate) fn purge(&mut self, upto: LogPosition) -> Released {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Released::default();
         }
-        let count = usize::try_from((upto.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let removed: Vec<Slot> = self.slots.drain(..count.min(self.slots.len())).collect();
-        if self.slots.is_empty() {
-            self.first = upto.index + 1;
-        } else {
-            self.first = upto.index.saturating_add(1).max(self.first);
+        let kept_from = upto.index.saturating_add(1);
+        let slots: Vec<Slot> = self.slots.drain(..self.slots_before(kept_from)).collect();
+        let stored = self.stored.remove_before(kept_from);
+        self.first_slot = self.first_slot.max(kept_from);
+        if self.is_empty() {
+            self.first_slot = kept_from;
         }
         self.purged = Some(upto);
         self.shrink_capacity();
-        self.release(removed)
+        self.release(stored, slots)
     }
 
     /// Frees the capacity of a log that was once long (before a flush, or retained for a follower), which would add up
@@ -200,9 +304,11 @@ impl GroupIndex {
         }
     }
 
-    fn release(&mut self, removed: Vec<Slot>) -> Released {
-        self.bytes -= removed.iter().map(|slot| u64::from(slot.payload_len)).sum::<u64>();
-        let kept = self.first..self.next();
+    /// Accounts for entries that have been removed.
+    fn release(&mut self, stored: StoredEntries, slots: Vec<Slot>) -> Released {
+        self.bytes -= stored.payload_bytes_from(0);
+        self.bytes -= slots.iter().map(|slot| slot.payload.len() as u64).sum::<u64>();
+        let kept = self.first()..self.next();
         let mut files = Vec::new();
         self.files.retain(|index, set| {
             if !kept.contains(index) {
@@ -210,8 +316,13 @@ impl GroupIndex {
             }
             kept.contains(index)
         });
-        let locations = removed.into_iter().filter_map(|slot| slot.location).collect();
-        Released { locations, files }
+        let locations = slots.into_iter().filter_map(|slot| slot.location);
+        let cached = locations.map(|location| SegmentUse {
+            segment: location.segment,
+            bytes: u64::from(location.len),
+        });
+        let segments = stored.segment_uses().chain(cached).collect();
+        Released { segments, files }
     }
 
     /// The floor that a reset would leave.
@@ -229,8 +340,7 @@ impl GroupIndex {
 
     /// Removes everything, when the group is destroyed.
     pub(crate) fn clear(&mut self) -> Released {
-        let removed: Vec<Slot> = self.slots.drain(..).collect();
-        let released = self.release(removed);
+        let released = self.truncate_from(0);
         *self = GroupIndex::default();
         released
     }
@@ -239,31 +349,41 @@ impl GroupIndex {
     /// because housekeeping calls it for every group twice a second under the lock that appends need.
     pub(crate) fn tail_start(&self, upto: u64, entries_max: u64, bytes_max: u64) -> u64 {
         let end = upto.saturating_add(1).min(self.next());
-        let Some(last) = end.checked_sub(1).and_then(|last| self.slot(last)) else {
+        if end <= self.first() {
             return end;
-        };
-        let too_long = |slot: &Slot| {
-            let before = slot.bytes_through - u64::from(slot.payload_len);
-            last.bytes_through.saturating_sub(before) > bytes_max
-        };
-        let start = self.first + self.slots.partition_point(too_long) as u64;
-        start.max(end.saturating_sub(entries_max))
+        }
+        let bytes_beyond = self.bytes_from(end);
+        let mut low = self.first().max(end.saturating_sub(entries_max));
+        let mut high = end;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.bytes_from(middle) - bytes_beyond > bytes_max {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        low
     }
 
-    /// Payload bytes after entry `index`. Uses the prefix sums for the same reason as [`GroupIndex::tail_start`].
+    /// Payload bytes after entry `index`.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
-        match (self.slot(index), self.slots.back()) {
-            (Some(slot), Some(last)) => last.bytes_through - slot.bytes_through,
-            _ if index < self.first => self.bytes,
+        self.bytes_from(index.saturating_add(1))
+    }
+
+    fn bytes_from(&self, index: u64) -> u64 {
+        let cached = match (self.slot(index.max(self.first_slot)), self.slots.back()) {
+            (Some(slot), Some(last)) => last.bytes_through() - slot.bytes_before,
             _ => 0,
-        }
+        };
+        self.stored.payload_bytes_from(index) + cached
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Payload;
+    use bytes::Bytes;
 
     fn filled(indexes: std::ops::Range<u64>) -> GroupIndex {
         let mut index = GroupIndex::default();

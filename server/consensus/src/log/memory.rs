@@ -2,7 +2,6 @@
 
 use super::index::GroupIndex;
 use super::{Completion, LogError, LogState, LogStore};
-use crate::codec;
 use crate::types::{Entry, LogPosition, Vote};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -200,20 +199,12 @@ impl LogStore for MemoryLog {
             let mut bytes = 0;
             let last = log.last().map_or(0, |last| last.index + 1);
             for index in from..to.min(last) {
-                let Some(slot) = log.slot(index) else { continue };
-                let payload = slot.cached.clone().expect("the memory store keeps every payload");
-                bytes += payload.len();
+                let Some(entry) = log.cached(index) else { continue };
+                bytes += entry.payload.len();
                 if bytes > bytes_max && !entries.is_empty() {
                     break;
                 }
-                entries.push(Entry {
-                    position: LogPosition {
-                        term: slot.term,
-                        leader: slot.leader,
-                        index,
-                    },
-                    payload: codec::payload_from(slot.kind, payload).expect("the slot was built from a valid payload"),
-                });
+                entries.push(entry);
             }
             entries
         })

@@ -24,6 +24,7 @@ pub(crate) mod record;
 mod recovery;
 pub(crate) mod rewrite;
 mod segment;
+mod stored;
 mod writer;
 
 #[cfg(test)]

@@ -6,13 +6,15 @@
 use super::LogError;
 use super::attached::record_payload;
 use super::file::GroupLog;
+use super::index::Origin;
 use super::record;
 use super::segment::Segment;
 use super::writer::{Writer, Written};
 use crate::codec;
-use crate::types::{Entry, LogPosition};
+use crate::types::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tidemark_runtime::mutant;
 
 /// Maximum bytes of moved entries per frame while an old segment is being rewritten.
 const MOVE_BYTES_MAX: usize = 256 << 10;
@@ -21,7 +23,8 @@ const MOVE_BYTES_MAX: usize = 256 << 10;
 pub(super) struct Moving {
     group: Arc<GroupLog>,
     index: u64,
-    sequence: u64,
+    /// The number of the segment.
+    segment: u64,
 }
 
 impl Writer {
@@ -31,7 +34,8 @@ impl Writer {
         let mut removed = false;
         while self.segments.len() > 1 && self.segments[0].live() == 0 {
             let oldest = &self.segments[0];
-            if let Err(error) = self.shared.options.disk.remove(&oldest.path) {
+            let deleted = mutant!(DeadSegmentKept => Ok(()), else self.shared.options.disk.remove(&oldest.path));
+            if let Err(error) = deleted {
                 tracing::warn!(path = %oldest.path.display(), %error, "failed to remove a log segment; will retry");
                 break;
             }
@@ -65,21 +69,11 @@ impl Writer {
         if !is_worthwhile && !self.must_go(&self.segments[0]) {
             return;
         }
-        let oldest = self.segments[0].clone();
+        let segment = self.segments[0].number;
         for group in self.shared.groups.read().values() {
-            let index = group.index.lock();
-            for (at, slot) in index.slots() {
-                if slot
-                    .location
-                    .as_ref()
-                    .is_some_and(|location| Arc::ptr_eq(&location.segment, &oldest))
-                {
-                    self.moving.push_back(Moving {
-                        group: group.clone(),
-                        index: at,
-                        sequence: slot.sequence,
-                    });
-                }
+            for index in group.index.lock().indexes_in(segment) {
+                let group = group.clone();
+                self.moving.push_back(Moving { group, index, segment });
             }
         }
     }
@@ -105,14 +99,14 @@ impl Writer {
             let payload = record_payload(&entry, files.as_deref());
             let len = record::put_entry(&mut self.buffer, moving.group.id, &entry.position, kind, &payload, true);
             bytes += len as usize;
-            let Moving { group, index, sequence } = moving;
+            let Moving { group, index, segment } = moving;
             self.written.push(Written {
                 group,
                 index,
-                sequence,
+                origin: Origin::Moved { segment },
                 at,
                 len,
-                moved: true,
+                payload_bytes: entry.payload.len(),
             });
         }
     }
@@ -120,27 +114,15 @@ impl Writer {
 
 /// Reads the entry to move. Returns `None` if it is no longer live.
 fn read_for_move(moving: &Moving) -> Result<Option<Entry>, LogError> {
-    let (location, position, cached) = {
-        let index = moving.group.index.lock();
-        let Some(slot) = index.slot(moving.index).filter(|slot| slot.sequence == moving.sequence) else {
-            return Ok(None);
-        };
-        let position = LogPosition {
-            term: slot.term,
-            leader: slot.leader,
-            index: moving.index,
-        };
-        let Some(location) = slot.location.clone() else {
-            return Ok(None);
-        };
-        (location, position, slot.cached.clone().map(|bytes| (slot.kind, bytes)))
+    let index = moving.group.index.lock();
+    let location = index.location(moving.index);
+    let location = location.filter(|location| location.segment.number == moving.segment);
+    let Some((location, position)) = location.zip(index.position(moving.index)) else {
+        return Ok(None);
     };
-    if let Some((kind, bytes)) = cached {
-        let payload = codec::payload_from(kind, bytes).expect("the slot was built from a valid payload");
-        return Ok(Some(Entry { position, payload }));
+    if let Some(entry) = index.cached(moving.index) {
+        return Ok(Some(entry));
     }
-    location
-        .segment
-        .read_entry(location.offset, location.len, moving.group.id, position)
-        .map(Some)
+    drop(index);
+    location.read(moving.group.id, position).map(Some)
 }

@@ -14,11 +14,11 @@ use super::LogError;
 use super::attached::FileSet;
 use super::disk::LogFile;
 use super::file::FileLogOptions;
-use super::index::{EntryLocation, GroupIndex, Slot};
+use super::index::GroupIndex;
 use super::record::{self, FRAME_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES};
 use super::segment::{Segment, segment_number};
-use crate::codec;
-use crate::types::{Entry, LogPosition, Payload, Vote};
+use super::stored::{EntryLocation, StoredEntries, StoredEntry};
+use crate::types::{Entry, LogPosition, Vote};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -31,6 +31,8 @@ use tidemark_runtime::{CoverageMark, mark};
 
 /// The smallest unit that a disk writes.
 const SECTOR_BYTES: u64 = 512;
+/// A log that was retained for hours takes minutes to read, so recovery reports after this many segments.
+const PROGRESS_SEGMENTS: usize = 100;
 
 /// The result of recovery.
 pub(super) struct Recovered {
@@ -46,7 +48,7 @@ struct Replay {
     purged: Option<LogPosition>,
     committed: Option<LogPosition>,
     floor: Option<LogPosition>,
-    entries: BTreeMap<u64, Slot>,
+    entries: StoredEntries,
     /// Those of the last entry at each index, which may have been removed since.
     files: BTreeMap<u64, Arc<FileSet>>,
 }
@@ -81,6 +83,9 @@ pub(super) fn recover(dir: &Path, options: &FileLogOptions) -> Result<Recovered,
     let count = paths.len();
     for (at, (number, path)) in paths.into_iter().enumerate() {
         let last = at + 1 == count;
+        if (at + 1).is_multiple_of(PROGRESS_SEGMENTS) {
+            tracing::info!(segment = at + 1, of = count, "reading the Raft log");
+        }
         let file = options.disk.open(&path).map_err(|error| io_error(&path, error))?;
         let size = file.len().map_err(|error| io_error(&path, error))?;
         let segment = Arc::new(Segment::new(number, path, file, size));
@@ -386,7 +391,7 @@ fn replay(segment: &Arc<Segment>, offset: u64, len: u32, record: Record, groups:
             replay_entry(groups.entry(group).or_default(), &entry, moved, location);
         }
         Record::Vote { group, vote } => groups.entry(group).or_default().vote = Some(vote),
-        Record::Truncate { group, from } => drop(groups.entry(group).or_default().entries.split_off(&from)),
+        Record::Truncate { group, from } => drop(groups.entry(group).or_default().entries.remove_from(from)),
         Record::Purge { group, upto } => groups.entry(group).or_default().purge(upto),
         Record::Reset { group, floor } => {
             let replay = groups.entry(group).or_default();
@@ -413,7 +418,7 @@ fn replay(segment: &Arc<Segment>, offset: u64, len: u32, record: Record, groups:
 impl Replay {
     fn purge(&mut self, upto: LogPosition) {
         if self.purged.is_none_or(|purged| purged.index < upto.index) {
-            self.entries = self.entries.split_off(&(upto.index + 1));
+            self.entries.remove_before(upto.index.saturating_add(1));
             self.purged = Some(upto);
         }
     }
@@ -427,13 +432,13 @@ fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, location: Entry
     if !moved {
         // An append replaces the entries from its index on. Usually there are none, and checking is cheaper than
         // splitting the map.
-        if replay.entries.last_key_value().is_some_and(|(last, _)| *last >= index) {
-            drop(replay.entries.split_off(&index));
+        if replay.entries.last_index().is_some_and(|last| last >= index) {
+            replay.entries.remove_from(index);
         }
     } else if replay
         .entries
-        .get(&index)
-        .is_some_and(|slot| slot.term != entry.position.term)
+        .get(index)
+        .is_some_and(|stored| stored.term != entry.position.term)
     {
         return;
     }
@@ -447,43 +452,33 @@ fn replay_entry(replay: &mut Replay, entry: &Entry, moved: bool, location: Entry
             entry.payload.len()
         }
     };
-    let slot = Slot {
+    let stored = StoredEntry {
         term: entry.position.term,
         leader: entry.position.leader,
-        sequence: 0,
-        kind: codec::payload_code(&entry.payload),
         payload_len: payload_len as u32,
-        bytes_through: 0,
-        location: Some(location),
-        // Nothing is cached at open: most entries are never read again.
-        cached: matches!(entry.payload, Payload::Blank).then(Bytes::new),
+        location,
     };
-    replay.entries.insert(index, slot);
+    replay.entries.insert(index, stored);
 }
 
-/// Checks that the replayed entries have no gaps and builds the index.
+/// Checks that the replayed entries have no gaps and builds the index. It caches nothing, because most entries are
+/// never read again.
 fn finish(id: GroupId, mut replay: Replay, dir: &Path) -> Result<GroupIndex, LogError> {
-    let mut index = GroupIndex::default();
-    (index.vote, index.floor) = (replay.vote, replay.floor);
-    let mut expected = replay.purged.map(|purged| purged.index + 1);
-    if let Some(purged) = replay.purged {
-        index.purge(purged);
+    if let Some(gap) = replay.entries.first_gap(replay.purged.map(|purged| purged.index + 1)) {
+        return Err(LogError::Corrupt {
+            path: dir.display().to_string(),
+            offset: 0,
+            detail: format!("{id}: entries {} to {} are missing", gap.start, gap.end - 1),
+        });
     }
-    for (at, slot) in replay.entries {
-        if expected.is_some_and(|expected| expected != at) {
-            let detail = format!("{id}: entries {} to {} are missing", expected.unwrap_or(0), at - 1);
-            return Err(LogError::Corrupt {
-                path: dir.display().to_string(),
-                offset: 0,
-                detail,
-            });
-        }
-        expected = Some(at + 1);
-        let location = slot.location.as_ref().expect("a replayed entry has a location");
-        location.segment.add_live(u64::from(location.len));
-        index.push_slot(at, slot);
-        index.files.extend(replay.files.remove_entry(&at));
+    for used in replay.entries.segment_uses() {
+        used.segment.add_live(used.bytes);
     }
+    replay.files.retain(|at, _| replay.entries.get(*at).is_some());
+    let mut index = GroupIndex::recovered(replay.purged, replay.entries);
+    index.vote = replay.vote;
+    index.floor = replay.floor;
+    index.files = replay.files;
     // The committed position is only a hint. Discard it unless the entries confirm it.
     index.committed = replay.committed.filter(|position| {
         index.position(position.index) == Some(*position) || index.purged.is_some_and(|p| p.index >= position.index)

@@ -10,13 +10,13 @@
 
 use super::attached::record_payload;
 use super::file::{GroupLog, Operation, Queue, Queued, Shared};
-use super::index::{EntryLocation, GroupIndex, Released};
+use super::index::{Origin, Released};
 use super::reclaim::Moving;
 use super::record::{self, StateRecord};
 use super::segment::{Segment, segment_path};
+use super::stored::EntryLocation;
 use super::{LogError, LogState};
 use crate::codec;
-use crate::types::LogPosition;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,10 +28,12 @@ use tidemark_runtime::mutant;
 /// Payload bytes at which a frame is closed. Remaining operations go into the next frame.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 
+/// The memory of a cached entry besides its payload: its slot in the index, and its [`Cached`].
+const CACHED_ENTRY_BYTES: usize = 160;
+
 /// An entry whose payload is cached.
 struct Cached {
     group: Arc<GroupLog>,
-    index: u64,
     sequence: u64,
     bytes: usize,
 }
@@ -40,10 +42,10 @@ struct Cached {
 pub(super) struct Written {
     pub(super) group: Arc<GroupLog>,
     pub(super) index: u64,
-    pub(super) sequence: u64,
+    pub(super) origin: Origin,
     pub(super) at: usize,
     pub(super) len: u32,
-    pub(super) moved: bool,
+    pub(super) payload_bytes: usize,
 }
 
 /// The writer's state, owned by its thread or task.
@@ -280,7 +282,7 @@ impl Writer {
             if index.state() == LogState::default() {
                 continue;
             }
-            let committed = index.committed.filter(|position| is_written(&index, position, 0));
+            let committed = index.committed.filter(|position| index.is_written(position, 0));
             let state = StateRecord {
                 vote: index.vote,
                 purged: index.purged,
@@ -303,10 +305,10 @@ impl Writer {
                     self.written.push(Written {
                         group: queued.group.clone(),
                         index: entry.position.index,
-                        sequence: *sequence,
+                        origin: Origin::Appended { sequence: *sequence },
                         at,
                         len,
-                        moved: false,
+                        payload_bytes: entry.payload.len(),
                     });
                 }
             }
@@ -335,7 +337,7 @@ impl Writer {
             // The index runs ahead of the disk. If a committed position were written before its entry, it could point,
             // after a crash, at an entry that the pending writes were about to replace.
             if let Some(position) = index.committed
-                && is_written(&index, &position, sequence)
+                && index.is_written(&position, sequence)
             {
                 index.committed_dirty = false;
                 record::put_committed(&mut self.buffer, id, &position);
@@ -417,8 +419,8 @@ impl Writer {
     /// INV-01, INV-04: the frame becomes durable, or the store is poisoned. After a failed sync the kernel may drop the
     /// dirty pages and report success for the next one, so a retry proves nothing.
     fn sync(&self, segment: &Segment, new: bool) -> Result<(), LogError> {
-        mutant!(LogNotSynced => if self.written.iter().any(|entry| !entry.moved) { return Ok(()) });
-        mutant!(VoteNotSynced => if self.written.iter().all(|entry| entry.moved) { return Ok(()) });
+        mutant!(LogNotSynced => if self.written.iter().any(|one| one.origin.sequence().is_some()) { return Ok(()) });
+        mutant!(VoteNotSynced => if self.written.iter().all(|one| one.origin.sequence().is_none()) { return Ok(()) });
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         let synced = segment.file.sync_data();
         let synced = mutant!(FailedSyncTrusted => synced.or_else(|_| segment.file.sync_data()), else synced);
@@ -456,28 +458,13 @@ impl Writer {
                 len: written.len,
             };
             let mut index = written.group.index.lock();
-            let Some(slot) = index
-                .slot_mut(written.index)
-                .filter(|slot| slot.sequence == written.sequence)
-            else {
-                // The entry was purged or replaced meanwhile, so its record is already garbage.
-                continue;
-            };
-            let old = slot.location.replace(location);
-            segment.add_live(u64::from(written.len));
-            if let Some(old) = old {
-                old.segment.release(u64::from(old.len));
-            }
-            let bytes = slot.payload_len as usize;
+            let is_live = index.set_location(written.index, written.origin, location);
             drop(index);
-            if !written.moved {
+            if is_live && let Some(sequence) = written.origin.sequence() {
+                let bytes = written.payload_bytes + CACHED_ENTRY_BYTES;
                 self.cache_bytes += bytes;
-                let Written {
-                    group, index, sequence, ..
-                } = written;
                 self.cache.push_back(Cached {
-                    group,
-                    index,
+                    group: written.group,
                     sequence,
                     bytes,
                 });
@@ -511,8 +498,8 @@ impl Writer {
     }
 
     fn release(&self, released: Released) {
-        for location in released.locations {
-            location.segment.release(u64::from(location.len));
+        for used in released.segments {
+            used.segment.release(used.bytes);
         }
         for files in released.files {
             files.remove(&self.shared);
@@ -531,20 +518,7 @@ impl Writer {
             && let Some(oldest) = self.cache.pop_front()
         {
             self.cache_bytes -= oldest.bytes;
-            let mut index = oldest.group.index.lock();
-            if let Some(slot) = index.slot_mut(oldest.index)
-                && slot.sequence == oldest.sequence
-            {
-                slot.cached = None;
-            }
+            oldest.group.index.lock().evict_through(oldest.sequence);
         }
     }
-}
-
-/// True if the entry at `position` is on disk, or in the frame being written (up to `sequence`).
-fn is_written(index: &GroupIndex, position: &LogPosition, sequence: u64) -> bool {
-    index.position(position.index) == Some(*position)
-        && index
-            .slot(position.index)
-            .is_some_and(|slot| slot.location.is_some() || slot.sequence <= sequence)
 }

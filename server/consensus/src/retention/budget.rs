@@ -5,15 +5,14 @@
 
 use crate::metrics::ConsensusMetrics;
 use crate::settings::ConsensusSettings;
+use crate::types::LogSize;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::GroupId;
 
-/// Memory of one entry in the log's index, including the spare capacity of its deque.
-const INDEX_ENTRY_BYTES: u64 = 128;
-/// The approximate size of an entry's record on disk, without its payload.
-const RECORD_HEADER_BYTES: u64 = 48;
+/// Memory of one entry in the log's index, including its share of a run; see `log::stored`.
+pub(crate) const INDEX_ENTRY_BYTES: u64 = 16;
 /// Retained entries take at most this fraction of the space that would be spare without them. Segment files may be half
 /// garbage before they are rewritten (see `log::reclaim`), so the files take at most half of it.
 const SPARE_DISK_DIVISOR: u64 = 4;
@@ -36,8 +35,21 @@ pub(crate) struct Claim {
 
 impl Claim {
     fn bytes(&self) -> u64 {
-        self.payload_bytes + self.entries * RECORD_HEADER_BYTES
+        let size = LogSize {
+            entries: self.entries,
+            payload_bytes: self.payload_bytes,
+        };
+        size.disk_bytes()
     }
+}
+
+/// How much log all groups of a node may retain now. Both limits apply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetentionLimit {
+    /// What the setting and the free space allow; see [`LogSize::disk_bytes`].
+    pub disk_bytes: u64,
+    /// What the memory for the log's index allows.
+    pub entries: u64,
 }
 
 /// Why a claim was denied.
@@ -95,6 +107,10 @@ impl RetentionBudget {
         self.state.lock().spare_disk_bytes = bytes;
     }
 
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.state.lock().spare_disk_bytes == 0
+    }
+
     /// Replaces the group's claim, or removes it if the new one is denied. Other groups that must give way learn that
     /// in their next round.
     pub(crate) fn claim(&self, group: GroupId, claim: Claim) -> Result<(), Denied> {
@@ -137,11 +153,18 @@ impl RetentionBudget {
         self.state.lock().claims.remove(&group);
     }
 
+    pub(crate) fn limit(&self) -> RetentionLimit {
+        RetentionLimit {
+            disk_bytes: self.state.lock().disk_limit().min(self.settings.retention_bytes_max),
+            entries: self.settings.retention_memory_bytes_max / INDEX_ENTRY_BYTES,
+        }
+    }
+
     /// Updates the gauges.
     pub(crate) fn publish(&self) {
+        let limit = self.limit().disk_bytes;
         let state = self.state.lock();
         let entries: u64 = state.claims.values().map(|claim| claim.entries).sum();
-        let limit = state.disk_limit().min(self.settings.retention_bytes_max);
         self.metrics.retained_bytes.set(state.bytes() as f64);
         self.metrics.retained_memory.set((entries * INDEX_ENTRY_BYTES) as f64);
         self.metrics.retention_limit.set(limit as f64);
@@ -199,6 +222,28 @@ mod tests {
         assert_eq!(budget.claim(A, after), Ok(()));
         budget.set_spare_disk_bytes(29 * MIB);
         assert_eq!(budget.claim(A, after), Err(Denied::Disk));
+    }
+
+    /// The sizing guide's node for 2 million devices: 16 tablets of 140 GB, a `node.memory` of 16 GiB, and 1,400 GB
+    /// that are free beside a day of change log. The log grows by 15 GB an hour, and by 1,000 entries a second.
+    #[test]
+    fn the_recommended_node_retains_twelve_hours() {
+        const GB: u64 = 1_000_000_000;
+        let settings = ConsensusSettings {
+            retention_memory_bytes_max: 1 << 30,
+            ..ConsensusSettings::default()
+        };
+        let budget = RetentionBudget::new(Arc::new(settings), Arc::default());
+        let claim = Claim {
+            entries: 12 * 3_600 * 1_000 / 16,
+            payload_bytes: 12 * 15 * GB / 16,
+            snapshot_bytes: 140 * GB,
+            follows_snapshot: false,
+        };
+        for group in 1..=16 {
+            budget.set_spare_disk_bytes(1_400 * GB - group * claim.bytes());
+            assert_eq!(budget.claim(GroupId(group), claim), Ok(()));
+        }
     }
 
     #[test]

@@ -1,11 +1,16 @@
 //! Snapshot transfer: copies a checkpoint to another node in a pipeline of checksummed chunks.
 //!
-//! This module defines the messages and the snapshot directory. `send` and `receive` are the two sides, `reservation`
-//! limits concurrent incoming snapshots, and `interrupted` keeps a checkpoint so that its transfer can be resumed.
-//! `group::install` verifies what was received.
+//! This module defines the messages and the snapshot directory. `send` and `receive` are the two sides. `outgoing`
+//! owns a replica's running transfers, `incoming` keeps the received files across a restart, and `reservation` limits
+//! concurrent incoming snapshots. `group::install` verifies what was received.
+//!
+//! A transfer belongs to its checkpoint, not to a term (ADR 105). The files of two replicas differ, so a new leader
+//! could only start again from the first byte. Instead, the former leader finishes the transfer, and the new leader
+//! continues with the log after the checkpoint.
 //!
 //! ```text
-//! offer := session u64 | sender u64 | estimated bytes u64               response: empty
+//! offer := session u64 | sender u64 | estimated bytes u64
+//!                                           response: durable index u64 | competing index u64; empty from 0.2.0
 //! begin := session u64 | sender u64 | vote | state len u32 | applied state | files u32 | file*
 //!                                                                       response: bytes already received u64
 //! file  := name len u32 | name | bytes u64
@@ -16,13 +21,16 @@
 //!
 //! File names are relative and consist of plain components, so a sender cannot make the receiver write elsewhere.
 
-pub(crate) mod interrupted;
+mod incoming;
+pub(crate) mod outgoing;
 pub(crate) mod receive;
 pub(crate) mod reservation;
 pub(crate) mod send;
 
 use crate::codec;
 use crate::metrics::ConsensusMetrics;
+use crate::settings::ConsensusSettings;
+use crate::snapshot::incoming::Parked;
 use crate::snapshot::reservation::Reservations;
 use crate::transport::TransportError;
 use crate::types::{AppliedState, Vote};
@@ -30,14 +38,12 @@ use bytes::Bytes;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
 use tidemark_runtime::{SharedClock, TokenBucket};
 
-/// Housekeeping rounds (about a minute) for which both sides keep the files of an interrupted transfer.
-const KEEP_ROUNDS: u32 = 120;
 /// An idle node saves up at most this much of its rate, which makes up for timers that fire late.
 const THROTTLE_BURST: Duration = Duration::from_millis(20);
 /// Maximum number of files in a snapshot.
@@ -70,6 +76,9 @@ pub(crate) struct NodeSnapshots {
     /// Limits the rate of all outgoing transfers together.
     bucket: tokio::sync::Mutex<TokenBucket>,
     clock: SharedClock,
+    settings: Arc<ConsensusSettings>,
+    /// The incoming transfers of the groups that are not running.
+    pub(crate) parked: Parked,
     pub(crate) reservations: Arc<Reservations>,
     /// The size of each group's last snapshot, if it did not fit on the disk.
     pub(crate) too_large: parking_lot::Mutex<std::collections::BTreeMap<tidemark_base::GroupId, u64>>,
@@ -77,15 +86,15 @@ pub(crate) struct NodeSnapshots {
 }
 
 impl NodeSnapshots {
-    /// `first_id` should be random, so that a restarted node does not reuse the IDs of its transfers. A `rate_bytes` of
-    /// 0 means no limit.
+    /// `first_id` should be random, so that a restarted node does not reuse the IDs of its transfers.
     pub(crate) fn new(
         root: PathBuf,
         first_id: u64,
-        rate_bytes: u64,
+        settings: Arc<ConsensusSettings>,
         clock: SharedClock,
         metrics: Arc<ConsensusMetrics>,
     ) -> Arc<Self> {
+        let rate_bytes = settings.snapshot_rate_bytes;
         let mut bucket = TokenBucket::new(THROTTLE_BURST);
         bucket.set_rate((rate_bytes > 0).then_some(rate_bytes), clock.monotonic());
         Arc::new(NodeSnapshots {
@@ -94,6 +103,8 @@ impl NodeSnapshots {
             bucket: bucket.into(),
             too_large: parking_lot::Mutex::default(),
             clock,
+            settings,
+            parked: Parked::default(),
             reservations: Arc::default(),
             metrics,
         })
@@ -102,7 +113,7 @@ impl NodeSnapshots {
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn for_tests(root: &Path) -> Arc<Self> {
         let clock = tidemark_runtime::ManualClock::new(0).shared();
-        NodeSnapshots::new(root.to_path_buf(), 9, 0, clock, Arc::default())
+        NodeSnapshots::new(root.to_path_buf(), 9, Arc::default(), clock, Arc::default())
     }
 
     /// Waits until `bytes` may be sent. Callers take turns, so a cancelled transfer leaves at most one chunk of debt.
@@ -118,21 +129,49 @@ impl NodeSnapshots {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Creates the snapshot directory. Of what an earlier process has left there, it parks the incoming transfers that
+    /// can continue, and removes the rest. Blocks.
+    pub(crate) fn recover(&self) -> Result<(), SnapshotError> {
+        incoming::make_dir(&self.root)?;
+        let failed = |error| io_error(&self.root, error);
+        for entry in std::fs::read_dir(&self.root).map_err(failed)? {
+            let path = entry.map_err(failed)?.path();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            if name.starts_with("out-") {
+                remove_dir(&path);
+            } else if name.starts_with("in-") {
+                match group_of_dir(name) {
+                    Some(group) => self.parked.load(group, path),
+                    None => remove_dir(&path),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts one housekeeping round.
+    pub(crate) fn count_round(&self) {
+        self.reservations.count_round();
+        self.parked.count_round(&self.settings);
+    }
+
     /// The groups that have a directory here. Blocks.
     pub(crate) fn groups_on_disk(&self) -> io::Result<Vec<GroupId>> {
         let mut groups = Vec::new();
         for entry in std::fs::read_dir(&self.root)? {
-            let name = entry?.file_name();
-            let group = name.to_str().and_then(|name| name.split('-').nth(1)?.parse().ok());
-            groups.extend(group.map(GroupId));
+            groups.extend(entry?.file_name().to_str().and_then(group_of_dir));
         }
         Ok(groups)
     }
 
     /// Names a new directory without creating it.
-    fn new_dir(&self, direction: &str, group: GroupId) -> SnapshotDir {
-        SnapshotDir::new(self.root.join(format!("{direction}-{}-{}", group.0, self.next_id())))
+    fn new_path(&self, direction: &str, group: GroupId) -> PathBuf {
+        self.root.join(format!("{direction}-{}-{}", group.0, self.next_id()))
     }
+}
+
+fn group_of_dir(name: &str) -> Option<GroupId> {
+    name.split('-').nth(1)?.parse().ok().map(GroupId)
 }
 
 /// Runs disk work on a blocking thread.
@@ -147,25 +186,36 @@ fn io_error(path: &Path, error: io::Error) -> SnapshotError {
     SnapshotError::Io(format!("{}: {error}", path.display()))
 }
 
-/// A directory that holds a checkpoint or a received snapshot. It is removed on drop.
+/// A directory that holds a checkpoint or a received snapshot. It is removed on drop, unless it is parked.
 #[derive(Debug)]
 pub(crate) struct SnapshotDir {
-    path: PathBuf,
+    root: PathBuf,
+    /// The snapshot's files: `root` itself, or a directory in it.
+    files: PathBuf,
+    is_parked: AtomicBool,
 }
 
 impl SnapshotDir {
     pub(crate) fn new(path: PathBuf) -> SnapshotDir {
-        SnapshotDir { path }
+        SnapshotDir {
+            files: path.clone(),
+            root: path,
+            is_parked: AtomicBool::new(false),
+        }
     }
 
+    /// The directory of the snapshot's files.
     pub(crate) fn path(&self) -> &Path {
-        &self.path
+        &self.files
     }
 }
 
 impl Drop for SnapshotDir {
     fn drop(&mut self) {
-        let path = std::mem::take(&mut self.path);
+        if *self.is_parked.get_mut() {
+            return;
+        }
+        let path = std::mem::take(&mut self.root);
         // Deleting gigabytes on an async worker would delay heartbeats.
         match tokio::runtime::Handle::try_current() {
             Ok(_) => drop(tidemark_runtime::spawn_blocking(move || remove_dir(&path))),
@@ -257,7 +307,7 @@ struct Chunk {
 /// The response to the end of a transfer.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// The receiver's vote. If it is higher than the sender's, the snapshot was ignored.
+    /// The receiver's vote. A receiver of 0.2.0 has ignored the snapshot if that vote is higher than the sender's.
     Installed(Vote),
     Corrupt(String),
 }
@@ -290,13 +340,50 @@ fn encode_offer(id: TransferId, bytes: u64) -> Bytes {
     out.into()
 }
 
-/// Returns the estimated size.
-pub(crate) fn decode_offer(body: &[u8]) -> Result<u64, Malformed> {
+#[derive(Debug)]
+pub(crate) struct Offer {
+    id: TransferId,
+    estimated_bytes: u64,
+}
+
+pub(crate) fn decode_offer(body: &[u8]) -> Result<Offer, Malformed> {
     let mut reader = Reader::new(body);
-    TransferId::read(&mut reader)?;
-    let bytes = reader.u64()?;
+    let id = TransferId::read(&mut reader)?;
+    let estimated_bytes = reader.u64()?;
     codec::finish(reader)?;
-    Ok(bytes)
+    Ok(Offer { id, estimated_bytes })
+}
+
+/// What the receiver of an offer already has, or is about to have.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct OfferResponse {
+    /// The index up to which its state machine is durable; 0 if it is empty.
+    pub(crate) durable_index: u64,
+    /// The index of a snapshot that it is receiving from another replica, or installing.
+    pub(crate) competing_index: Option<u64>,
+}
+
+impl OfferResponse {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(16);
+        codec::put_u64(&mut out, self.durable_index);
+        codec::put_u64(&mut out, self.competing_index.unwrap_or(0));
+        out.into()
+    }
+
+    /// Returns `None` for the empty response of 0.2.0, which installs only the snapshots of its current leader.
+    pub(crate) fn decode(body: &[u8]) -> Result<Option<OfferResponse>, Malformed> {
+        if body.is_empty() {
+            return Ok(None);
+        }
+        let mut reader = Reader::new(body);
+        let durable_index = reader.u64()?;
+        let competing_index = Some(reader.u64()?).filter(|index| *index > 0);
+        Ok(Some(OfferResponse {
+            durable_index,
+            competing_index,
+        }))
+    }
 }
 
 fn encode_begin(id: TransferId, vote: &Vote, state: &AppliedState, files: &[FileEntry]) -> Bytes {

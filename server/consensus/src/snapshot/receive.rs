@@ -1,23 +1,23 @@
 //! The receiving side of a snapshot transfer: accepts offers, and writes and syncs the files.
 //!
-//! A group has one incoming transfer at a time, in a directory of its own. Chunks arrive in any order and are written
-//! concurrently. A `begin` for the same files resumes the transfer, and any other replaces it.
+//! A group has one incoming transfer at a time. Chunks arrive in any order and are written concurrently. A `begin` for
+//! the same files resumes the transfer, even if its sender no longer leads. Any other `begin` replaces the transfer,
+//! and must come from the current leader.
 
-use crate::adapter::types::{self, RaftVote};
 use crate::codec;
+use crate::settings::ConsensusSettings;
+use crate::snapshot::incoming::{self, Incoming};
 use crate::snapshot::reservation::Reservation;
 use crate::snapshot::{
-    Begin, Chunk, KEEP_ROUNDS, NodeSnapshots, SnapshotDir, SnapshotError, SnapshotFiles, TransferId, decode_begin,
-    decode_chunk, decode_offer, io_error, remove_dir,
+    NodeSnapshots, SnapshotError, SnapshotFiles, TransferId, decode_begin, decode_chunk, decode_offer, io_error,
 };
+use crate::types::Vote;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::codec::Reader;
 use tidemark_base::{GroupId, NodeId};
 
@@ -25,10 +25,10 @@ use tidemark_base::{GroupId, NodeId};
 const SMALL_BYTES_MAX: u64 = 4 << 20;
 /// Housekeeping rounds without a message (about 10 s) after which a reservation is released for other groups.
 const RESERVATION_ROUNDS: u32 = 20;
-/// A file is synced at this interval. Syncing gigabytes at the end would stall the syncs of the Raft log.
-const SYNC_BYTES: u64 = 4 << 20;
-/// Maximum number of chunks that have overtaken a missing one.
-const AHEAD_CHUNKS_MAX: usize = 1_024;
+/// How long a new leader waits for a silent sender, in addition to the time that its progress is worth.
+const SENDER_GRACE: Duration = Duration::from_secs(10);
+/// The longest such wait. With two of three replicas missing, the group takes no writes meanwhile.
+const PATIENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A group's incoming transfer, if any. Its methods block on the disk.
 pub(crate) struct Receiver {
@@ -36,27 +36,23 @@ pub(crate) struct Receiver {
     node: Arc<NodeSnapshots>,
     /// `None` for a small snapshot.
     reservation: Option<Reservation>,
-    /// Housekeeping rounds since the last accepted message.
-    idle: u32,
-    current: Option<Incoming>,
+    /// Housekeeping rounds since the holder of the reservation has sent a message.
+    reservation_idle_rounds: u32,
+    state: State,
 }
 
-struct Incoming {
-    begin: Begin,
-    dir: Arc<SnapshotDir>,
-    /// The offset of each file in the concatenation of all files.
-    starts: Vec<u64>,
-    bytes: u64,
-    /// The concatenation is complete up to this offset.
-    written: u64,
-    /// The start and end of each chunk written after a gap.
-    ahead: BTreeMap<u64, u64>,
+enum State {
+    Idle,
+    Receiving(Incoming),
+    /// The snapshot is complete, and is being verified or installed.
+    Installing(Incoming),
 }
 
 /// A complete snapshot that is not yet synced or verified.
 pub(crate) struct Received {
     pub(crate) sender: NodeId,
-    pub(crate) vote: RaftVote,
+    /// The vote under which the sender began the transfer.
+    pub(crate) vote: Vote,
     pub(crate) files: SnapshotFiles,
     pub(crate) bytes: u64,
     /// Held until the snapshot is installed, which is expensive too.
@@ -64,65 +60,75 @@ pub(crate) struct Received {
 }
 
 impl Receiver {
+    /// Continues with the transfer that the group had when it last stopped, if any.
     pub(crate) fn new(group: GroupId, node: Arc<NodeSnapshots>) -> Receiver {
         Receiver {
             group,
+            state: node.parked.take(group).map_or(State::Idle, State::Receiving),
             node,
             reservation: None,
-            idle: 0,
-            current: None,
+            reservation_idle_rounds: 0,
         }
     }
 
-    /// Accepts a transfer if the node has the space and is not receiving too many others.
-    pub(crate) fn offer(&mut self, body: Bytes) -> Result<(), SnapshotError> {
-        let bytes = decode_offer(&body)?;
+    /// Accepts a transfer if the node has the space and is not receiving too many others. Returns the index of a
+    /// competing snapshot instead, if the sender should wait for that one.
+    pub(crate) fn offer(&mut self, body: Bytes) -> Result<Option<u64>, SnapshotError> {
+        let offer = decode_offer(&body)?;
+        let mut written = 0;
+        let mut is_resumption = false;
+        match &self.state {
+            State::Idle => {}
+            State::Installing(incoming) => return Ok(Some(incoming.index())),
+            State::Receiving(incoming) => {
+                let is_own = incoming.begin.id.sender == offer.id.sender;
+                if !is_own && incoming.idle < patience(incoming, &self.node.settings) {
+                    return Ok(Some(incoming.index()));
+                }
+                written = incoming.written;
+                is_resumption = is_own && written > 0;
+            }
+        }
         // Every attempt competes for a reservation again, so that one that always fails cannot starve the others.
         self.reservation = None;
-        let written = self.current.as_ref().map_or(0, |incoming| incoming.written);
-        self.check_space(bytes.saturating_sub(written))?;
-        if bytes > SMALL_BYTES_MAX {
-            self.reservation = Some(self.node.reservations.reserve(self.group).ok_or_else(busy)?);
+        self.reservation_idle_rounds = 0;
+        self.check_space(offer.estimated_bytes.saturating_sub(written))?;
+        if offer.estimated_bytes > SMALL_BYTES_MAX {
+            self.reservation = self.node.reservations.reserve(self.group);
+            // The sender would give up before two other large transfers had ended, so a resumption does not wait.
+            if self.reservation.is_none() && !is_resumption {
+                return Err(rejected("too many incoming snapshots on this node; retry later"));
+            }
         }
-        self.idle = 0;
-        Ok(())
+        Ok(None)
     }
 
     /// Starts or resumes a transfer. Returns the number of bytes that need not be sent again.
-    pub(crate) fn begin(&mut self, body: Bytes) -> Result<u64, SnapshotError> {
-        let begin = decode_begin(body)?;
+    pub(crate) fn begin(&mut self, body: Bytes, own_vote: Option<Vote>) -> Result<u64, SnapshotError> {
+        let begin = decode_begin(body.clone())?;
         // The sender was deposed and applied a successor's entries before it created the checkpoint. openraft would
         // panic.
         let leader = (begin.vote.term, begin.vote.node);
         if begin.state.position.is_some_and(|at| (at.term, at.leader) > leader) {
             return Err(rejected("the snapshot is newer than its sender's term"));
         }
-        self.idle = 0;
-        if let Some(incoming) = &mut self.current
-            && incoming.is_resumed_by(&begin)
-        {
-            incoming.begin = begin;
-            incoming.ahead.clear();
-            return Ok(incoming.written);
+        self.reservation_idle_rounds = 0;
+        match &mut self.state {
+            State::Installing(_) => return Err(rejected("another snapshot is being installed")),
+            State::Receiving(incoming) if incoming.is_resumed_by(&begin) => {
+                incoming.resume(begin);
+                return Ok(incoming.written);
+            }
+            State::Idle | State::Receiving(_) => {}
         }
-        self.current = None;
-        let mut starts = Vec::with_capacity(begin.files.len());
-        let mut bytes = 0u64;
-        for file in &begin.files {
-            starts.push(bytes);
-            bytes = bytes.saturating_add(file.bytes);
+        if own_vote.is_some_and(|own| (own.term, own.node) > leader) {
+            return Err(rejected("the sender no longer leads"));
         }
-        self.check_space(bytes)?;
-        let dir = self.node.new_dir("in", self.group);
-        create_files(dir.path(), &begin)?;
-        self.current = Some(Incoming {
-            begin,
-            dir: Arc::new(dir),
-            starts,
-            bytes,
-            written: 0,
-            ahead: BTreeMap::new(),
-        });
+        self.state = State::Idle;
+        let sizes = begin.files.iter().map(|file| file.bytes);
+        self.check_space(sizes.fold(0, u64::saturating_add))?;
+        let root = self.node.new_path("in", self.group);
+        self.state = State::Receiving(Incoming::create(root, begin, &body)?);
         Ok(0)
     }
 
@@ -138,44 +144,87 @@ impl Receiver {
     }
 
     fn incoming(&mut self, id: TransferId) -> Result<&mut Incoming, SnapshotError> {
-        let incoming = self.current.as_mut().filter(|incoming| incoming.begin.id == id);
-        incoming.ok_or_else(|| rejected("no such transfer"))
+        match &mut self.state {
+            State::Receiving(incoming) if incoming.accepts(id) => Ok(incoming),
+            _ => Err(rejected("no such transfer")),
+        }
     }
 
+    /// Hands out a complete snapshot for installation. Other transfers are refused until [`Receiver::discard`].
     pub(crate) fn end(&mut self, body: Bytes) -> Result<Received, SnapshotError> {
         let mut reader = Reader::new(&body);
         let id = TransferId::read(&mut reader)?;
         codec::finish(reader)?;
         let Incoming { written, bytes, .. } = *self.incoming(id)?;
-        let complete = self.current.take_if(|_| written == bytes);
-        let incoming = complete.ok_or_else(|| rejected(&format!("received only {written} of {bytes} bytes")))?;
-        Ok(Received {
+        if written != bytes {
+            return Err(rejected(&format!("received only {written} of {bytes} bytes")));
+        }
+        let incoming = self.take().expect("the transfer was found above");
+        let received = Received {
             sender: id.sender,
-            vote: types::raft_vote(&incoming.begin.vote),
+            vote: incoming.begin.vote,
             files: SnapshotFiles {
-                dir: Some(incoming.dir),
-                state: incoming.begin.state,
+                dir: Some(incoming.dir.clone()),
+                state: incoming.begin.state.clone(),
             },
             bytes,
             _reservation: self.reservation.take(),
-        })
+        };
+        self.state = State::Installing(incoming);
+        Ok(received)
     }
 
-    /// Drops the transfer because the group is stopping.
-    pub(crate) fn abandon(&mut self) {
-        (self.current, self.reservation) = (None, None);
+    fn take(&mut self) -> Option<Incoming> {
+        match std::mem::replace(&mut self.state, State::Idle) {
+            State::Idle => None,
+            State::Receiving(incoming) | State::Installing(incoming) => Some(incoming),
+        }
     }
 
-    /// Counts a housekeeping round, and gives up on a silent sender.
-    pub(crate) fn count_round(&mut self) {
-        self.idle = self.idle.saturating_add(1);
-        if self.idle > RESERVATION_ROUNDS {
+    /// Ends the transfer and removes its files.
+    pub(crate) fn discard(&mut self) {
+        self.state = State::Idle;
+        self.reservation = None;
+    }
+
+    /// Keeps the transfer for the group's next start.
+    pub(crate) fn park(&mut self) {
+        self.reservation = None;
+        if let Some(incoming) = self.take() {
+            self.node.parked.put(self.group, incoming);
+        }
+    }
+
+    /// Counts a housekeeping round. Gives up on a silent sender, and on a snapshot that the replica has overtaken.
+    pub(crate) fn count_round(&mut self, durable_index: Option<u64>) {
+        self.reservation_idle_rounds = self.reservation_idle_rounds.saturating_add(1);
+        if self.reservation_idle_rounds > RESERVATION_ROUNDS {
             self.reservation = None;
         }
-        if self.idle > KEEP_ROUNDS {
-            self.current = None;
+        if let State::Receiving(incoming) = &mut self.state {
+            let is_expired = incoming.count_round(&self.node.settings);
+            // A sender of 0.2.0 insists on finishing even a snapshot that is no longer needed.
+            let is_obsolete = durable_index >= Some(incoming.index()) && incoming.idle > SENDER_GRACE;
+            if is_expired || is_obsolete {
+                self.state = State::Idle;
+            }
         }
     }
+}
+
+/// How long a new leader waits for a silent sender. The sender may be gone for good, so the wait is in proportion to
+/// the time that repeating its work would take.
+fn patience(incoming: &Incoming, settings: &ConsensusSettings) -> Duration {
+    let rate_bytes = match settings.snapshot_rate_bytes {
+        0 => ConsensusSettings::default().snapshot_rate_bytes,
+        rate_bytes => rate_bytes,
+    };
+    let repetition = Duration::from_millis(incoming.written.saturating_mul(1_000) / rate_bytes);
+    let mut patience = 2 * repetition;
+    if incoming.bytes > SMALL_BYTES_MAX {
+        patience += SENDER_GRACE;
+    }
+    patience.min(PATIENCE_MAX)
 }
 
 /// Writes a chunk. The receiver is unlocked meanwhile, so that a sync does not hold up the other chunks.
@@ -184,55 +233,28 @@ pub(crate) fn write_chunk(receiver: &Mutex<Receiver>, body: Bytes) -> Result<(),
     if crc32c::crc32c(&chunk.data) != chunk.crc {
         return Err(rejected("chunk checksum mismatch"));
     }
-    let (path, start) = receiver.lock().incoming(chunk.id)?.locate(&chunk)?;
-    let len = chunk.data.len() as u64;
-    let write = || {
-        let file = File::options().write(true).open(&path)?;
-        file.write_all_at(&chunk.data, chunk.offset)?;
-        if start / SYNC_BYTES == (start + len) / SYNC_BYTES {
-            Ok(())
-        } else {
-            file.sync_data()
+    let place = receiver.lock().incoming(chunk.id)?.locate(&chunk)?;
+    // A failed sync may have lost earlier chunks, and a full disk needs the space back.
+    let discard = |_: &SnapshotError| {
+        let mut receiver = receiver.lock();
+        if matches!(&receiver.state, State::Receiving(incoming) if place.path.starts_with(incoming.dir.path())) {
+            receiver.discard();
         }
     };
-    let written = write().map_err(|error| io_error(&path, error));
-    let mut receiver = receiver.lock();
-    receiver.incoming(chunk.id)?.record(start, start + len);
-    if written.is_err() {
-        // A failed sync may have lost earlier chunks, and a full disk needs the space back.
-        receiver.abandon();
-        return written;
+    incoming::write_at(&place.path, &chunk.data, chunk.offset).inspect_err(discard)?;
+    let len = chunk.data.len() as u64;
+    let sync = {
+        let mut receiver = receiver.lock();
+        let sync = receiver.incoming(chunk.id)?.record(place.start, place.start + len);
+        receiver.reservation_idle_rounds = 0;
+        receiver.node.metrics.received.bytes.add(len);
+        sync
+    };
+    if let Some(sync) = sync {
+        let through = sync.run().inspect_err(discard)?;
+        receiver.lock().incoming(chunk.id)?.record_sync(through);
     }
-    receiver.idle = 0;
-    receiver.node.metrics.received.bytes.add(len);
     Ok(())
-}
-
-impl Incoming {
-    /// A false match is harmless: the mixed files fail verification and are discarded.
-    fn is_resumed_by(&self, begin: &Begin) -> bool {
-        let own = &self.begin;
-        own.id.sender == begin.id.sender && own.state == begin.state && own.files == begin.files
-    }
-
-    /// The chunk's file, and its offset in the concatenation.
-    fn locate(&self, chunk: &Chunk) -> Result<(PathBuf, u64), SnapshotError> {
-        let number = chunk.file as usize;
-        let end = chunk.offset.saturating_add(chunk.data.len() as u64);
-        let file = self.begin.files.get(number).filter(|file| end <= file.bytes);
-        let file = file.ok_or_else(|| rejected("the chunk is outside the snapshot"))?;
-        if self.ahead.len() >= AHEAD_CHUNKS_MAX {
-            return Err(rejected("too many chunks out of order"));
-        }
-        Ok((self.dir.path().join(&file.name), self.starts[number] + chunk.offset))
-    }
-
-    fn record(&mut self, start: u64, end: u64) {
-        self.ahead.insert(start, end);
-        while let Some(first) = self.ahead.first_entry().filter(|first| *first.key() <= self.written) {
-            self.written = self.written.max(first.remove());
-        }
-    }
 }
 
 impl Received {
@@ -256,54 +278,14 @@ impl Received {
     }
 }
 
-fn create_files(dir: &Path, begin: &Begin) -> Result<(), SnapshotError> {
-    make_dir(dir)?;
-    for file in &begin.files {
-        if let Some((parent, _)) = file.name.rsplit_once('/') {
-            make_dir(&dir.join(parent))?;
-        }
-        let path = dir.join(&file.name);
-        let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
-        created.map_err(|error| io_error(&path, error))?;
-    }
-    Ok(())
-}
-
-/// Creates the snapshot directory and removes the `in-*` and `out-*` directories left by an earlier process.
-pub(crate) fn prepare_root(root: &Path) -> Result<(), String> {
-    make_dir(root).map_err(|error| error.to_string())?;
-    let describe = |error: io::Error| format!("{}: {error}", root.display());
-    for entry in fs::read_dir(root).map_err(describe)? {
-        let entry = entry.map_err(describe)?;
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with("in-") || name.starts_with("out-") {
-            remove_dir(&entry.path());
-        }
-    }
-    Ok(())
-}
-
 fn rejected(reason: &str) -> SnapshotError {
     SnapshotError::Rejected(reason.to_owned())
-}
-
-fn busy() -> SnapshotError {
-    rejected("too many incoming snapshots on this node; retry later")
 }
 
 /// Free bytes on the file system of `root`, if known.
 fn free_bytes(root: &Path) -> Option<u64> {
     let stat = rustix::fs::statvfs(root).ok()?;
     Some(stat.f_bavail.saturating_mul(stat.f_frsize))
-}
-
-fn make_dir(path: &Path) -> Result<(), SnapshotError> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(|error| io_error(path, error))
 }
 
 #[cfg(test)]

@@ -1,72 +1,164 @@
 //! The sending side of a snapshot transfer: offers it, creates a checkpoint, and streams its files to the follower.
 
 use crate::adapter::network::Connection;
-use crate::adapter::types::{self, RaftVote, Types};
+use crate::settings::ConsensusSettings;
 use crate::snapshot::{
-    FILES_MAX, FileEntry, Outcome, SnapshotDir, SnapshotError, SnapshotFiles, TransferId, blocking, encode_begin,
-    encode_chunk, encode_offer, io_error, is_safe_name,
+    FILES_MAX, FileEntry, OfferResponse, Outcome, SnapshotDir, SnapshotError, SnapshotFiles, TransferId, blocking,
+    encode_begin, encode_chunk, encode_offer, io_error, is_safe_name,
 };
 use crate::state_machine::VerifyError;
 use crate::transport::MessageKind;
+use crate::types::Vote;
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt};
-use openraft::raft::SnapshotResponse;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::codec::Reader;
 
-/// Chunks in flight per transfer. They cover the round trip and the receiver's syncs.
-const WINDOW_CHUNKS: usize = 16;
+/// The chunks in flight cover the round trip and the receiver's syncs. An interruption may repeat all of them, so a
+/// slow transfer has only as many in flight as it sends in this time.
+const WINDOW_MS: u64 = 250;
+const WINDOW_CHUNKS_MIN: u64 = 2;
+const WINDOW_CHUNKS_MAX: u64 = 16;
 /// The slowest rate at which a receiver is expected to verify a snapshot, in bytes per second.
 const VERIFY_RATE_MIN: u64 = 16 << 20;
 /// Delay after this replica's own checkpoint proved corrupt. Another replica should lead by then.
 const CORRUPT_BACKOFF: Duration = Duration::from_secs(5);
+/// Delay between the offers to a target that has become unavailable during a transfer.
+const RESUME_INTERVAL: Duration = Duration::from_millis(500);
+/// A transfer ends after this many accepted attempts in a row in which no chunk has arrived.
+const FRUITLESS_ATTEMPTS_MAX: u32 = 8;
 
-/// Sends a snapshot to the connection's target and waits until it is installed there.
-///
-/// `snapshot` has files only if an earlier transfer was interrupted. Otherwise a checkpoint is created once the target
-/// has accepted. It may be newer than `snapshot`; the target then ignores the entries that it is sent again.
-pub(crate) async fn send(
-    connection: &Connection,
-    vote: RaftVote,
-    snapshot: SnapshotFiles,
-) -> Result<SnapshotResponse<Types>, SnapshotError> {
-    let (network, target) = (&connection.network, connection.target);
-    let id = TransferId {
-        session: network.snapshots.next_id(),
-        sender: network.node,
-    };
-    let transfer = Transfer { connection, id };
-    if snapshot.dir.is_none() {
-        network.needs.lock().await_snapshot(target);
-    }
-    let offer = encode_offer(id, network.machine.size_bytes());
-    let accepted = transfer.request(MessageKind::SnapshotOffer, offer).await;
-    accepted.map_err(|error| SnapshotError::NotAccepted(error.to_string()))?;
-    network.needs.lock().start_snapshot(target, snapshot.index());
-    network.machine.interrupted.clear();
-    let files = match snapshot.dir {
-        Some(_) => snapshot,
-        None => transfer.create_checkpoint().await?,
-    };
-    let sent = transfer.run(vote, &files).await;
-    match &sent {
-        Ok(_) => {}
-        Err(SnapshotError::Corrupt(_) | SnapshotError::Io(_)) => transfer.verify_own(&files).await?,
-        Err(_) => network.machine.interrupted.keep(files),
-    }
-    sent
-}
-
-struct Transfer<'a> {
-    connection: &'a Connection,
+/// The transfer of one checkpoint to one replica, in one or more attempts.
+pub(crate) struct Transfer {
+    connection: Connection,
+    /// This replica's vote when it began the transfer as the leader.
+    vote: Vote,
+    /// Each attempt has a session of its own, so that the receiver can ignore the delayed chunks of an earlier attempt.
     id: TransferId,
+    /// The target has acknowledged a chunk in the current attempt.
+    has_progressed: AtomicBool,
+    /// The transfer is waiting for its target to return.
+    pub(super) is_interrupted: Arc<AtomicBool>,
 }
 
-impl Transfer<'_> {
+impl Transfer {
+    pub(crate) fn new(connection: Connection, vote: Vote) -> Transfer {
+        let id = TransferId {
+            session: connection.network.snapshots.next_id(),
+            sender: connection.network.node,
+        };
+        Transfer {
+            connection,
+            vote,
+            id,
+            has_progressed: AtomicBool::new(false),
+            is_interrupted: Arc::default(),
+        }
+    }
+
+    /// Sends a snapshot unless the target can do without it. Success means only that nothing is left to send: the
+    /// leader asks the target what it has afterwards.
+    ///
+    /// The checkpoint is created once the target has accepted. It may be newer than `index`; the target then ignores
+    /// the entries that it is sent again.
+    pub(super) async fn run(mut self, index: u64) -> Result<(), SnapshotError> {
+        let needs = self.connection.network.needs.clone();
+        let target = self.connection.target;
+        let offered = self.offer().await;
+        if let Some(response) = offered.inspect_err(|_| needs.lock().record_failed_offer(target))? {
+            let purged = self.purged_index().max(1);
+            if response.durable_index >= purged {
+                needs.lock().start_snapshot(target, response.durable_index);
+                return Ok(());
+            }
+            if let Some(competing) = response.competing_index.filter(|competing| *competing >= purged) {
+                needs.lock().start_snapshot(target, competing);
+                let reason = "it is still waiting for the rest of an earlier leader's snapshot";
+                return Err(SnapshotError::NotAccepted(reason.to_owned()));
+            }
+        }
+        needs.lock().start_snapshot(target, index);
+        let sent = self.send_new_checkpoint().await;
+        sent.inspect_err(|_| needs.lock().await_snapshot(target))
+    }
+
+    async fn send_new_checkpoint(&mut self) -> Result<(), SnapshotError> {
+        let files = self.create_checkpoint().await?;
+        let mut fruitless_attempts = 0;
+        loop {
+            let error = match self.send(&files).await {
+                Err(SnapshotError::Transport(error)) if fruitless_attempts < FRUITLESS_ATTEMPTS_MAX => error,
+                Err(error @ (SnapshotError::Corrupt(_) | SnapshotError::Io(_))) => {
+                    self.verify_own(&files).await?;
+                    return Err(error);
+                }
+                ended => return ended,
+            };
+            let network = &self.connection.network;
+            network.snapshots.metrics.failed_transfers.inc();
+            if fruitless_attempts == 0 {
+                let target = self.connection.target;
+                tracing::warn!(group = %network.group, %target, %error, "snapshot transfer interrupted; will resume");
+            }
+            if self.has_progressed.swap(false, Ordering::Relaxed) {
+                fruitless_attempts = 0;
+            } else {
+                fruitless_attempts += 1;
+            }
+            self.is_interrupted.store(true, Ordering::Relaxed);
+            let is_needed = self.await_target(&files).await?;
+            self.is_interrupted.store(false, Ordering::Relaxed);
+            if !is_needed {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Repeats the offer until the target accepts. Returns false if the target no longer needs these files.
+    async fn await_target(&mut self, files: &SnapshotFiles) -> Result<bool, SnapshotError> {
+        let snapshots = self.connection.network.snapshots.clone();
+        let deadline = snapshots.clock.monotonic() + Duration::from_millis(snapshots.settings.snapshot_resume_ms);
+        self.id.session = snapshots.next_id();
+        loop {
+            tokio::time::sleep(RESUME_INTERVAL).await;
+            if files.index() < self.purged_index() {
+                let reason = "the log after the interrupted snapshot has been purged";
+                return Err(SnapshotError::Rejected(reason.to_owned()));
+            }
+            match self.offer().await {
+                Ok(Some(response)) => {
+                    return Ok(response.durable_index < files.index() && response.competing_index.is_none());
+                }
+                // A target of 0.2.0 would receive the files of a former leader, and then ignore them.
+                Ok(None) => {
+                    let network = &self.connection.network;
+                    return Ok(network.log.state(network.group).vote == Some(self.vote));
+                }
+                Err(error) if snapshots.clock.monotonic() >= deadline => return Err(error),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The index up to which this replica's log is gone, or about to go.
+    fn purged_index(&self) -> u64 {
+        let network = &self.connection.network;
+        let purged = network.log.state(network.group).purged;
+        network.needs.lock().purged().max(purged.map_or(0, |at| at.index))
+    }
+
+    pub(crate) async fn offer(&self) -> Result<Option<OfferResponse>, SnapshotError> {
+        let offer = encode_offer(self.id, self.connection.network.machine.size_bytes());
+        let accepted = self.request(MessageKind::SnapshotOffer, offer).await;
+        let response = accepted.map_err(|error| SnapshotError::NotAccepted(error.to_string()))?;
+        Ok(OfferResponse::decode(&response)?)
+    }
+
     async fn request(&self, kind: MessageKind, body: Bytes) -> Result<Bytes, SnapshotError> {
         let timeout = Duration::from_millis(self.connection.network.settings.snapshot_chunk_timeout_ms);
         Ok(self.connection.send(kind, body, timeout).await?)
@@ -74,7 +166,8 @@ impl Transfer<'_> {
 
     async fn create_checkpoint(&self) -> Result<SnapshotFiles, SnapshotError> {
         let network = &self.connection.network;
-        let (machine, dir) = (network.machine.clone(), network.snapshots.new_dir("out", network.group));
+        let machine = network.machine.clone();
+        let dir = SnapshotDir::new(network.snapshots.new_path("out", network.group));
         let files = blocking(move || machine.checkpoint(dir).map_err(SnapshotError::Io)).await?;
         // Reading the files here is cheaper than sending them in vain again.
         if network.machine.sent_corrupt_files() {
@@ -97,13 +190,14 @@ impl Transfer<'_> {
         }
     }
 
-    async fn run(&self, vote: RaftVote, files: &SnapshotFiles) -> Result<SnapshotResponse<Types>, SnapshotError> {
+    /// One attempt: sends what the target lacks of the files, and waits until the target has installed them.
+    pub(crate) async fn send(&self, files: &SnapshotFiles) -> Result<(), SnapshotError> {
         let network = &self.connection.network;
         let (group, target, index) = (network.group, self.connection.target, files.index());
-        let dir = files.dir.clone().expect("the checkpoint was created or kept");
+        let dir = files.dir.clone().expect("the checkpoint has files");
         let listing = dir.clone();
         let list = blocking(move || list_files(listing.path())).await?;
-        let begin = encode_begin(self.id, &types::vote(&vote), &files.state, &list);
+        let begin = encode_begin(self.id, &self.vote, &files.state, &list);
         let resumed_at = Reader::new(&self.request(MessageKind::SnapshotBegin, begin).await?).u64()?;
         let bytes: u64 = list.iter().map(|file| file.bytes).sum();
         tracing::info!(%group, %target, index, files = list.len(), bytes, resumed_at, "sending a snapshot");
@@ -117,27 +211,28 @@ impl Transfer<'_> {
             .connection
             .send(MessageKind::SnapshotEnd, end.into(), timeout)
             .await?;
-        let vote = match Outcome::decode(&response)? {
-            Outcome::Installed(vote) => vote,
-            Outcome::Corrupt(reason) => return Err(SnapshotError::Corrupt(reason)),
-        };
+        if let Outcome::Corrupt(reason) = Outcome::decode(&response)? {
+            return Err(SnapshotError::Corrupt(reason));
+        }
         network.snapshots.metrics.sent.completed.inc();
         let elapsed = network.snapshots.clock.monotonic().saturating_sub(began);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let bytes_per_second = bytes.saturating_sub(resumed_at) * 1_000 / elapsed_ms.max(1);
         tracing::info!(%group, %target, index, bytes, elapsed_ms, bytes_per_second, "snapshot sent");
-        Ok(SnapshotResponse::new(types::raft_vote(&vote)))
+        Ok(())
     }
 
     /// Sends the concatenation of the files, without its first `skip` bytes.
     async fn send_files(&self, dir: &Arc<SnapshotDir>, list: &[FileEntry], mut skip: u64) -> Result<(), SnapshotError> {
-        let chunk_bytes = self.connection.network.settings.snapshot_chunk_bytes as u64;
+        let settings = &self.connection.network.settings;
+        let chunk_bytes = settings.snapshot_chunk_bytes as u64;
+        let window_chunks = window_chunks(settings);
         let mut window = FuturesOrdered::new();
         for (number, file) in list.iter().enumerate() {
             let mut offset = skip.min(file.bytes);
             skip -= offset;
             while offset < file.bytes {
-                if window.len() >= WINDOW_CHUNKS {
+                if window.len() as u64 >= window_chunks {
                     window.next().await.transpose()?;
                 }
                 let len = chunk_bytes.min(file.bytes - offset);
@@ -166,10 +261,22 @@ impl Transfer<'_> {
             read.map_err(|e| io_error(&path, e))?;
             Ok(encode_chunk(id, file, offset, &data))
         });
-        self.request(MessageKind::SnapshotChunk, chunk.await?).await?;
+        let chunk = chunk.await?;
+        // A chunk costs bandwidth even if its acknowledgement never arrives.
         snapshots.metrics.sent.bytes.add(len);
+        self.request(MessageKind::SnapshotChunk, chunk).await?;
+        self.has_progressed.store(true, Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// The number of chunks that a transfer keeps in flight.
+fn window_chunks(settings: &ConsensusSettings) -> u64 {
+    if settings.snapshot_rate_bytes == 0 {
+        return WINDOW_CHUNKS_MAX;
+    }
+    let window_bytes = settings.snapshot_rate_bytes.saturating_mul(WINDOW_MS) / 1_000;
+    (window_bytes / settings.snapshot_chunk_bytes as u64).clamp(WINDOW_CHUNKS_MIN, WINDOW_CHUNKS_MAX)
 }
 
 /// Lists every file under `root` by relative name, sorted.

@@ -24,6 +24,14 @@ fn without_retention() -> ConsensusSettings {
     }
 }
 
+/// The snapshot of [`with_an_absent_replica`] takes ten seconds.
+fn throttled() -> ConsensusSettings {
+    ConsensusSettings {
+        snapshot_rate_bytes: 10_000,
+        ..without_retention()
+    }
+}
+
 /// Three replicas with 20 commands. One of them, which is returned, has missed 100 more, of 1,000 bytes each.
 async fn with_an_absent_replica(settings: ConsensusSettings) -> (Cluster, Group, NodeId) {
     let mut cluster = Cluster::start(3, settings).await;
@@ -113,13 +121,7 @@ async fn a_corrupt_snapshot_is_discarded_and_its_sender_learns_of_the_damage() {
 
 #[tokio::test(start_paused = true)]
 async fn a_throttled_transfer_resumes_after_a_partition_while_writes_continue() {
-    let settings = ConsensusSettings {
-        snapshot_rate_bytes: 10_000,
-        // The files of an interrupted transfer are kept for 120 rounds.
-        housekeeping_ms: 500,
-        ..without_retention()
-    };
-    let (mut cluster, leader, absent) = with_an_absent_replica(settings).await;
+    let (mut cluster, leader, absent) = with_an_absent_replica(throttled()).await;
     assert!(purge(&cluster).await.0 > 100);
     let node = leader.status().node;
     bring_back(&mut cluster, absent).await;
@@ -138,5 +140,77 @@ async fn a_throttled_transfer_resumes_after_a_partition_while_writes_continue() 
     cluster.wait_all_equal(G, 170).await;
     assert_eq!(cluster.disk(node, G).snapshots(), (1, 0));
     assert!(received(&cluster) < 110_000, "{} bytes", received(&cluster));
+    cluster.stop().await;
+}
+
+fn sent_bytes(cluster: &Cluster) -> u64 {
+    let sent = |node| cluster.metric(node, "tidemark_snapshot_bytes_total{direction=\"sent\"}");
+    cluster.nodes().into_iter().map(sent).sum()
+}
+
+fn third_node(cluster: &Cluster, known: [NodeId; 2]) -> NodeId {
+    cluster.nodes().into_iter().find(|node| !known.contains(node)).unwrap()
+}
+
+/// INV-155. The writes make every replica purge its log, unless it knows of the snapshot.
+#[tokio::test(start_paused = true)]
+async fn a_transfer_continues_through_three_elections_three_pauses_and_three_restarts() {
+    let settings = ConsensusSettings {
+        snapshot_rate_bytes: 100_000,
+        ..without_retention()
+    };
+    let (mut cluster, leader, absent) = with_an_absent_replica(settings).await;
+    for _ in 0..40 {
+        leader.propose(Bytes::from(vec![7; 200_000])).await.unwrap();
+    }
+    let snapshot_bytes = 8_100_000;
+    assert!(purge(&cluster).await.0 > 140);
+    let sender = leader.status().node;
+    let other = third_node(&cluster, [sender, absent]);
+    bring_back(&mut cluster, absent).await;
+    for step in 0..9 {
+        let has_advanced = async || sent_bytes(&cluster) > (step + 1) * snapshot_bytes / 11;
+        eventually("the next part", has_advanced).await;
+        match step % 3 {
+            0 => {
+                let leader = cluster.leader(G).await;
+                let successor = if leader.status().node == sender { other } else { sender };
+                leader.transfer_leader(successor).await.unwrap();
+            }
+            1 => {
+                cluster.network.isolate(sender, cluster.nodes());
+                tokio::time::sleep(Duration::from_secs(7)).await;
+                cluster.network.heal();
+            }
+            _ => {
+                cluster.kill(absent).await;
+                bring_back(&mut cluster, absent).await;
+            }
+        }
+        for i in 0..10 {
+            cluster.propose_anywhere(G, numbered(i)).await;
+        }
+        purge(&cluster).await;
+    }
+    assert_eq!(cluster.disk(absent, G).snapshots(), (0, 0), "still being sent");
+    cluster.propose_anywhere(G, "last".into()).await;
+    cluster.wait_equal(G).await;
+    assert_eq!(cluster.disk(sender, G).snapshots(), (1, 0));
+    assert_eq!(cluster.disk(other, G).snapshots(), (0, 0));
+    let sent = sent_bytes(&cluster);
+    assert!(sent < snapshot_bytes * 12 / 10, "{sent} bytes");
+    cluster.wait_no_incoming(absent).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_sends_its_own_snapshot_if_the_sender_does_not_return() {
+    let (mut cluster, leader, absent) = with_an_absent_replica(throttled()).await;
+    assert!(purge(&cluster).await.0 > 100);
+    bring_back(&mut cluster, absent).await;
+    eventually("half of the snapshot", async || sent_bytes(&cluster) > 50_000).await;
+    cluster.kill(leader.status().node).await;
+    cluster.wait_all_equal(G, 120).await;
+    cluster.wait_no_incoming(absent).await;
     cluster.stop().await;
 }

@@ -720,7 +720,7 @@ async fn a_snapshot_survives_a_full_disk_on_either_side() {
 async fn with_a_checkpoint_in_transit() -> (Cluster, Group, NodeId) {
     let settings = ConsensusSettings {
         // About 300 entries.
-        retention_memory_bytes_max: 40_000,
+        retention_memory_bytes_max: 5_000,
         snapshot_lag_entries: 5,
         retention_bytes_max: 0,
         ..no_elections()
