@@ -51,6 +51,6 @@ pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryEngine;
 pub use read::blocks::{BlockCursor, BlockPosition, BlockRead, BlockSink, VisibleBlock};
-pub use read::fingerprint::{Fingerprint, FingerprintCursor};
+pub use read::fingerprint::{Fingerprint, FingerprintCursor, FingerprintRead};
 pub use read::undo::{DeletedRows, Undone, find_writes};
 pub use rocks::{RocksEngine, RocksSettings, RocksShared, RocksStats};

@@ -154,6 +154,12 @@ pub enum Mutant {
     StaleProtectionStored,
     /// A table stays protected, and writes go on, however far the standby lags (INV-115).
     StandbyLagIgnored,
+    /// An owner without a witness ignores the lag although the standby may still take over (INV-162).
+    StandbyNotReleased,
+    /// An owner never replaces the claim of a standby that has died, so the table has no owner.
+    AbandonedClaimKept,
+    /// An owner that accepts no connections keeps its tables.
+    UnreachableOwnerKeepsTable,
     /// The history window is subtracted from the purge horizon whatever its epoch (INV-116).
     WindowIgnoresEpochs,
     /// A read as of a time before the history is served (INV-116).
@@ -176,6 +182,10 @@ pub enum Mutant {
     CatalogFieldNotGated,
     /// A node stores newer data without recording that in its identity file (INV-119).
     DirectoryNotRaised,
+    /// The file of a log segment without live entries is never deleted.
+    DeadSegmentKept,
+    /// A copy of each journal entry stays in memory, where no budget counts it.
+    JournalEntryLeaked,
 }
 
 impl Mutant {

@@ -67,6 +67,12 @@ pub trait Maintenance {
     /// Evicts part of the row cache if its budget is exhausted. Call this about once a second.
     fn evict_row_cache(&self);
 
+    /// True if the engine has written or read a value of over 256 KiB since it was opened. Any read may then load one,
+    /// even a read that returns only small cells. Does not block.
+    fn has_large_cells(&self) -> bool {
+        false
+    }
+
     /// The memory of the memtables and the head that accept writes, and that plus what is being written out. May block.
     fn memtable_bytes(&self) -> (u64, u64);
 
@@ -81,8 +87,9 @@ pub trait Maintenance {
         Ok(false)
     }
 
-    /// Merges neighbouring small files of blocks, and returns their number. Blocks the caller; reads and writes
-    /// continue, and no result changes. Some are left to the first call that finds the files unchanged since the last.
+    /// Merges neighbouring small files of blocks, of the journal and of the feed, and returns their number. Blocks the
+    /// caller; reads and writes continue, and no result changes. Some are left to the first call that finds the files
+    /// unchanged since the last.
     fn merge_small_files(&self) -> Result<usize, EngineError> {
         Ok(0)
     }

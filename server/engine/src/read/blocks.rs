@@ -35,6 +35,8 @@ pub struct BlockRead {
     pub rows: RowRange,
     /// [`BlockPosition::inside`], to continue the first of them.
     pub inside: Option<Bytes>,
+    /// The timestamps of the cells. The time blocks outside them are not read.
+    pub timestamps: TimestampRange,
     /// Entries that were committed after this are ignored.
     pub cut: CommitTs,
     /// So are those with a greater hlc (R26).
@@ -132,6 +134,7 @@ impl BlockRead {
             ..ReadSpec::default()
         };
         spec.filter.as_of = self.as_of;
+        spec.filter.timestamps = self.timestamps;
         let plan = Plan::new(&spec.filter, source.schema.as_deref())?;
         Ok(Box::new(Walk::new(source, (Cow::Owned(spec), plan), inside)?))
     }

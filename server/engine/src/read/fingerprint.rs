@@ -7,6 +7,9 @@
 //!
 //! A piece is whole rows, up to the first with which it has its size. A row that is too large for that is read in the
 //! order of a scan, in pieces of its own. Equal data thus gives equal pieces.
+//!
+//! With a time range, a piece also ends after many rows without a cell in that range, which bounds its cost. Equal data
+//! can then give pieces that end at different rows.
 
 use crate::api::cursor::{CancelCheck, CellCursor};
 use crate::api::error::EngineError;
@@ -18,7 +21,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::Malformed;
 use tidemark_base::resume::{CellPosition, ResumeToken};
-use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TableSchema};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TableSchema, TimestampRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// What a cell counts for besides its value.
@@ -27,6 +30,8 @@ const CELL_BYTES: u64 = 64;
 /// their cells count many times towards it.
 const ROW_PIECES_MAX: u64 = 64;
 const CELLS_LAYOUT_FACTOR: u64 = 32;
+/// What a row without a cell in the time range counts for.
+const EMPTY_ROW_BYTES: u64 = 512;
 /// About what a number takes in a block, and what a cell record takes besides its qualifier and value.
 const STORED_NUMBER_BYTES: usize = 2;
 const STORED_KEY_BYTES: usize = 16;
@@ -46,6 +51,21 @@ pub struct Fingerprint {
     pub next: Option<ResumeToken>,
 }
 
+/// The cells of which a [`FingerprintCursor`] reads the first piece.
+#[derive(Clone, Debug)]
+pub struct FingerprintRead {
+    /// The rows.
+    pub rows: RowRange,
+    /// [`Fingerprint::next`] of the previous piece.
+    pub after: Option<ResumeToken>,
+    /// The timestamps of the cells.
+    pub timestamps: TimestampRange,
+    /// Entries that were committed after this are ignored.
+    pub cut: CommitTs,
+    /// The time at which TTLs are evaluated.
+    pub now_micros: i64,
+}
+
 /// A snapshot from which one piece is read.
 pub struct FingerprintCursor<'a> {
     /// `None` within a row.
@@ -54,34 +74,43 @@ pub struct FingerprintCursor<'a> {
     schema: Arc<TableSchema>,
     /// The row that is continued.
     row: Option<Bytes>,
+    has_time_range: bool,
 }
 
 impl<'a> FingerprintCursor<'a> {
-    /// Opens the rest of `rows` as of a cut and a time; `None` if there is none. Commits must wait meanwhile, or be
-    /// above the cut.
+    /// Opens the remaining rows; `None` if there are none. Commits must wait meanwhile, or be above the cut.
     pub fn open(
-        (engine, schema): (&'a dyn Engine, Arc<TableSchema>),
-        (rows, after): (&RowRange, Option<ResumeToken>),
-        (cut, now_micros): (CommitTs, i64),
+        engine: &'a dyn Engine,
+        schema: Arc<TableSchema>,
+        read: FingerprintRead,
         should_continue: CancelCheck<'a>,
     ) -> Result<Option<FingerprintCursor<'a>>, EngineError> {
+        let FingerprintRead {
+            rows,
+            after,
+            timestamps,
+            cut,
+            now_micros,
+        } = read;
         let rest = after
             .as_ref()
             .map_or_else(RowRange::all, |after| after.remaining(false));
-        let rows = rest.intersect(rows);
+        let rows = rest.intersect(&rows);
         if rows.is_empty() {
             return Ok(None);
         }
         let resume_after = after.filter(|after| after.row == rows.start);
-        let spec = ReadSpec {
+        let mut spec = ReadSpec {
             ranges: vec![rows.clone()],
             resume_after: resume_after.and_then(|after| Some((after.row, after.inside?))),
             ..ReadSpec::default()
         };
+        spec.filter.timestamps = timestamps;
         let row = spec.resume_after.as_ref().map(|(row, _)| row.clone());
         let read = BlockRead {
             rows,
             inside: None,
+            timestamps,
             cut,
             as_of: None,
             now_micros,
@@ -94,6 +123,7 @@ impl<'a> FingerprintCursor<'a> {
             cells: engine.read_with(&spec, now_micros, Access::AsOf(cut, should_continue))?,
             schema,
             row,
+            has_time_range: timestamps != TimestampRange::ALL,
         }))
     }
 
@@ -104,10 +134,11 @@ impl<'a> FingerprintCursor<'a> {
             let mut rows = Rows {
                 series: series.clone(),
                 bytes_max: bytes,
+                empty_rows_left: self.has_time_range.then_some(bytes / EMPTY_ROW_BYTES),
                 ..Rows::default()
             };
             let is_end = blocks.read(&mut rows)?.is_none() && rows.finish_row();
-            if is_end || rows.piece.cells > 0 {
+            if is_end || !rows.last_row.is_empty() {
                 rows.piece.next = (!is_end).then(|| token(rows.last_row.into(), None));
                 return Ok(rows.piece);
             }
@@ -209,7 +240,10 @@ impl Fingerprint {
 struct Rows {
     series: Vec<FamilyId>,
     bytes_max: u64,
+    /// The rows without a cell that the piece may still pass over; `None` for any number.
+    empty_rows_left: Option<u64>,
     piece: Fingerprint,
+    /// The row after which the next piece starts. Empty until the piece has a row.
     last_row: Vec<u8>,
     /// The current row, which is not in `piece` yet.
     row: Vec<u8>,
@@ -236,6 +270,12 @@ impl Rows {
             self.piece.hash = self.piece.hash.wrapping_add(row.hash);
             (self.piece.cells, self.piece.bytes) = (self.piece.cells + row.cells, self.piece.bytes + row.bytes);
             std::mem::swap(&mut self.last_row, &mut self.row);
+        } else if let Some(left) = self.empty_rows_left.as_mut().filter(|_| !self.row.is_empty()) {
+            if *left == 0 {
+                std::mem::swap(&mut self.last_row, &mut self.row);
+                return false;
+            }
+            *left -= 1;
         }
         self.piece.bytes < self.bytes_max.max(1)
     }

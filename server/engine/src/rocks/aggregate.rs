@@ -3,10 +3,11 @@
 //! An aggregate that does not tell rows apart first takes what it can from the summaries of runs of rows.
 //! The conformance suite checks that the results are those of a scan (INV-71).
 
-use super::db::RocksEngine;
 use super::iterator::CellIterator;
 use super::read::{listed_times, needed_times, windows};
+use super::series::SeriesReader;
 use super::series::{RocksRowFamilies, RunCursor};
+use super::tablet::RocksEngine;
 use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, CellCursor, EngineError};
 use crate::key;
@@ -79,7 +80,7 @@ impl RocksEngine {
         scope: &WalkScope<'_>,
         should_continue: CancelCheck<'a>,
     ) -> RocksSource<'a> {
-        self.walk_source_with(scope, should_continue, || ()).0
+        self.walk_source_with(scope, should_continue, |_| ()).0
     }
 
     /// Also calls `open`, for a further cursor of the same snapshot.
@@ -87,7 +88,7 @@ impl RocksEngine {
         &'a self,
         scope: &WalkScope<'_>,
         should_continue: CancelCheck<'a>,
-        open: impl FnOnce() -> T,
+        open: impl FnOnce(&SeriesReader<'a, '_>) -> T,
     ) -> (RocksSource<'a>, T) {
         let lower = scope.rows.first().map(|range| key::row_prefix(&range.start));
         let upper = scope.rows.last().and_then(|range| range.end.as_deref());
@@ -97,11 +98,12 @@ impl RocksEngine {
             lower: lower.as_deref(),
             upper: upper.as_deref(),
         };
-        let schema = self.schema.load_full();
-        let snapshot_guard = self.ranges.read();
+        let schema = self.db.schema.load_full();
+        let snapshot_guard = self.db.ranges.read();
         let needed = needed_times(&windows(schema.as_deref(), &snapshot_guard, scope.timestamps));
         let cells = || self.cell_iterator(&view);
-        let mut row_families = self.row_families(&view, needed);
+        let series = self.series.reader(&snapshot_guard);
+        let mut row_families = series.row_families(&view, needed);
         let mut tombstones = cells();
         row_families.listed_times = listed_times(needed, scope.timestamps, &mut tombstones);
         let source = Source {
@@ -111,14 +113,14 @@ impl RocksEngine {
             schema,
             cut: scope.cut,
             now_micros: scope.now_micros,
-            tombstone_memory: Some(&self.shared.tombstone_memory),
+            tombstone_memory: Some(&self.db.shared.result_memory),
             records_max: match scope.mode {
                 ReadMode::MemoryOnly => MEMORY_RECORDS_MAX,
                 ReadMode::Normal | ReadMode::Bulk => usize::MAX,
             },
             should_continue,
         };
-        (source, open())
+        (source, open(&series))
     }
 
     /// Implements `Engine::aggregate` and `Engine::aggregate_in_memory`.
@@ -130,10 +132,10 @@ impl RocksEngine {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
-        if in_memory && (!names_few_rows(spec) || self.ranges.is_locked_exclusive()) {
+        if in_memory && (!names_few_rows(spec) || self.db.ranges.is_locked_exclusive()) {
             return Err(not_in_memory());
         }
-        let plan = Plan::new(&spec.filter, self.schema.load().as_deref())?;
+        let plan = Plan::new(&spec.filter, self.db.schema.load().as_deref())?;
         if !plan.families.iter().any(is_series) || !supports_pushdown(spec) {
             return if in_memory {
                 Err(not_in_memory())
@@ -158,7 +160,7 @@ impl RocksEngine {
         };
         let has_many_rows = spec.ranges.len() <= SUMMARIZED_RANGES_MAX && !names_few_rows(spec);
         if has_many_rows && plan.ignores_rows_and_values() && aggregation.out.across_rows().is_some() {
-            let (source, runs) = self.walk_source_with(&scope, should_continue, || self.run_cursor());
+            let (source, runs) = self.walk_source_with(&scope, should_continue, |series| series.run_cursor());
             return aggregation.run_by_family(spec, source, runs);
         }
         let source = self.walk_source(&scope, should_continue);

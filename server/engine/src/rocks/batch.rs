@@ -1,8 +1,9 @@
 //! Atomic writes: builds one RocksDB write batch and updates the engine's in-memory state when it commits.
 
-use super::db::{LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, STATE_PREFIX};
+use super::db::{LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, STATE_PREFIX};
 use super::feed::FeedChange;
 use super::shared::SERIES_CF_INDEX;
+use super::tablet::RocksEngine;
 use super::time_index::IndexWriter;
 use crate::api::{EngineError, Feed, WriteBatch, WriteSize, is_durable_key};
 use crate::entry_batch::{EntryBatch, Record};
@@ -78,7 +79,8 @@ impl<'a> RocksBatch<'a> {
     fn put_entry(&mut self, family: FamilyId, key: &[u8], value: &[u8]) {
         let cf_index = self.route_of(family).cf_index;
         self.cf_mask |= 1 << cf_index;
-        let cf = self.engine.entries_cf(cf_index);
+        self.engine.note_value(value);
+        let cf = self.engine.db.entries_cf(cf_index);
         mutant!(TieByArrival => mutants::ties(key, value, |from, to| self.batch.delete_range_cf(cf, from, to)));
         self.batch.put_cf(cf, key, value);
     }
@@ -87,8 +89,8 @@ impl<'a> RocksBatch<'a> {
         if self.route.family != family {
             self.route = Route {
                 family,
-                cf_index: self.engine.cf_index_of(family),
-                block_micros: self.engine.block_micros_of(family),
+                cf_index: self.engine.db.cf_index_of(family),
+                block_micros: self.engine.db.block_micros_of(family),
             };
         }
         self.route
@@ -230,7 +232,7 @@ impl WriteBatch for RocksBatch<'_> {
         value.extend_from_slice(cell.value);
         self.put_entry(cell.family, &key, &value);
         self.time_index
-            .add(self.engine, &mut self.batch, cell.row, cell.timestamp);
+            .add(&self.engine.db, &mut self.batch, cell.row, cell.timestamp);
         self.value = value;
         self.count(1, key.len() + cell.value.len() + 1);
     }
@@ -279,7 +281,7 @@ impl WriteBatch for RocksBatch<'_> {
     }
 
     fn import(&mut self, entry_batch: &EntryBatch) {
-        let schema = self.engine.schema.load_full();
+        let schema = self.engine.db.schema.load_full();
         let (mut reader, mut packer) = (BlockReader::default(), BlockPacker::default());
         let imported = entry_batch.import(self, schema.as_deref(), |batch, record| {
             batch.import_cells(record, &mut reader, &mut packer)
@@ -294,11 +296,12 @@ impl WriteBatch for RocksBatch<'_> {
             FeedChange::Put { end, .. } => Some(*end),
             FeedChange::Trim { .. } => None,
         });
-        let offset = previous.unwrap_or_else(|| self.engine.writer.lock().feed.end);
+        let offset = previous.unwrap_or_else(|| self.engine.db.writer.lock().feed.end);
         self.value.clear();
         self.value.extend_from_slice(&offset.to_le_bytes());
         self.value.extend_from_slice(bytes);
-        self.batch.put_cf(self.engine.feed_cf(), seq.to_be_bytes(), &self.value);
+        self.batch
+            .put_cf(self.engine.db.feed_cf(), seq.to_be_bytes(), &self.value);
         self.count(0, self.value.len());
         let end = offset + self.value.len() as u64;
         self.feed.push(FeedChange::Put { seq, offset, end });
@@ -315,37 +318,37 @@ impl WriteBatch for RocksBatch<'_> {
         let first = put.chain(stored).min().unwrap_or(below_seq);
         if below_seq.saturating_sub(first) <= POINT_DELETES_MAX {
             for seq in first..below_seq {
-                self.batch.delete_cf(self.engine.feed_cf(), seq.to_be_bytes());
+                self.batch.delete_cf(self.engine.db.feed_cf(), seq.to_be_bytes());
             }
         } else {
             self.batch
-                .delete_range_cf(self.engine.feed_cf(), first.to_be_bytes(), below_seq.to_be_bytes());
+                .delete_range_cf(self.engine.db.feed_cf(), first.to_be_bytes(), below_seq.to_be_bytes());
         }
         self.feed.push(FeedChange::Trim { below: below_seq });
     }
 
     fn put_change(&mut self, seq: u64, bytes: &[u8]) {
-        self.batch.put_cf(self.engine.changes_cf(), seq.to_be_bytes(), bytes);
+        self.batch.put_cf(self.engine.db.changes_cf(), seq.to_be_bytes(), bytes);
         self.count(0, bytes.len());
     }
 
     fn put_state(&mut self, key: &[u8], value: &[u8]) {
         let key = state_key(key);
-        self.batch.put_cf(self.engine.state_cf(), &key, value);
+        self.batch.put_cf(self.engine.db.state_cf(), &key, value);
         self.count(0, key.len() + value.len());
         self.track_state(key);
     }
 
     fn delete_state(&mut self, key: &[u8]) {
         let key = state_key(key);
-        self.batch.delete_cf(self.engine.state_cf(), &key);
+        self.batch.delete_cf(self.engine.db.state_cf(), &key);
         self.count(0, key.len());
         self.track_state(key);
     }
 
     fn delete_states(&mut self, from: &[u8], below: &[u8]) {
         self.batch
-            .delete_range_cf(self.engine.state_cf(), state_key(from), state_key(below));
+            .delete_range_cf(self.engine.db.state_cf(), state_key(from), state_key(below));
         self.count(0, from.len() + below.len());
     }
 
@@ -365,55 +368,64 @@ impl WriteBatch for RocksBatch<'_> {
 impl RocksEngine {
     /// Commits a batch, first saving the old values that `durable_state` needs.
     fn commit(&self, mut batch: RocksBatch<'_>) -> Result<(), EngineError> {
-        self.check()?;
+        self.db.check()?;
         let is_import = !batch.imported.bytes().is_empty();
-        let _editing = is_import.then(|| self.series.editing.lock());
-        let has_new_partition = is_import && self.place_blocks(&batch.imported, &mut batch.batch, &mut batch.writes)?;
-        let mut writer = self.lock_writer()?;
+        let mut editor = is_import.then(|| self.series.edit());
+        let has_new_partition = match &editor {
+            Some(editor) => editor.place_blocks(&batch.imported, &mut batch.batch, &mut batch.writes)?,
+            None => false,
+        };
+        let mut writer = self.db.lock_writer()?;
         let writes = Some(batch.writes.bytes()).filter(|writes| !writes.is_empty());
         if let Some(writes) = writes {
-            self.journal(&mut batch.batch, writes);
+            self.series.journal(&writer, &mut batch.batch, writes);
         }
         batch.cf_mask |= u8::from(is_import || writes.is_some()) << SERIES_CF_INDEX;
         for key in &batch.state_keys {
             if !writer.overwritten.contains_key(key) {
-                let old = self.db.get_cf(self.state_cf(), key).map_err(|e| self.error(&e))?;
+                let old = self.db.get_cf(self.db.state_cf(), key).map_err(|e| self.db.error(&e))?;
                 writer.overwritten.insert(key.clone(), old.map(Bytes::from));
             }
         }
         for key in range_keys(&batch.ranges) {
-            batch.batch.put_cf(self.state_cf(), key, []);
+            batch.batch.put_cf(self.db.state_cf(), key, []);
         }
         let newest_tombstone = writer.newest_tombstone.max(batch.newest_tombstone);
         if newest_tombstone > writer.newest_tombstone {
             batch
                 .batch
-                .put_cf(self.state_cf(), NEWEST_TOMBSTONE_KEY, newest_tombstone.encode());
+                .put_cf(self.db.state_cf(), NEWEST_TOMBSTONE_KEY, newest_tombstone.encode());
         }
         let feed = self.feed_after(writer.feed, &batch.feed, &mut batch.batch);
-        if batch.ranges.is_empty() && self.is_single_cf(batch.cf_mask) {
-            self.write_raw(batch.batch)?;
+        if batch.ranges.is_empty() && self.db.is_single_cf(batch.cf_mask) {
+            self.db.write_raw(batch.batch)?;
         } else {
-            let mut ranges = self.ranges.write();
-            self.cf_mask.fetch_or(batch.cf_mask, Ordering::Release);
-            self.write_raw(batch.batch)?;
-            writes.map(|writes| self.append_to_head(writes)).transpose()?;
+            let mut ranges = self.db.ranges.write();
+            self.db.cf_mask.fetch_or(batch.cf_mask, Ordering::Release);
+            self.db.write_raw(batch.batch)?;
+            if let Some(writes) = writes {
+                self.series.append_to_head(&ranges, writes)?;
+            }
             if !batch.ranges.is_empty() {
                 Arc::make_mut(&mut ranges).insert_all(batch.ranges);
-                self.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
+                self.db.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
             }
         }
         writer.newest_tombstone = newest_tombstone;
         writer.feed = feed;
-        self.unflushed_bytes
+        self.db
+            .unflushed_bytes
             .fetch_add(batch.size.bytes as u64, Ordering::Relaxed);
         let written = batch.size.entries as u64;
         self.entries_written.fetch_add(written, Ordering::Release);
         batch.row_cache.finish();
         drop(writer);
         // The commit has succeeded, and these are only hints.
-        if has_new_partition && let Err(error) = self.refresh_partitions() {
-            tracing::debug!(dir = %self.dir.display(), %error, "cannot list the partitions");
+        if has_new_partition
+            && let Some(editor) = &mut editor
+            && let Err(error) = editor.refresh_partitions()
+        {
+            tracing::debug!(dir = %self.db.dir.display(), %error, "cannot list the partitions");
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! The change log in RocksDB. Its keys only ascend and are never deleted one by one, so compaction moves its files
 //! without rewriting them.
 
-use super::db::RocksEngine;
 use super::feed::sequence;
+use super::tablet::RocksEngine;
 use crate::api::{Changes, EngineError, FeedRecord};
 use bytes::Bytes;
 use rocksdb::properties::TOTAL_SST_FILES_SIZE;
@@ -13,7 +13,7 @@ impl Changes for RocksEngine {
         // A reader that catches up would evict the blocks that other reads use again.
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        let mut iterator = self.db.raw_iterator_cf_opt(self.changes_cf(), options);
+        let mut iterator = self.db.raw_iterator_cf_opt(self.db.changes_cf(), options);
         iterator.seek(from_seq.to_be_bytes());
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -23,23 +23,23 @@ impl Changes for RocksEngine {
                 break;
             }
             records.push(FeedRecord {
-                seq: sequence(key).ok_or_else(|| self.corruption(format!("invalid change log key {key:02x?}")))?,
+                seq: sequence(key).ok_or_else(|| self.db.corruption(format!("invalid change log key {key:02x?}")))?,
                 bytes: Bytes::copy_from_slice(record),
             });
             iterator.next();
         }
-        iterator.status().map_err(|e| self.error(&e))?;
+        iterator.status().map_err(|e| self.db.error(&e))?;
         Ok(records)
     }
 
     fn changes_disk_bytes(&self) -> u64 {
-        self.property(self.changes_cf(), TOTAL_SST_FILES_SIZE.as_c_str())
+        self.db.property(self.db.changes_cf(), TOTAL_SST_FILES_SIZE.as_c_str())
     }
 
     fn drop_changes(&self, through_seq: u64, all: bool) -> Result<(), EngineError> {
-        let (changes, first, last) = (self.changes_cf(), [0; 8], through_seq.to_be_bytes());
+        let (changes, first, last) = (self.db.changes_cf(), [0; 8], through_seq.to_be_bytes());
         let deleted = self.db.delete_file_in_range_cf(changes, first, last);
-        deleted.map_err(|e| self.error(&e))?;
+        deleted.map_err(|e| self.db.error(&e))?;
         if !all
             || self
                 .changes(0, 0)?
@@ -48,7 +48,8 @@ impl Changes for RocksEngine {
         {
             return Ok(());
         }
-        self.write(|batch| batch.delete_range_cf(changes, first, (through_seq + 1).to_be_bytes()))?;
+        self.db
+            .write(|batch| batch.delete_range_cf(changes, first, (through_seq + 1).to_be_bytes()))?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);

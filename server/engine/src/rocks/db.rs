@@ -1,4 +1,4 @@
-//! The [`RocksEngine`] struct and its primitives: column family handles, writes without a WAL, stalls and poisoning.
+//! [`Database`]: a tablet's RocksDB instance, with its column families, writes without a WAL, stalls and poisoning.
 //!
 //! ```text
 //! state keyspace (column family `default`)
@@ -22,23 +22,23 @@
 //! ```
 
 use super::error;
-use super::feed::FeedMeter;
+use super::feed_meter::FeedMeter;
 use super::filter::FilterState;
-use super::series::state::SeriesState;
-use super::shared::{CHANGES, ENTRY_CF_COUNT, ENTRY_CFS, FEED, RocksShared, STATE};
+use super::series::options::{BLOCKS, DIRECTORY, HEAD, JOURNAL, RUNS, SPARSE};
+use super::shared::{CHANGES, ENTRY_CF_COUNT, ENTRY_CFS, FEED, RocksShared, SERIES_CF_INDEX, STATE, TIMES};
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
-use crate::gc::trigger::LastGc;
 use crate::range_entry::RangeEntries;
-use crate::row_cache::RowCache;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard, RwLock};
-use rocksdb::{ColumnFamily, DB, WriteOptions};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ReadOptions, WriteOptions};
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use tidemark_base::range::prefix_end;
 use tidemark_base::{CommitTs, FamilyId, TableSchema};
 
 /// Key prefix of state records.
@@ -62,10 +62,15 @@ pub(super) const LENT_KEY: &[u8] = b"\0lent";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const GC_LEDGER_KEY: &[u8] = b"\0collected";
 
-/// One tablet stored in its own RocksDB instance.
-pub struct RocksEngine {
-    pub(super) db: DB,
-    /// Dropped after `db`, which locks the directory until it has closed.
+/// Held by a reader while it creates its iterators, so that all of them show the same commits.
+pub(super) type SnapshotGuard<'a> = RwLockReadGuard<'a, Arc<RangeEntries>>;
+/// Held during a change that readers must see as a whole. It excludes every [`SnapshotGuard`].
+pub(super) type CommitGuard<'a> = RwLockWriteGuard<'a, Arc<RangeEntries>>;
+
+/// The RocksDB instance of one tablet, and the state that both layouts share.
+pub(super) struct Database {
+    pub(super) raw: DB,
+    /// Dropped after `raw`, which locks the directory until it has closed.
     pub(super) _claim: super::shared::Claim,
     pub(super) dir: PathBuf,
     /// The schema for reads and GC sweeps.
@@ -74,7 +79,7 @@ pub struct RocksEngine {
     pub(super) filter: Arc<FilterState>,
     /// The range entries, and the lock that makes snapshots consistent across column families. Readers hold it while
     /// creating iterators. Writers hold it to commit a range entry or a batch that spans data column families. It
-    /// is never write-locked during a write stall; see [`RocksEngine::wait_for_write_stall`].
+    /// is never write-locked during a write stall; see [`Database::wait_for_write_stall`].
     pub(super) ranges: RwLock<Arc<RangeEntries>>,
     /// The number of tombstones in `ranges`, readable without waiting for a writer.
     pub(super) range_count: AtomicUsize,
@@ -84,21 +89,8 @@ pub struct RocksEngine {
     /// Serialises flushes, so that `Writer::flushing` belongs to exactly one.
     pub(super) flushing: Mutex<()>,
     pub(super) unflushed_bytes: AtomicU64,
-    /// The number of entries committed since opening. It is incremented after the write, so a thread that loads it
-    /// before scanning sees at least the entries that it counts.
-    pub(super) entries_written: AtomicU64,
-    /// Serialises GC runs and holds the outcome of the last full one.
-    pub(super) last_gc: Mutex<LastGc>,
-    /// See [`crate::Maintenance::expect_garbage`].
-    pub(super) expects_garbage: AtomicBool,
-    /// Serialises sweeps, and counts the attempts to settle. Taken after `last_gc`.
-    pub(super) sweeping: Mutex<u64>,
-    /// The greatest ID that was settled since opening. The lock is held only to copy it.
-    pub(super) settled: Mutex<Option<u64>>,
-    pub(super) series: SeriesState,
     /// The value at [`TIME_FLOOR_KEY`].
     pub(super) time_floor: AtomicI64,
-    pub(super) extent: Mutex<super::narrow::Extent>,
     pub(super) poisoned: Mutex<Option<String>>,
     /// See [`crate::Engine::take_corruption`].
     pub(super) corrupt: Mutex<Option<String>>,
@@ -107,7 +99,6 @@ pub struct RocksEngine {
     /// Counts down to the step that `interrupt_at` has chosen; 0 if there is none.
     #[cfg(any(test, feature = "testing"))]
     pub(super) steps_left: AtomicU64,
-    pub(super) row_cache: RowCache,
     pub(super) shared: Arc<RocksShared>,
 }
 
@@ -130,16 +121,19 @@ pub(super) struct Writer {
 /// The old values of state records, by prefixed key.
 pub(super) type UndoValues = HashMap<Vec<u8>, Option<Bytes>>;
 
-impl RocksEngine {
-    /// The tablet's directory.
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
+impl Deref for Database {
+    type Target = DB;
 
+    fn deref(&self) -> &DB {
+        &self.raw
+    }
+}
+
+impl Database {
     /// The column family at `cf_index` in [`ENTRY_CFS`].
     pub(super) fn entries_cf(&self, cf_index: usize) -> &ColumnFamily {
         let (name, _) = ENTRY_CFS[cf_index];
-        self.db.cf_handle(name).expect("opened with this column family")
+        self.raw.cf_handle(name).expect("opened with this column family")
     }
 
     /// The column family for new entries of `family`. It can change with the schema: reads find an entry in any column
@@ -164,15 +158,57 @@ impl RocksEngine {
     }
 
     pub(super) fn feed_cf(&self) -> &ColumnFamily {
-        self.db.cf_handle(FEED).expect("opened with this column family")
+        self.raw.cf_handle(FEED).expect("opened with this column family")
     }
 
     pub(super) fn changes_cf(&self) -> &ColumnFamily {
-        self.db.cf_handle(CHANGES).expect("opened with this column family")
+        self.raw.cf_handle(CHANGES).expect("opened with this column family")
     }
 
     pub(super) fn state_cf(&self) -> &ColumnFamily {
-        self.db.cf_handle(STATE).expect("every RocksDB has this column family")
+        self.raw.cf_handle(STATE).expect("every RocksDB has this column family")
+    }
+
+    pub(super) fn series_cfs(&self) -> [&ColumnFamily; 5] {
+        let [blocks, sparse] = [false, true].map(|is_sparse| self.blocks_cf(is_sparse));
+        [self.head_cf(), blocks, sparse, self.directory_cf(), self.runs_cf()]
+    }
+
+    pub(super) fn journal_cf(&self) -> &ColumnFamily {
+        self.raw.cf_handle(JOURNAL).expect("opened with this column family")
+    }
+
+    pub(super) fn head_cf(&self) -> &ColumnFamily {
+        self.raw.cf_handle(HEAD).expect("opened with this column family")
+    }
+
+    /// The blocks are in one of two column families; see `series::sparse`.
+    pub(super) fn blocks_cf(&self, is_sparse: bool) -> &ColumnFamily {
+        let name = if is_sparse { SPARSE } else { BLOCKS };
+        self.raw.cf_handle(name).expect("opened with this column family")
+    }
+
+    pub(super) fn runs_cf(&self) -> &ColumnFamily {
+        self.raw.cf_handle(RUNS).expect("opened with this column family")
+    }
+
+    pub(super) fn directory_cf(&self) -> &ColumnFamily {
+        self.raw.cf_handle(DIRECTORY).expect("opened with this column family")
+    }
+
+    pub(super) fn times_cf(&self) -> &ColumnFamily {
+        self.raw.cf_handle(TIMES).expect("opened with this column family")
+    }
+
+    /// False if the tablet has never held series data.
+    pub(super) fn uses_series(&self) -> bool {
+        self.cf_mask.load(Ordering::Acquire) >> SERIES_CF_INDEX & 1 == 1
+    }
+
+    /// A family's time block length; `None` if it uses the cell layout or is unknown.
+    pub(super) fn block_micros_of(&self, family: FamilyId) -> Option<i64> {
+        let schema = self.schema.load();
+        schema.as_ref()?.family(family)?.layout.block_micros()
     }
 
     pub(super) fn all_cfs(&self) -> Vec<&ColumnFamily> {
@@ -224,11 +260,14 @@ impl RocksEngine {
         }
     }
 
-    /// Makes the `step`-th step from now fail with [`EngineError::Cancelled`], so that a test can crash there. A step
-    /// is a write to RocksDB, or the end of a flush. 0 chooses none.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn interrupt_at(&self, step: u64) {
-        self.steps_left.store(step, Ordering::Relaxed);
+    /// Fails after poisoning or shutdown. Long scans stop then, because reopening the directory waits for them.
+    pub(super) fn check_running(&self) -> Result<(), EngineError> {
+        self.check()?;
+        if self.cancelled.load(Ordering::Relaxed) {
+            Err(EngineError::Cancelled)
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails if a test has chosen this step.
@@ -246,7 +285,7 @@ impl RocksEngine {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(batch, &options).map_err(|e| self.on_write_error(&e))
+        self.raw.write_opt(batch, &options).map_err(|e| self.on_write_error(&e))
     }
 
     pub(super) fn write(&self, fill: impl FnOnce(&mut rocksdb::WriteBatch)) -> Result<(), EngineError> {
@@ -308,7 +347,48 @@ impl RocksEngine {
     }
 
     pub(super) fn property(&self, family: &ColumnFamily, name: &std::ffi::CStr) -> u64 {
-        let value = self.db.property_int_value_cf(family, name);
+        let value = self.raw.property_int_value_cf(family, name);
         value.ok().flatten().unwrap_or(0)
+    }
+
+    /// The approximate size of a key range in the files of a column family.
+    pub(super) fn bytes_in(&self, cf: &ColumnFamily, from: &[u8], to: &[u8]) -> u64 {
+        let sizes = self.raw.get_approximate_sizes_cf(cf, &[rocksdb::Range::new(from, to)]);
+        sizes.into_iter().sum()
+    }
+
+    /// Scans the state keyspace by prefix. Keys include the keyspace byte.
+    pub(super) fn scan_state(
+        &self,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        let mut options = ReadOptions::default();
+        if let Some(end) = prefix_end(prefix) {
+            options.set_iterate_upper_bound(end);
+        }
+        let mut iterator = self.raw.raw_iterator_cf_opt(self.state_cf(), options);
+        iterator.seek(from.max(prefix));
+        let mut found = Vec::new();
+        while let Some((key, value)) = iterator.item().filter(|_| found.len() < limit) {
+            found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            iterator.next();
+        }
+        iterator.status().map_err(|e| self.error(&e))?;
+        Ok(found)
+    }
+
+    /// Rewrites all files of a column family that overlap a key range.
+    pub(super) fn compact_keys(&self, cf: &ColumnFamily, from: Option<&[u8]>, to: Option<&[u8]>) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        self.raw.compact_range_cf_opt(cf, from, to, &options);
+    }
+
+    /// Makes the tablet's next periodic flush happen, for changes that are cheap to repeat after a crash.
+    pub(super) fn request_flush(&self) {
+        self.unflushed_bytes.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -13,10 +13,9 @@
 
 use super::aggregate::WalkScope;
 use super::batch::{RocksBatch, state_key};
-use super::db::RocksEngine;
 use super::error::io;
-use super::filter::Flushed;
-use super::series::TabletIterator;
+use super::tablet::RocksEngine;
+use super::tablet_iterator::TabletIterator;
 use super::view::ReadMode;
 use crate::api::{
     Access, BlockFiles, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport,
@@ -30,7 +29,7 @@ use crate::read::iterator::EntryIterator;
 use crate::read::undo::{self, DeletedRows, Undone};
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{ErrorKind, FlushOptions, WriteOptions};
+use rocksdb::{ErrorKind, WriteOptions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,61 +38,6 @@ use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, VersionLimit};
-
-impl RocksEngine {
-    /// Makes all commits so far durable.
-    pub(super) fn flush_memtables(&self) -> Result<(), EngineError> {
-        let _one = self.flushing.lock();
-        self.check()?;
-        self.trim_time_index()?;
-        let (bytes, mut state, schema, oldest) = {
-            let mut writer = self.writer.lock();
-            debug_assert!(
-                writer.flushing.is_empty(),
-                "INV-11: the previous flush still holds undo values"
-            );
-            writer.flushing = std::mem::take(&mut writer.overwritten);
-            let bytes = self.unflushed_bytes.load(Ordering::Relaxed);
-            writer.flushing_horizon = writer.purge_horizon.unwrap_or(CommitTs::MIN);
-            let state = Flushed {
-                ranges: self.ranges.read().clone(),
-                purge_horizon: writer.flushing_horizon,
-                newest_tombstone: writer.newest_tombstone,
-            };
-            (
-                bytes,
-                state,
-                self.schema.load_full(),
-                (*self.series.cycles().start(), self.journal_start()),
-            )
-        };
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        let families = self.all_cfs();
-        let flushed = self.db.flush_cfs_opt(&families, &options);
-        let mut writer = self.writer.lock();
-        let undo_values = std::mem::take(&mut writer.flushing);
-        match flushed {
-            Ok(()) => {
-                state.purge_horizon = if self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
-                    writer.purge_horizon.unwrap_or(CommitTs::MIN)
-                } else {
-                    writer.flushing_horizon
-                };
-                self.filter.set_flushed(state);
-                self.filter.set_schemas(schema, self.schema.load().as_deref());
-                drop(writer);
-                self.begin_step()?;
-                self.delete_retired_files(oldest)
-            }
-            Err(e) => {
-                // The values saved before the flush are older, so they take precedence.
-                writer.overwritten.extend(undo_values);
-                Err(self.on_write_error(&e))
-            }
-        }
-    }
-}
 
 impl Engine for RocksEngine {
     fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
@@ -106,18 +50,21 @@ impl Engine for RocksEngine {
         stays_inline: InlineCheck<'_>,
         should_continue: CancelCheck<'_>,
     ) -> Result<(EntryBatch, Vec<BlockFiles>), EngineError> {
-        self.build_block_files(entry_batch, stays_inline, should_continue)
+        self.series
+            .build_block_files(entry_batch, stays_inline, should_continue)
     }
 
     fn ingest(&self, files: &[(Bytes, Option<PathBuf>)]) -> Result<(), EngineError> {
-        self.ingest_block_files(files)
+        let cells = self.series.ingest_block_files(files, &self.row_cache)?;
+        self.entries_written.fetch_add(cells, Ordering::Release);
+        Ok(())
     }
 
     fn is_write_stalled(&self) -> bool {
         // Under throttling, each write is delayed for the bytes of the previous one. A probe after a small write would
         // succeed, so check the property first.
         let rate = rocksdb::properties::ACTUAL_DELAYED_WRITE_RATE;
-        if self.property(self.state_cf(), rate.as_c_str()) > 0 {
+        if self.db.property(self.db.state_cf(), rate.as_c_str()) > 0 {
             return true;
         }
         // A stall on too many unflushed memtables starts inside the write that hits it, and no property predicts it.
@@ -131,59 +78,59 @@ impl Engine for RocksEngine {
     }
 
     fn commit_may_wait(&self) -> bool {
-        self.writer.is_locked() || self.is_write_stalled()
+        self.db.writer.is_locked() || self.is_write_stalled()
     }
 
     fn is_memory_short(&self) -> bool {
-        self.shared.memtables_bytes() > self.shared.memtables_bytes_max() / 2 * 3
+        self.db.shared.memtables_bytes() > self.db.shared.memtables_bytes_max() / 2 * 3
     }
 
     fn set_schema(&self, schema: Arc<TableSchema>) {
         {
             // A finishing flush also updates the compaction filter's schema. The lock orders the two updates.
-            let _writer = self.writer.lock();
-            self.schema.store(Some(schema.clone()));
+            let _writer = self.db.writer.lock();
+            self.db.schema.store(Some(schema.clone()));
             // All writes under the old schema are committed. If none is unflushed, replay after a crash starts at this
             // schema, so it counts as flushed.
             let flushed = match self.unflushed_bytes() {
                 0 => Some(schema.clone()),
-                _ => self.filter.schema(),
+                _ => self.db.filter.schema(),
             };
-            self.filter.set_schemas(flushed, Some(&schema));
+            self.db.filter.set_schemas(flushed, Some(&schema));
         }
-        self.forget_next_expiry();
+        self.series.forget_next_expiry();
         self.row_cache.set_schema(Some(&schema));
     }
 
     fn set_purge_horizon(&self, horizon: CommitTs) {
-        let mut writer = self.writer.lock();
+        let mut writer = self.db.writer.lock();
         writer.purge_horizon = Some(horizon);
         writer.flushing_horizon = writer.flushing_horizon.min(horizon);
         writer.sweep_horizon = writer.sweep_horizon.min(horizon);
-        if self.unflushed_bytes() == 0 || horizon < self.filter.purge_horizon() {
-            self.filter.set_purge_horizon(horizon);
+        if self.unflushed_bytes() == 0 || horizon < self.db.filter.purge_horizon() {
+            self.db.filter.set_purge_horizon(horizon);
         }
     }
 
     fn limits(&self) -> Vec<VersionLimit> {
-        self.ranges.read().limits().to_vec()
+        self.db.ranges.read().limits().to_vec()
     }
 
     fn state(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let found = self.db.get_cf(self.state_cf(), state_key(key));
-        Ok(found.map_err(|e| self.error(&e))?.map(Bytes::from))
+        let found = self.db.get_cf(self.db.state_cf(), state_key(key));
+        Ok(found.map_err(|e| self.db.error(&e))?.map(Bytes::from))
     }
 
     fn state_scan(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let found = self.scan_state(&state_key(prefix), &state_key(from), limit)?;
+        let found = self.db.scan_state(&state_key(prefix), &state_key(from), limit)?;
         Ok(found.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
         if self.needs_spill() {
-            self.spill(false)?;
+            self.series.spill(false)?;
         }
-        self.flush_memtables()
+        self.series.flush()
     }
 
     fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
@@ -191,24 +138,24 @@ impl Engine for RocksEngine {
             return None;
         }
         let key = state_key(key);
-        let writer = self.writer.lock();
+        let writer = self.db.writer.lock();
         let saved = writer.flushing.get(&key).or_else(|| writer.overwritten.get(&key));
         match saved {
             Some(old) => old.clone(),
             // Report an unreadable record as absent. The caller then keeps its log, which is safe.
-            None => self.db.get_cf(self.state_cf(), &key).ok().flatten().map(Bytes::from),
+            None => self.db.get_cf(self.db.state_cf(), &key).ok().flatten().map(Bytes::from),
         }
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        self.unflushed_bytes.load(Ordering::Relaxed)
+        self.db.unflushed_bytes.load(Ordering::Relaxed)
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        self.lend_heads()?;
-        self.flush_memtables()?;
-        let checkpoint = Checkpoint::new(&self.db).map_err(|e| self.error(&e))?;
-        checkpoint.create_checkpoint(dir).map_err(|e| self.error(&e))?;
+        self.series.lend_heads()?;
+        self.series.flush()?;
+        let checkpoint = Checkpoint::new(&self.db).map_err(|e| self.db.error(&e))?;
+        checkpoint.create_checkpoint(dir).map_err(|e| self.db.error(&e))?;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(|e| io(dir, &e))
     }
 
@@ -217,15 +164,15 @@ impl Engine for RocksEngine {
     }
 
     fn take_corruption(&self) -> Option<String> {
-        self.corrupt.lock().take()
+        self.db.corrupt.lock().take()
     }
 
     fn poisoned(&self) -> Option<String> {
-        self.poisoned.lock().clone()
+        self.db.poisoned.lock().clone()
     }
 
     fn cancel_background_work(&self) {
-        self.cancelled.store(true, Ordering::Relaxed);
+        self.db.cancelled.store(true, Ordering::Relaxed);
         // Cancels compactions, which may take an hour. It does not flush: see `avoid_flush_during_shutdown` in
         // `shared`.
         self.db.cancel_all_background_work(false);
@@ -260,7 +207,7 @@ impl RowReader for RocksEngine {
     }
 
     fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool {
-        let schema = self.schema.load();
+        let schema = self.db.schema.load();
         self.row_cache.get(row, schema.as_deref(), each)
     }
 
@@ -295,7 +242,7 @@ impl RowReader for RocksEngine {
     ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
         let scope = WalkScope {
             rows: std::slice::from_ref(&read.rows),
-            timestamps: TimestampRange::ALL,
+            timestamps: read.timestamps,
             mode: ReadMode::Bulk,
             reads_cells: true,
             cut: read.cut,
@@ -349,7 +296,7 @@ impl RowReader for RocksEngine {
     }
 
     fn range_tombstones(&self) -> usize {
-        self.range_count.load(Ordering::Relaxed)
+        self.db.range_count.load(Ordering::Relaxed)
     }
 
     fn entries(&self) -> Result<Vec<RowEntry>, EngineError> {
@@ -372,7 +319,7 @@ impl Feed for RocksEngine {
         let Some((first, _)) = self.feed_bounds()? else {
             return Ok(Vec::new());
         };
-        let mut iterator = self.db.raw_iterator_cf(self.feed_cf());
+        let mut iterator = self.db.raw_iterator_cf(self.db.feed_cf());
         iterator.seek(first.max(from_seq).to_be_bytes());
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -388,16 +335,16 @@ impl Feed for RocksEngine {
             });
             iterator.next();
         }
-        iterator.status().map_err(|e| self.error(&e))?;
+        iterator.status().map_err(|e| self.db.error(&e))?;
         Ok(records)
     }
 
     fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError> {
-        Ok(self.writer.lock().feed.bounds)
+        Ok(self.db.writer.lock().feed.bounds)
     }
 
     fn feed_bytes(&self) -> u64 {
-        self.writer.lock().feed.bytes()
+        self.db.writer.lock().feed.bytes()
     }
 
     fn feed_bytes_from(&self, seq: u64) -> u64 {
@@ -405,7 +352,8 @@ impl Feed for RocksEngine {
     }
 
     fn feed_disk_bytes(&self) -> u64 {
-        self.property(self.feed_cf(), rocksdb::properties::TOTAL_SST_FILES_SIZE.as_c_str())
+        self.db
+            .property(self.db.feed_cf(), rocksdb::properties::TOTAL_SST_FILES_SIZE.as_c_str())
     }
 
     fn trimmed_feed_bytes(&self) -> u64 {
@@ -422,6 +370,10 @@ impl Maintenance for RocksEngine {
         self.row_cache.evict();
     }
 
+    fn has_large_cells(&self) -> bool {
+        self.has_large_cells.load(Ordering::Relaxed)
+    }
+
     fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
         self.run_settle(id, horizon)
     }
@@ -435,15 +387,15 @@ impl Maintenance for RocksEngine {
     }
 
     fn needs_sealing(&self, now: Duration) -> bool {
-        self.is_seal_due(now)
+        self.series.is_seal_due(now)
     }
 
     fn seal_head(&self, now: Duration) -> Result<bool, EngineError> {
-        self.seal_if_due(now)
+        self.series.seal_if_due(now, || self.sweeping.is_locked())
     }
 
     fn merge_small_files(&self) -> Result<usize, EngineError> {
-        self.merge_runs()
+        self.series.merge_runs()
     }
 
     fn verify_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
@@ -463,11 +415,11 @@ impl Maintenance for RocksEngine {
     }
 
     fn drop_expired(&self, now_micros: i64) -> Result<usize, EngineError> {
-        self.drop_expired_partitions(now_micros)
+        self.series.drop_expired_partitions(now_micros)
     }
 
     fn next_expiry_micros(&self) -> Option<i64> {
-        self.known_expiry_micros()
+        self.series.known_expiry_micros()
     }
 
     fn newest_delete(&self, rows: &RowSet) -> Result<Option<CommitTs>, EngineError> {

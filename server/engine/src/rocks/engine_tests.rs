@@ -70,7 +70,7 @@ fn undo_values_are_not_saved_for_long_keys() {
     batch.put_state(b"m", b"2");
     (0..100).for_each(|n| batch.delete_state(long(n).as_bytes()));
     batch.commit().unwrap();
-    let saved: Vec<Vec<u8>> = engine.writer.lock().overwritten.keys().cloned().collect();
+    let saved: Vec<Vec<u8>> = engine.db.writer.lock().overwritten.keys().cloned().collect();
     assert_eq!(saved, [state_key(b"m")]);
     assert_eq!(engine.durable_state(b"m"), Some("1".into()));
 }
@@ -80,7 +80,7 @@ fn undo_values_are_not_saved_for_long_keys() {
 fn a_column_with_too_many_tombstones_is_read_by_time_range() {
     let dir = tempfile::tempdir().unwrap();
     let settings = RocksSettings {
-        tombstone_bytes: 1 << 20,
+        result_bytes: 1 << 20,
         ..RocksSettings::default()
     };
     let engine = open_with(&RocksShared::new(settings).unwrap(), &dir.path().join("t"));
@@ -116,7 +116,7 @@ fn in_memory_reads_do_not_wait_for_a_write() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));
     put(&engine, 1).unwrap();
-    let write = engine.ranges.write();
+    let write = engine.db.ranges.write();
     assert_eq!(engine.range_tombstones(), 0);
     let read = engine.read_with(&ReadSpec::default(), 0, Access::InMemory).map(|_| ());
     assert!(matches!(read, Err(EngineError::NotInMemory(_))), "{read:?}");
@@ -133,7 +133,7 @@ fn in_memory_reads_do_not_wait_for_a_write() {
 /// Makes RocksDB stall writes at this number of level-0 files.
 fn stall_writes_at(engine: &RocksEngine, files: &str) {
     let options = [("level0_stop_writes_trigger", files)];
-    engine.db.set_options_cf(engine.entries_cf(1), &options).unwrap();
+    engine.db.set_options_cf(engine.db.entries_cf(1), &options).unwrap();
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_stalled_writer_holds_no_lock() {
         }
         let free = (0..PROBES).all(|_| {
             std::thread::yield_now();
-            engine.ranges.try_read().is_some() && engine.writer.try_lock().is_some()
+            engine.db.ranges.try_read().is_some() && engine.db.writer.try_lock().is_some()
         });
         let waited = !writer.is_finished();
         // End the stall before asserting, because a panic would wait for the writer thread.
@@ -215,7 +215,7 @@ fn a_memtable_stall_is_reported_before_the_next_write() {
     let store = gated_db(&gate, &shared, &dir.path().join("gate"));
     // Declared after the databases so that it is dropped first: closing them waits for their flushes.
     let closed = gate.lock();
-    let mut no_wait = FlushOptions::default();
+    let mut no_wait = rocksdb::FlushOptions::default();
     no_wait.set_wait(false);
     store.flush_opt(&no_wait).unwrap();
     let mut waits = vec![engine.is_write_stalled()];
@@ -247,7 +247,7 @@ fn sweeps_and_flushes_stop_when_cancelled_or_poisoned() {
     assert!(matches!(sweep(), Err(EngineError::Cancelled)));
     assert_eq!(engine.flush(), Err(EngineError::Cancelled));
     assert_eq!(engine.poisoned(), None, "cancellation does not poison");
-    engine.poison("injected by a test".to_owned());
+    engine.db.poison("injected by a test".to_owned());
     assert!(matches!(sweep(), Err(EngineError::Poisoned(_))));
 }
 
@@ -266,7 +266,7 @@ fn only_large_feed_trims_write_range_deletions() {
     let assert_range_deletions = |count: u64| {
         engine.flush().unwrap();
         let name = rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
-        let properties = engine.db.property_value_cf(engine.feed_cf(), name).unwrap().unwrap();
+        let properties = engine.db.property_value_cf(engine.db.feed_cf(), name).unwrap().unwrap();
         assert!(
             properties.contains(&format!("# range deletions={count};")),
             "{properties}"
@@ -285,7 +285,8 @@ fn a_newer_format_is_refused_before_any_file_changes() {
     let engine = open(dir.path());
     let format = crate::rocks::db::FORMAT_KEY;
     engine
-        .write(|batch| batch.put_cf(engine.state_cf(), format, 99u32.to_le_bytes()))
+        .db
+        .write(|batch| batch.put_cf(engine.db.state_cf(), format, 99u32.to_le_bytes()))
         .unwrap();
     engine.db.flush().unwrap();
     drop(engine);

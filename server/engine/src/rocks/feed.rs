@@ -7,7 +7,9 @@
 //! lookup, also after a restart. The bounds are kept in memory: they are queried often, and a RocksDB seek would have
 //! to step over the deletions left by trims.
 
-use super::db::{FEED_FLOOR_KEY, RocksEngine};
+use super::db::FEED_FLOOR_KEY;
+use super::feed_meter::FeedMeter;
+use super::tablet::RocksEngine;
 use crate::api::{Engine, EngineError};
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
@@ -15,42 +17,6 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions};
 pub(super) enum FeedChange {
     Put { seq: u64, offset: u64, end: u64 },
     Trim { below: u64 },
-}
-
-/// Bounds and size of the feed.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct FeedMeter {
-    /// The first and last sequence number.
-    pub(super) bounds: Option<(u64, u64)>,
-    /// The records below this one have been trimmed. It is stored at [`FEED_FLOOR_KEY`].
-    floor: u64,
-    /// The offset of the first record.
-    start: u64,
-    /// The offset of the next record.
-    pub(super) end: u64,
-}
-
-impl FeedMeter {
-    /// The size in bytes, before compression.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bounds.map_or(0, |_| self.end.saturating_sub(self.start))
-    }
-
-    fn put(&mut self, seq: u64, offset: u64, end: u64) {
-        if self.bounds.is_none() {
-            self.start = offset;
-        }
-        let (first, last) = self.bounds.unwrap_or((seq, seq));
-        self.bounds = Some((first.min(seq), last.max(seq)));
-        (self.floor, self.end) = (self.floor.min(seq), end);
-    }
-
-    fn trim(&mut self, below: u64) {
-        if let Some((first, last)) = self.bounds {
-            self.floor = below.clamp(first, last.saturating_add(1));
-            self.bounds = (below <= last).then_some((self.floor, last));
-        }
-    }
 }
 
 /// Parses a feed key.
@@ -67,22 +33,22 @@ pub(super) fn split_value(value: &[u8]) -> Option<(u64, &[u8])> {
 impl RocksEngine {
     /// Finds the feed on disk, when the engine opens.
     pub(super) fn load_feed(&self) -> Result<FeedMeter, EngineError> {
-        let floor = self.db.get_cf(self.state_cf(), FEED_FLOOR_KEY);
-        let floor = floor.map_err(|e| self.error(&e))?.and_then(|bytes| sequence(&bytes));
+        let floor = self.db.get_cf(self.db.state_cf(), FEED_FLOOR_KEY);
+        let floor = floor.map_err(|e| self.db.error(&e))?.and_then(|bytes| sequence(&bytes));
         let mut meter = FeedMeter {
             floor: floor.unwrap_or(0),
             ..FeedMeter::default()
         };
         let mut options = rocksdb::ReadOptions::default();
         options.set_iterate_lower_bound(meter.floor.to_be_bytes());
-        let mut feed = self.db.raw_iterator_cf_opt(self.feed_cf(), options);
+        let mut feed = self.db.raw_iterator_cf_opt(self.db.feed_cf(), options);
         for is_first in [true, false] {
             if is_first {
                 feed.seek_to_first()
             } else {
                 feed.seek_to_last()
             }
-            feed.status().map_err(|e| self.error(&e))?;
+            feed.status().map_err(|e| self.db.error(&e))?;
             if let Some((key, value)) = feed.item() {
                 let (seq, offset, _) = self.parse_feed_item(key, value)?;
                 meter.put(seq, offset, offset.saturating_add(value.len() as u64));
@@ -94,7 +60,8 @@ impl RocksEngine {
     /// The sequence number, offset and record of a stored item.
     pub(super) fn parse_feed_item<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u8]), EngineError> {
         let parsed = sequence(key).zip(split_value(value));
-        let (seq, (offset, record)) = parsed.ok_or_else(|| self.corruption(format!("invalid feed item {key:02x?}")))?;
+        let (seq, (offset, record)) =
+            parsed.ok_or_else(|| self.db.corruption(format!("invalid feed item {key:02x?}")))?;
         Ok((seq, offset, record))
     }
 
@@ -115,7 +82,7 @@ impl RocksEngine {
         if meter.floor == before.floor {
             return meter;
         }
-        batch.put_cf(self.state_cf(), FEED_FLOOR_KEY, meter.floor.to_be_bytes());
+        batch.put_cf(self.db.state_cf(), FEED_FLOOR_KEY, meter.floor.to_be_bytes());
         if let Some((first, _)) = meter.bounds {
             let in_batch = changes.iter().find_map(|change| match *change {
                 FeedChange::Put { seq, offset, .. } if seq == first => Some(offset),
@@ -128,7 +95,7 @@ impl RocksEngine {
 
     /// `None` if the record cannot be read. Sizes are then too large, and the stream that needs it reports the error.
     fn feed_offset(&self, seq: u64) -> Option<u64> {
-        let value = self.db.get_pinned_cf(self.feed_cf(), seq.to_be_bytes()).ok()??;
+        let value = self.db.get_pinned_cf(self.db.feed_cf(), seq.to_be_bytes()).ok()??;
         split_value(&value).map(|(offset, _)| offset)
     }
 
@@ -136,7 +103,7 @@ impl RocksEngine {
     pub(super) fn measure_feed_from(&self, seq: u64) -> u64 {
         let offset = self.feed_offset(seq);
         // Read second, so that a record that a concurrent trim has removed counts as below the first.
-        let meter = self.writer.lock().feed;
+        let meter = self.db.writer.lock().feed;
         match (meter.bounds, offset) {
             (Some((first, last)), Some(offset)) if (first..=last).contains(&seq) => meter.end.saturating_sub(offset),
             (Some((first, _)), _) if seq <= first => meter.bytes(),
@@ -151,29 +118,30 @@ impl RocksEngine {
 
     /// Implements [`crate::Feed::trimmed_feed_bytes`].
     pub(super) fn measure_trimmed_feed(&self) -> u64 {
-        let floor = self.writer.lock().feed.floor.to_be_bytes();
+        let floor = self.db.writer.lock().feed.floor.to_be_bytes();
         let trimmed = rocksdb::Range::new(&[0; 8], &floor);
         self.db
-            .get_approximate_sizes_cf(self.feed_cf(), &[trimmed])
+            .get_approximate_sizes_cf(self.db.feed_cf(), &[trimmed])
             .iter()
             .sum()
     }
 
     /// Implements [`crate::Feed::compact_feed`].
     pub(super) fn drop_trimmed_feed(&self) -> Result<(), EngineError> {
-        let floor = self.writer.lock().feed.floor;
+        let floor = self.db.writer.lock().feed.floor;
         let Some(last) = floor.checked_sub(1) else {
             return Ok(());
         };
         // INV-11: the trim must be durable first, because log replay reads the records that it acknowledges.
         self.flush()?;
-        let (feed, from, to) = (self.feed_cf(), [0; 8], last.to_be_bytes());
+        let (feed, from, to) = (self.db.feed_cf(), [0; 8], last.to_be_bytes());
         // Whole files go without being read, and without needing space.
         self.db
             .delete_file_in_range_cf(feed, from, to)
-            .map_err(|e| self.error(&e))?;
+            .map_err(|e| self.db.error(&e))?;
         // They may have held the deletions of records in other files. Meanwhile nothing reads below the floor.
-        self.write(|batch| batch.delete_range_cf(feed, from, floor.to_be_bytes()))?;
+        self.db
+            .write(|batch| batch.delete_range_cf(feed, from, floor.to_be_bytes()))?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);

@@ -1,7 +1,7 @@
 //! Finds the rows that may have evicted or overwritten series cells, mostly without reading a block (ADR 44).
 
 use super::aggregate::WalkScope;
-use super::db::RocksEngine;
+use super::tablet::RocksEngine;
 use super::view::ReadMode;
 use crate::api::{CellCursor, EngineError};
 use crate::gc::target::Target;
@@ -18,7 +18,7 @@ use tidemark_runtime::Yielder;
 impl RocksEngine {
     /// The first consecutive rows from `start` on that need a sweep, in all series families or in those with a limit.
     pub(super) fn find_garbage(&self, start: Bytes, in_all: bool) -> Result<Option<Target>, EngineError> {
-        let (schema, ranges) = (self.schema.load_full(), self.ranges.read().clone());
+        let (schema, ranges) = (self.db.schema.load_full(), self.db.ranges.read().clone());
         let families = schema.iter().flat_map(|schema| &schema.families);
         let searched = families.filter(|family| is_series(family) && (in_all || ranges.is_limited(family.id)));
         let mut spec = ReadSpec {
@@ -41,7 +41,7 @@ impl RocksEngine {
         let yielder = Yielder::default();
         let should_continue = || {
             yielder.yield_if_due();
-            self.check_running().is_ok()
+            self.db.check_running().is_ok()
         };
         let mut source = self.walk_source(&scope, &should_continue);
         source.row_families.wants_only_repeats = true;

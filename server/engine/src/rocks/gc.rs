@@ -1,7 +1,8 @@
 //! GC on RocksDB (ADR 44). A small tablet is compacted and swept as a whole. A large one follows a [`Plan`].
 
-use super::db::{GC_LEDGER_KEY, RocksEngine, SETTLED_KEY};
+use super::db::{GC_LEDGER_KEY, SETTLED_KEY};
 use super::sweeper::Sweeper;
+use super::tablet::RocksEngine;
 use crate::api::{Changes, Engine, EngineError, Feed, GcReport, GcSafePoint, Maintenance};
 use crate::gc::plan::{Ledger, Plan, PlanInput, Unit};
 use crate::gc::stats::GcStats;
@@ -9,13 +10,12 @@ use crate::gc::target::Target;
 use crate::gc::trigger::{LastGc, TriggerInput};
 use crate::range_entry::RangeEntries;
 use rocksdb::properties::TOTAL_SST_FILES_SIZE;
-use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, FamilyId, RowRange, TableSchema};
 
 /// Files are rewritten once a sweep has deleted this fraction of their size, counted before compression. Less is left
-/// to background compaction, which rewrites every file within 30 days.
+/// to background compaction, which rewrites every file within 64 days.
 const REWRITE_DIVISOR: u64 = 8;
 
 impl RocksEngine {
@@ -31,21 +31,22 @@ impl RocksEngine {
         }
         *last = LastGc::Unknown;
         let settles = *self.sweeping.lock();
-        self.flush_memtables()?;
+        self.series.flush()?;
         // Compact first. Compaction drops most garbage while rewriting, which leaves few edits for the sweep.
-        let before = self.filter.cells_dropped.load(Ordering::Relaxed);
+        let before = self.db.filter.cells_dropped.load(Ordering::Relaxed);
         self.compact();
-        let compacted = self.filter.cells_dropped.load(Ordering::Relaxed) - before;
+        let compacted = self.db.filter.cells_dropped.load(Ordering::Relaxed) - before;
         let mut sweeper = Sweeper::collecting(self, safe_point);
         let stats = sweeper.sweep_all()?;
         let (mut report, edits) = (sweeper.report(), sweeper.totals.edits);
         drop(sweeper);
         report.cells_dropped += compacted;
-        self.prune_directory(&RowRange::all())?;
+        self.series.prune_directory(&RowRange::all())?;
         // The ledger may predate a settle, which only the flag that is cleared next would reveal.
-        self.write(|batch| batch.delete_cf(self.state_cf(), GC_LEDGER_KEY))?;
+        self.db
+            .write(|batch| batch.delete_cf(self.db.state_cf(), GC_LEDGER_KEY))?;
         self.resume_compaction_drops(settles)?;
-        self.flush_memtables()?;
+        self.series.flush()?;
         *last = LastGc::done(input, stats, edits > 0);
         Ok(report)
     }
@@ -56,7 +57,7 @@ impl RocksEngine {
         if self.is_small(&last) {
             return Ok(last.is_due(&self.trigger_input(safe_point)));
         }
-        let (Some(schema), ranges) = (self.schema.load_full(), self.ranges.read().clone()) else {
+        let (Some(schema), ranges) = (self.db.schema.load_full(), self.db.ranges.read().clone()) else {
             return Ok(false);
         };
         let input = self.plan_input(safe_point, &schema, &ranges)?;
@@ -71,7 +72,7 @@ impl RocksEngine {
         let before = ledger.clone();
         for (family, start) in ledger.plan(input).partitions {
             let (mut stats, mut is_clean) = (GcStats::default(), true);
-            stats.entries = self.find_overwrites(family, start, |_, _, _| {
+            stats.entries = self.series.find_overwrites(family, start, |_, _, _| {
                 is_clean = false;
                 Ok(())
             })?;
@@ -85,8 +86,9 @@ impl RocksEngine {
         }
         if *ledger != before {
             ledger.forget_dropped(input);
-            self.write(|batch| batch.put_cf(self.state_cf(), GC_LEDGER_KEY, ledger.encode()))?;
-            self.request_flush();
+            self.db
+                .write(|batch| batch.put_cf(self.db.state_cf(), GC_LEDGER_KEY, ledger.encode()))?;
+            self.db.request_flush();
         }
         Ok(())
     }
@@ -110,14 +112,14 @@ impl RocksEngine {
         TriggerInput {
             safe_point,
             entries_written: self.entries_written.load(Ordering::Acquire),
-            schema: self.schema.load_full(),
+            schema: self.db.schema.load_full(),
         }
     }
 
     fn ledger(&self, safe_point: GcSafePoint) -> Result<Ledger, EngineError> {
-        let found = self.db.get_cf(self.state_cf(), GC_LEDGER_KEY);
-        match found.map_err(|e| self.error(&e))? {
-            Some(bytes) => Ledger::decode(&bytes).map_err(|e| self.corruption(format!("GC ledger: {e}"))),
+        let found = self.db.get_cf(self.db.state_cf(), GC_LEDGER_KEY);
+        match found.map_err(|e| self.db.error(&e))? {
+            Some(bytes) => Ledger::decode(&bytes).map_err(|e| self.db.corruption(format!("GC ledger: {e}"))),
             None => Ok(Ledger::new(safe_point.now_micros)),
         }
     }
@@ -129,7 +131,7 @@ impl RocksEngine {
         ranges: &'a RangeEntries,
     ) -> Result<PlanInput<'a>, EngineError> {
         let (purge_horizon, newest_tombstone) = {
-            let writer = self.writer.lock();
+            let writer = self.db.writer.lock();
             (writer.purge_horizon, writer.newest_tombstone)
         };
         Ok(PlanInput {
@@ -138,15 +140,15 @@ impl RocksEngine {
             ranges,
             newest_tombstone,
             expects_garbage: self.expects_garbage.load(Ordering::SeqCst)
-                || self.filter.ignores_horizon.load(Ordering::SeqCst),
+                || self.db.filter.ignores_horizon.load(Ordering::SeqCst),
             units: self.measure_units(ranges)?,
         })
     }
 
     fn measure_units(&self, ranges: &RangeEntries) -> Result<BTreeMap<Unit, u64>, EngineError> {
         let mut units = BTreeMap::new();
-        for (family, start) in self.partitions(usize::MAX)? {
-            let bytes = self.partition_bytes(family, start).max(1);
+        for (family, start) in self.series.partitions(usize::MAX)? {
+            let bytes = self.series.partition_bytes(family, start).max(1);
             let start = (!ranges.is_limited(family)).then_some(start);
             *units.entry(Unit { family, start }).or_default() += bytes;
         }
@@ -160,7 +162,7 @@ impl RocksEngine {
         plan: impl FnOnce(&Ledger, &PlanInput<'_>) -> Plan,
     ) -> Result<GcReport, EngineError> {
         let settles = *self.sweeping.lock();
-        let (Some(schema), ranges) = (self.schema.load_full(), self.ranges.read().clone()) else {
+        let (Some(schema), ranges) = (self.db.schema.load_full(), self.db.ranges.read().clone()) else {
             return Ok(GcReport::SKIPPED);
         };
         let (input, mut ledger) = (self.plan_input(safe_point, &schema, &ranges)?, self.ledger(safe_point)?);
@@ -168,8 +170,8 @@ impl RocksEngine {
         if plan.is_empty() {
             return Ok(GcReport::SKIPPED);
         }
-        let before = self.filter.cells_dropped.load(Ordering::Relaxed);
-        self.flush_memtables()?;
+        let before = self.db.filter.cells_dropped.load(Ordering::Relaxed);
+        self.series.flush()?;
         if plan.compact_cells {
             self.compact_cells();
         }
@@ -179,29 +181,30 @@ impl RocksEngine {
         let (mut report, totals, edited) = (sweeper.report(), sweeper.totals, std::mem::take(&mut sweeper.edited));
         drop(sweeper);
         if plan.prune_directory {
-            self.prune_directory(&RowRange::all())?;
+            self.series.prune_directory(&RowRange::all())?;
         }
         // This also takes the obsolete range entries away from the compaction filter.
         if totals.edits > 0 || plan.sweep_tombstones {
-            self.flush_memtables()?;
+            self.series.flush()?;
         }
-        let cell_sizes = self.cell_cfs_in_use().map(|cf_index| self.entries_cf(cf_index));
+        let cell_sizes = self.db.cell_cfs_in_use().map(|cf_index| self.db.entries_cf(cf_index));
         let cell_bytes: u64 = cell_sizes
-            .map(|cf| self.property(cf, TOTAL_SST_FILES_SIZE.as_c_str()))
+            .map(|cf| self.db.property(cf, TOTAL_SST_FILES_SIZE.as_c_str()))
             .sum();
         if totals.cell_bytes > cell_bytes / REWRITE_DIVISOR {
             self.compact_cells();
         }
         self.rewrite_partitions(&edited, totals.series_bytes, &ranges, &mut ledger)?;
         // Compactions fail silently when they are cancelled.
-        self.check_running()?;
-        self.write(|batch| batch.put_cf(self.state_cf(), GC_LEDGER_KEY, ledger.encode()))?;
+        self.db.check_running()?;
+        self.db
+            .write(|batch| batch.put_cf(self.db.state_cf(), GC_LEDGER_KEY, ledger.encode()))?;
         if input.expects_garbage {
             self.expects_garbage.store(false, Ordering::SeqCst);
             self.resume_compaction_drops(settles)?;
         }
-        self.request_flush();
-        report.cells_dropped += self.filter.cells_dropped.load(Ordering::Relaxed) - before;
+        self.db.request_flush();
+        report.cells_dropped += self.db.filter.cells_dropped.load(Ordering::Relaxed) - before;
         Ok(report)
     }
 
@@ -239,7 +242,7 @@ impl RocksEngine {
         sweeper: &mut Sweeper<'_>,
     ) -> Result<GcStats, EngineError> {
         let mut stats = GcStats::default();
-        stats.entries = self.find_overwrites(family, start, |row, timestamps, points| {
+        stats.entries = self.series.find_overwrites(family, start, |row, timestamps, points| {
             let mut target = Target::new(RowRange::row(row));
             target.add(Some(family), timestamps);
             if let Some(first) = sweeper.sweep_cells(&target)?.first_recent {
@@ -261,12 +264,12 @@ impl RocksEngine {
     ) -> Result<(), EngineError> {
         let sizes = edited
             .iter()
-            .map(|(family, start)| self.partition_bytes(*family, *start));
+            .map(|(family, start)| self.series.partition_bytes(*family, *start));
         if deleted_bytes <= sizes.sum::<u64>() / REWRITE_DIVISOR {
             return Ok(());
         }
         for (family, start) in edited {
-            self.compact_partition(*family, *start);
+            self.series.compact_partition(*family, *start);
         }
         let is_edited = |unit: &Unit| unit.start.is_none_or(|start| edited.contains(&(unit.family, start)));
         for (unit, bytes) in self
@@ -279,17 +282,13 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Makes the tablet's next periodic flush happen, for changes that are cheap to repeat after a crash.
-    pub(super) fn request_flush(&self) {
-        self.unflushed_bytes.fetch_add(1, Ordering::Relaxed);
-    }
-
     /// Lets compactions use the horizon again after a full one, unless a settle has run since the count was `settles`.
     fn resume_compaction_drops(&self, settles: u64) -> Result<(), EngineError> {
         let sweeping = self.sweeping.lock();
-        if *sweeping == settles && self.filter.ignores_horizon.load(Ordering::SeqCst) {
-            self.write(|batch| batch.delete_cf(self.state_cf(), SETTLED_KEY))?;
-            self.filter.ignores_horizon.store(false, Ordering::SeqCst);
+        if *sweeping == settles && self.db.filter.ignores_horizon.load(Ordering::SeqCst) {
+            self.db
+                .write(|batch| batch.delete_cf(self.db.state_cf(), SETTLED_KEY))?;
+            self.db.filter.ignores_horizon.store(false, Ordering::SeqCst);
         }
         Ok(())
     }
@@ -299,7 +298,7 @@ impl RocksEngine {
         if self.is_settled(id) {
             Ok(())
         } else {
-            self.shared.in_turn(|| self.sweep_to_settle(id, horizon))
+            self.db.shared.in_turn(|| self.sweep_to_settle(id, horizon))
         }
     }
 
@@ -309,19 +308,20 @@ impl RocksEngine {
         if self.is_settled(id) {
             return Ok(());
         }
-        self.check()?;
+        self.db.check()?;
         *sweeping += 1;
-        self.filter.ignores_horizon.store(true, Ordering::SeqCst);
-        self.write(|batch| batch.put_cf(self.state_cf(), SETTLED_KEY, []))?;
+        self.db.filter.ignores_horizon.store(true, Ordering::SeqCst);
+        self.db
+            .write(|batch| batch.put_cf(self.db.state_cf(), SETTLED_KEY, []))?;
         let mut sweeper = Sweeper::settling(self, horizon, sweeping);
-        if let Some(schema) = self.schema.load_full() {
+        if let Some(schema) = self.db.schema.load_full() {
             sweeper.sweep_tombstones(&schema)?;
             sweeper.sweep_replaced(true)?;
         }
         // Most tablets have nothing to drop. The flag becomes durable no later than the entries that need it.
         match sweeper.totals.edits {
             0 => self.drop_removed_ranges_from_filter(),
-            _ => self.flush_memtables()?,
+            _ => self.series.flush()?,
         }
         self.entries_written.fetch_add(sweeper.totals.edits, Ordering::Release);
         *self.settled.lock() = Some(id);
@@ -331,37 +331,29 @@ impl RocksEngine {
     /// Stops compactions from using the range entries that a sweep has removed. They hid no cell, so it does not matter
     /// if a crash brings them back: the replay settles again before it applies anything older.
     fn drop_removed_ranges_from_filter(&self) {
-        let _no_flush = self.flushing.lock();
-        let mut removed = RangeEntries::clone(&self.filter.ranges());
-        removed.remove_all(&self.ranges.read());
-        self.filter.remove_ranges(&removed);
+        let _no_flush = self.db.flushing.lock();
+        let mut removed = RangeEntries::clone(&self.db.filter.ranges());
+        removed.remove_all(&self.db.ranges.read());
+        self.db.filter.remove_ranges(&removed);
     }
 
     /// Runs a full manual compaction with the background compaction rules, which keep tombstones. RocksDB flushes
     /// first, which makes more durable than the engine reports.
     pub fn compact(&self) {
-        for cf in self.data_cfs_in_use() {
-            self.compact_keys(cf, None, None);
+        for cf in self.db.data_cfs_in_use() {
+            self.db.compact_keys(cf, None, None);
         }
     }
 
     fn compact_cells(&self) {
-        for cf_index in self.cell_cfs_in_use() {
-            self.compact_keys(self.entries_cf(cf_index), None, None);
+        for cf_index in self.db.cell_cfs_in_use() {
+            self.db.compact_keys(self.db.entries_cf(cf_index), None, None);
         }
-    }
-
-    /// Rewrites all files of a column family that overlap a key range.
-    pub(super) fn compact_keys(&self, cf: &ColumnFamily, from: Option<&[u8]>, to: Option<&[u8]>) {
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_cf_opt(cf, from, to, &options);
     }
 
     /// Compactions of data column families since opening, including background ones; for tests and metrics.
     pub fn compactions(&self) -> u64 {
-        self.filter.compactions.load(Ordering::Relaxed)
+        self.db.filter.compactions.load(Ordering::Relaxed)
     }
 }
 

@@ -45,13 +45,13 @@ fn a_running_flush_does_not_restore_a_lowered_horizon() {
         engine.set_purge_horizon(HORIZON);
         std::thread::scope(|scope| {
             scope.spawn(|| engine.flush().unwrap());
-            while engine.writer.lock().flushing_horizon != HORIZON {
+            while engine.db.writer.lock().flushing_horizon != HORIZON {
                 std::thread::yield_now();
             }
             delete(&engine);
             engine.set_purge_horizon(CommitTs::MIN);
         });
-        assert_eq!(engine.filter.purge_horizon(), CommitTs::MIN);
+        assert_eq!(engine.db.filter.purge_horizon(), CommitTs::MIN);
     }
 }
 
@@ -75,7 +75,7 @@ fn a_running_gc_keeps_a_tombstone_that_arrives_after_the_horizon_was_lowered() {
 #[test]
 fn compactions_ignore_the_horizon_from_a_settle_until_a_gc_that_starts_later() {
     let dir = tempfile::tempdir().unwrap();
-    let ignores_horizon = |engine: &RocksEngine| engine.filter.ignores_horizon.load(Ordering::SeqCst);
+    let ignores_horizon = |engine: &RocksEngine| engine.db.filter.ignores_horizon.load(Ordering::SeqCst);
     let engine = open(dir.path());
     delete(&engine);
     // Acts as a GC whose compaction runs throughout the settle.
@@ -111,13 +111,13 @@ fn a_settle_flushes_only_if_it_has_dropped_something() {
     });
     batch.commit().unwrap();
     engine.settle(1, CommitTs::MIN).unwrap();
-    assert!(engine.filter.ranges().is_empty(), "it has flushed");
+    assert!(engine.db.filter.ranges().is_empty(), "it has flushed");
 
     // The range tombstone hides no cell, but compactions must stop using it.
     engine.flush().unwrap();
-    assert!(!engine.filter.ranges().is_empty());
-    engine.unflushed_bytes.store(1, Ordering::Relaxed);
+    assert!(!engine.db.filter.ranges().is_empty());
+    engine.db.unflushed_bytes.store(1, Ordering::Relaxed);
     engine.settle(2, HORIZON).unwrap();
-    assert!(engine.filter.ranges().is_empty());
+    assert!(engine.db.filter.ranges().is_empty());
     assert_ne!(engine.unflushed_bytes(), 0, "it has flushed");
 }

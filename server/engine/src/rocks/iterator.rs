@@ -11,12 +11,26 @@
 //! An entry that was written again after a compression change is temporarily in two column families. The copies have
 //! the same key and meaning, so only the one in the lowest column family is returned.
 
-use super::db::RocksEngine;
+use super::tablet::RocksEngine;
 use super::time_index::IndexedRows;
 use super::watched::Watched;
 use crate::api::EngineError;
 use crate::read::iterator::EntryIterator;
 use rocksdb::DBRawIterator;
+use std::sync::atomic::Ordering;
+
+/// A larger value exceeds the buffers that every scan is allowed (INV-131).
+const SMALL_VALUE_BYTES_MAX: usize = 256 << 10;
+
+impl RocksEngine {
+    /// Records a value that is written or read, for [`crate::Maintenance::has_large_cells`].
+    #[inline]
+    pub(super) fn note_value(&self, value: &[u8]) {
+        if value.len() > SMALL_VALUE_BYTES_MAX {
+            self.has_large_cells.store(true, Ordering::Relaxed);
+        }
+    }
+}
 
 /// A merging iterator over one snapshot of the entry column families.
 pub(super) struct CellIterator<'a> {
@@ -140,16 +154,18 @@ impl EntryIterator for CellIterator<'_> {
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        self.iterators[self.at?].item()
+        let (key, value) = self.iterators[self.at?].item()?;
+        self.engine.note_value(value);
+        Some((key, value))
     }
 
     fn status(&self) -> Result<(), EngineError> {
         let failed = self.iterators.iter().find_map(|iterator| iterator.status().err());
-        failed.map_or(Ok(()), |e| Err(self.engine.error(&e)))
+        failed.map_or(Ok(()), |e| Err(self.engine.db.error(&e)))
     }
 
     fn corruption(&self, message: String) -> EngineError {
-        self.engine.corruption(message)
+        self.engine.db.corruption(message)
     }
 
     fn misplaced(&self, family: tidemark_base::FamilyId) -> bool {
@@ -157,6 +173,6 @@ impl EntryIterator for CellIterator<'_> {
         // A duplicate in another column family is shadowed, but uses space until GC merges the copies.
         let key = self.iterators[at].key();
         let copies = self.iterators.iter().filter(|iterator| iterator.key() == key).count();
-        copies > 1 || self.cf_indexes[at] != self.engine.cf_index_of(family)
+        copies > 1 || self.cf_indexes[at] != self.engine.db.cf_index_of(family)
     }
 }

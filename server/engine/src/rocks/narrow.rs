@@ -8,7 +8,8 @@
 //! heads in memory, whose cursors hide the other rows.
 
 use super::batch::range_keys;
-use super::db::{ROWS_KEY, RocksEngine};
+use super::db::ROWS_KEY;
+use super::tablet::RocksEngine;
 use crate::api::EngineError;
 use crate::key;
 use crate::range_entry::{encode_rows, read_rows};
@@ -45,9 +46,13 @@ fn outside(rows: &RowRange) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 impl RocksEngine {
     pub(super) fn load_extent(&self) -> Result<(), EngineError> {
-        if let Some(value) = self.db.get_cf(self.state_cf(), ROWS_KEY).map_err(|e| self.error(&e))? {
-            let (rows, ..) = read_rows(&value).map_err(|e| self.corruption(format!("row range: {e}")))?;
-            self.series.set_rows(&rows);
+        if let Some(value) = self
+            .db
+            .get_cf(self.db.state_cf(), ROWS_KEY)
+            .map_err(|e| self.db.error(&e))?
+        {
+            let (rows, ..) = read_rows(&value).map_err(|e| self.db.corruption(format!("row range: {e}")))?;
+            self.series.edit().set_rows(&self.db.ranges.write(), &rows);
             self.extent.lock().rows = rows;
         }
         Ok(())
@@ -60,35 +65,35 @@ impl RocksEngine {
 
     /// Implements [`crate::Engine::narrow`].
     pub(super) fn narrow_to(&self, rows: &RowRange) -> Result<(), EngineError> {
-        self.check()?;
+        self.db.check()?;
         // A seal or a spill must not copy foreign rows to where they have already been deleted.
-        let _spilling = self.series.spilling.lock();
-        let _editing = self.series.editing.lock();
+        let _no_spills = self.series.exclude_spills();
+        let mut editor = self.series.edit();
         let mut batch = rocksdb::WriteBatch::default();
-        for (cf, prefix) in self.row_ordered_ranges(&self.partitions(usize::MAX)?) {
+        for (cf, prefix) in editor.row_ordered_ranges()? {
             for (from, to) in outside(rows) {
                 let (from, to) = ([&prefix[..], &from].concat(), [&prefix[..], &to].concat());
                 // First, because this may uncover older entries, or unlink an earlier range deletion.
                 let unlinked = self.db.delete_file_in_range_cf(cf, &from, &to);
-                unlinked.map_err(|e| self.error(&e))?;
+                unlinked.map_err(|e| self.db.error(&e))?;
                 batch.delete_range_cf(cf, from, to);
             }
         }
-        self.narrow_runs(rows, &mut batch)?;
-        batch.put_cf(self.state_cf(), ROWS_KEY, encode_rows(rows, FamilyId(0)));
+        editor.narrow_runs(rows, &mut batch)?;
+        batch.put_cf(self.db.state_cf(), ROWS_KEY, encode_rows(rows, FamilyId(0)));
         let mut row_cache = RowCacheBatch::begin(&self.row_cache);
         row_cache.delete_range();
-        let _writer = self.lock_writer()?;
-        let mut ranges = self.ranges.write();
+        let _writer = self.db.lock_writer()?;
+        let mut ranges = self.db.ranges.write();
         let clipped = ranges.clip(rows);
-        range_keys(&ranges).for_each(|key| batch.delete_cf(self.state_cf(), key));
-        range_keys(&clipped).for_each(|key| batch.put_cf(self.state_cf(), key, []));
+        range_keys(&ranges).for_each(|key| batch.delete_cf(self.db.state_cf(), key));
+        range_keys(&clipped).for_each(|key| batch.put_cf(self.db.state_cf(), key, []));
         let bytes = batch.size_in_bytes() as u64;
-        self.write_raw(batch)?;
-        self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.range_count.store(clipped.tombstones.len(), Ordering::Relaxed);
+        self.db.write_raw(batch)?;
+        self.db.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.db.range_count.store(clipped.tombstones.len(), Ordering::Relaxed);
         *ranges = Arc::new(clipped);
-        self.series.set_rows(rows);
+        editor.set_rows(&ranges, rows);
         *self.extent.lock() = Extent {
             rows: rows.clone(),
             measured: None,
@@ -104,21 +109,21 @@ impl RocksEngine {
         if rows.is_empty() {
             0
         } else {
-            self.bytes_between(&from, &to)
+            self.series.bytes_between(&from, &to)
         }
     }
 
     /// Implements [`crate::Maintenance::disk_bytes`]. Measuring reads index blocks, so it is repeated only when the
     /// files have changed, and not at all once compaction has dropped the other rows.
     pub(super) fn measure_disk(&self) -> u64 {
-        let size = |cf| self.property(cf, TOTAL_SST_FILES_SIZE.as_c_str());
-        let total = self.all_cfs().into_iter().map(size).sum();
+        let size = |cf| self.db.property(cf, TOTAL_SST_FILES_SIZE.as_c_str());
+        let total = self.db.all_cfs().into_iter().map(size).sum();
         let mut extent = self.extent.lock();
         let foreign = match extent.measured {
             Some((then, foreign)) if then == total || foreign == 0 => foreign,
             _ => {
                 let sizes = outside(&extent.rows).into_iter();
-                sizes.map(|(from, to)| self.bytes_between(&from, &to)).sum()
+                sizes.map(|(from, to)| self.series.bytes_between(&from, &to)).sum()
             }
         };
         extent.measured = Some((total, foreign));
@@ -128,16 +133,16 @@ impl RocksEngine {
     /// Implements [`crate::Maintenance::cell_bytes`].
     pub(super) fn measure_cells(&self) -> u64 {
         let (from, to) = key::bounds(&self.extent.lock().rows);
-        let size = |at| self.bytes_in(self.entries_cf(at), &from, &to);
-        self.cell_cfs_in_use().map(size).sum()
+        let size = |at| self.db.bytes_in(self.db.entries_cf(at), &from, &to);
+        self.db.cell_cfs_in_use().map(size).sum()
     }
 
     /// Implements [`crate::RowReader::middle_row`].
     pub(super) fn find_middle(&self) -> Result<Option<Bytes>, EngineError> {
         // Only files have sizes by row.
-        if self.measure_heads().1 >= MIDDLE_BY_SIZES_BYTES {
-            self.spill(true)?;
-            self.flush_memtables()?;
+        if self.series.head_memory().all_bytes >= MIDDLE_BY_SIZES_BYTES {
+            self.series.spill(true)?;
+            self.series.flush()?;
         }
         let bytes = self.measure_rows(&RowRange::all());
         if bytes >= MIDDLE_BY_SIZES_BYTES

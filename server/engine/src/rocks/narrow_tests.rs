@@ -32,7 +32,9 @@ fn eight_files(dir: &Path) -> RocksEngine {
         batch.commit().unwrap();
         engine.flush().unwrap();
         let (from, to) = (format!("{file}"), format!("{file}:"));
-        engine.db.compact_range_cf(engine.entries_cf(0), Some(from), Some(to));
+        engine
+            .db
+            .compact_range_cf(engine.db.entries_cf(0), Some(from), Some(to));
     }
     engine
 }

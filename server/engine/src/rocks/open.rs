@@ -1,9 +1,12 @@
 //! Opens a tablet's RocksDB, checks its format version and loads the state that is kept in memory.
 
-use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, SETTLED_KEY};
+use super::db::Database;
+use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, SETTLED_KEY};
 use super::error::{self, io};
 use super::filter::{FilterState, Flushed};
+use super::series::SeriesStore;
 use super::shared::{ENTRY_CF_COUNT, RocksShared};
+use super::tablet::RocksEngine;
 use crate::api::EngineError;
 use crate::range_entry::{RangeEntries, RangeTombstone, decode_limit};
 use crate::row_cache::RowCache;
@@ -80,9 +83,9 @@ impl RocksEngine {
         peek_format(dir)?;
         let filter = Arc::new(FilterState::new(dir.to_owned(), clock));
         let families = shared.column_families(&filter).map_err(|e| error::map(dir, &e))?;
-        let db = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
-        let engine = RocksEngine {
-            db,
+        let raw = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
+        let db = Arc::new(Database {
+            raw,
             _claim: claim,
             dir: dir.to_owned(),
             schema: ArcSwapOption::empty(),
@@ -93,21 +96,25 @@ impl RocksEngine {
             writer: Mutex::default(),
             flushing: Mutex::default(),
             unflushed_bytes: AtomicU64::new(0),
-            entries_written: AtomicU64::new(0),
-            last_gc: Mutex::default(),
-            expects_garbage: AtomicBool::new(false),
-            sweeping: Mutex::default(),
-            settled: Mutex::default(),
-            series: Default::default(),
             time_floor: AtomicI64::new(i64::MIN),
-            extent: Mutex::default(),
             poisoned: Mutex::default(),
             corrupt: Mutex::default(),
             cancelled: AtomicBool::new(false),
             #[cfg(any(test, feature = "testing"))]
             steps_left: AtomicU64::new(0),
-            row_cache: RowCache::new(shared.row_cache().clone()),
             shared: shared.clone(),
+        });
+        let engine = RocksEngine {
+            series: SeriesStore::new(db.clone()),
+            db,
+            extent: Mutex::default(),
+            row_cache: RowCache::new(shared.row_cache().clone()),
+            entries_written: AtomicU64::new(0),
+            last_gc: Mutex::default(),
+            expects_garbage: AtomicBool::new(false),
+            has_large_cells: AtomicBool::new(false),
+            sweeping: Mutex::default(),
+            settled: Mutex::default(),
         };
         engine.check_format()?;
         engine.load()?;
@@ -117,39 +124,41 @@ impl RocksEngine {
     fn check_format(&self) -> Result<(), EngineError> {
         let found = self
             .db
-            .get_cf(self.state_cf(), FORMAT_KEY)
-            .map_err(|e| self.error(&e))?;
+            .get_cf(self.db.state_cf(), FORMAT_KEY)
+            .map_err(|e| self.db.error(&e))?;
         match found.as_deref() {
-            None => self.write(|batch| batch.put_cf(self.state_cf(), FORMAT_KEY, FORMAT.to_le_bytes())),
-            Some(bytes) => compare_format(&self.dir, bytes),
+            None => self
+                .db
+                .write(|batch| batch.put_cf(self.db.state_cf(), FORMAT_KEY, FORMAT.to_le_bytes())),
+            Some(bytes) => compare_format(&self.db.dir, bytes),
         }
     }
 
     fn load_range_entries(&self) -> Result<(), EngineError> {
         let mut ranges = RangeEntries::default();
-        for (key, _) in self.scan_state(&[RANGE_PREFIX], &[], usize::MAX)? {
+        for (key, _) in self.db.scan_state(&[RANGE_PREFIX], &[], usize::MAX)? {
             let range = RangeTombstone::decode(&key[1..]);
             ranges
                 .tombstones
-                .insert(range.map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?);
+                .insert(range.map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?);
         }
-        for (key, _) in self.scan_state(&[LIMIT_PREFIX], &[], usize::MAX)? {
-            ranges.insert_limit(decode_limit(&key[1..]).map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?);
+        for (key, _) in self.db.scan_state(&[LIMIT_PREFIX], &[], usize::MAX)? {
+            ranges.insert_limit(decode_limit(&key[1..]).map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?);
         }
         let newest = self
             .db
-            .get_cf(self.state_cf(), NEWEST_TOMBSTONE_KEY)
-            .map_err(|e| self.error(&e))?;
+            .get_cf(self.db.state_cf(), NEWEST_TOMBSTONE_KEY)
+            .map_err(|e| self.db.error(&e))?;
         let newest_tombstone = match newest.as_deref().map(TryInto::try_into) {
             None => CommitTs::MIN,
             Some(Ok(bytes)) => CommitTs::decode(bytes),
-            Some(Err(_)) => return Err(self.corruption(format!("invalid newest tombstone: {newest:02x?}"))),
+            Some(Err(_)) => return Err(self.db.corruption(format!("invalid newest tombstone: {newest:02x?}"))),
         };
-        self.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
+        self.db.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
         let ranges = Arc::new(ranges);
-        *self.ranges.write() = ranges.clone();
-        self.writer.lock().newest_tombstone = newest_tombstone;
-        self.filter.set_flushed(Flushed {
+        *self.db.ranges.write() = ranges.clone();
+        self.db.writer.lock().newest_tombstone = newest_tombstone;
+        self.db.filter.set_flushed(Flushed {
             ranges,
             purge_horizon: CommitTs::MIN,
             newest_tombstone,
@@ -161,21 +170,24 @@ impl RocksEngine {
     fn load(&self) -> Result<(), EngineError> {
         self.load_range_entries()?;
         self.load_extent()?;
-        self.load_time_floor()?;
+        self.db.load_time_floor()?;
         let settled = self
             .db
-            .get_cf(self.state_cf(), SETTLED_KEY)
-            .map_err(|e| self.error(&e))?;
-        self.filter.ignores_horizon.store(settled.is_some(), Ordering::SeqCst);
+            .get_cf(self.db.state_cf(), SETTLED_KEY)
+            .map_err(|e| self.db.error(&e))?;
+        self.db
+            .filter
+            .ignores_horizon
+            .store(settled.is_some(), Ordering::SeqCst);
         for cf_index in 1..ENTRY_CF_COUNT {
-            let mut entries = self.db.raw_iterator_cf(self.entries_cf(cf_index));
+            let mut entries = self.db.raw_iterator_cf(self.db.entries_cf(cf_index));
             entries.seek_to_first();
-            entries.status().map_err(|e| self.error(&e))?;
+            entries.status().map_err(|e| self.db.error(&e))?;
             if entries.valid() {
-                self.cf_mask.fetch_or(1 << cf_index, Ordering::Release);
+                self.db.cf_mask.fetch_or(1 << cf_index, Ordering::Release);
             }
         }
-        self.writer.lock().feed = self.load_feed()?;
-        self.load_series()
+        self.db.writer.lock().feed = self.load_feed()?;
+        self.series.recover()
     }
 }

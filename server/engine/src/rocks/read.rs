@@ -1,8 +1,10 @@
 //! Creates iterators and scanners over a consistent snapshot of all column families.
 
-use super::db::RocksEngine;
+use super::db::SnapshotGuard;
 use super::iterator::CellIterator;
-use super::series::{Newest, RocksRowFamilies, TabletIterator};
+use super::series::{Newest, SeriesReader};
+use super::tablet::RocksEngine;
+use super::tablet_iterator::TabletIterator;
 use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, EngineError};
 use crate::entry_batch::pass::Pass;
@@ -17,9 +19,6 @@ use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
 use crate::series::record_key::row_family_prefix;
 use crate::series::row_family::{BufferLimits, TimeWindow};
-use bytes::Bytes;
-use parking_lot::RwLockReadGuard;
-use rocksdb::ReadOptions;
 use std::sync::Arc;
 use tidemark_base::range::prefix_end;
 use tidemark_base::{FamilyId, FamilySettings, ReadSpec, RowRange, TableSchema, TimestampRange};
@@ -65,12 +64,12 @@ impl RocksEngine {
             lower: lower.as_deref(),
             upper: upper.as_deref(),
         };
-        let schema = self.schema.load_full();
+        let schema = self.db.schema.load_full();
         let (mut iter, listed, ranges) = {
             let ranges = match mode {
                 // Do not wait for the lock: a large batch holds it for milliseconds.
-                ReadMode::MemoryOnly => self.ranges.try_read().ok_or_else(write_in_progress)?,
-                ReadMode::Normal | ReadMode::Bulk => self.ranges.read(),
+                ReadMode::MemoryOnly => self.db.ranges.try_read().ok_or_else(write_in_progress)?,
+                ReadMode::Normal | ReadMode::Bulk => self.db.ranges.read(),
             };
             let windows = windows(schema.as_deref(), &ranges, spec.filter.timestamps);
             let limits = match mode {
@@ -78,23 +77,24 @@ impl RocksEngine {
                 ReadMode::Normal | ReadMode::Bulk => BufferLimits::DEFAULT,
             };
             let mut cells = self.cell_iterator(&view);
-            let newest = if is_latest && self.uses_series() {
-                self.newest_points(&view, (&mut cells, &ranges))?
+            let series = self.series.reader(&ranges);
+            let newest = if is_latest && self.db.uses_series() {
+                series.newest_points(&view, &mut cells, &ranges)?
             } else {
                 Newest::default()
             };
             let listed = listed_times(needed_times(&windows), spec.filter.timestamps, &mut cells);
             (
-                self.with_series((cells, view), windows, limits, &newest),
+                self.with_series(cells, &series, view, windows, limits, &newest),
                 listed,
                 ranges.clone(),
             )
         };
         if view.only_row().is_none() {
-            iter.list_rows_within(listed, self.indexed_rows(mode, spec.filter.timestamps));
+            iter.list_rows_within(listed, self.db.indexed_rows(mode, spec.filter.timestamps));
         }
         let scanner = Scanner::new(wrap(iter), spec, schema.as_deref(), ranges, now_micros)?;
-        let scanner = scanner.with_tombstone_memory(&self.shared.tombstone_memory);
+        let scanner = scanner.with_tombstone_memory(&self.db.shared.result_memory);
         Ok(match mode {
             ReadMode::MemoryOnly => scanner.with_visit_limit(MEMORY_VISIT_MAX),
             ReadMode::Normal | ReadMode::Bulk => scanner,
@@ -115,7 +115,7 @@ impl RocksEngine {
 
     /// Returns an iterator for a full scan that bypasses the block cache, plus the range entries of its snapshot.
     pub(super) fn full_scan_iterator(&self) -> (TabletIterator<'_>, Arc<RangeEntries>) {
-        let ranges = self.ranges.read();
+        let ranges = self.db.ranges.read();
         let view = ReadView::all(ReadMode::Bulk);
         (
             self.entry_iterator(view, Vec::new(), BufferLimits::DEFAULT, &ranges),
@@ -135,8 +135,8 @@ impl RocksEngine {
             lower: Some(&lower),
             upper: upper.as_deref(),
         };
-        let ranges = self.ranges.read();
-        let windows = target.zip(self.schema.load_full());
+        let ranges = self.db.ranges.read();
+        let windows = target.zip(self.db.schema.load_full());
         let iter = match windows.and_then(|(target, schema)| target.windows(&schema, &ranges)) {
             Some(windows) => self.entry_iterator(view, windows, BufferLimits::DEFAULT, &ranges),
             None => TabletIterator::Cells(self.cell_iterator(&view)),
@@ -146,7 +146,7 @@ impl RocksEngine {
 
     /// Returns an iterator that covers all tombstones and decodes no series record, plus the range entries.
     pub(super) fn tombstone_iterator(&self) -> (CellIterator<'_>, Arc<RangeEntries>) {
-        let ranges = self.ranges.read();
+        let ranges = self.db.ranges.read();
         (self.cell_iterator(&ReadView::all(ReadMode::Normal)), ranges.clone())
     }
 
@@ -164,12 +164,17 @@ impl RocksEngine {
             lower: Some(&row_family),
             upper: end.as_deref(),
         };
-        let window = self.block_micros_of(family).map(|length| TimeWindow {
+        let window = self.db.block_micros_of(family).map(|length| TimeWindow {
             family,
             timestamps,
             length,
         });
-        self.entry_iterator(view, Vec::from_iter(window), BufferLimits::DEFAULT, &self.ranges.read())
+        self.entry_iterator(
+            view,
+            Vec::from_iter(window),
+            BufferLimits::DEFAULT,
+            &self.db.ranges.read(),
+        )
     }
 
     /// Implements [`crate::RowReader::read_entries`].
@@ -179,7 +184,7 @@ impl RocksEngine {
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
     ) -> Result<EntryPage, EngineError> {
-        let schema = self.schema.load_full();
+        let schema = self.db.schema.load_full();
         let upper = spec.rows.end.as_deref().map(key::row_prefix);
         let view = ReadView {
             upper: upper.as_deref(),
@@ -187,7 +192,7 @@ impl RocksEngine {
         };
         let partitions = match spec.blocks_bytes {
             0 => Vec::new(),
-            _ => self.changed_partitions(spec.after_hlc)?,
+            _ => self.series.changed_partitions(spec.after_hlc)?,
         };
         // Files are compressed, and a pass of several partitions should fit into one entry batch.
         let pass_bytes = (spec.blocks_bytes as u64 / 4).max(1);
@@ -196,8 +201,11 @@ impl RocksEngine {
             _ => Pass::split(cursor).map_err(|e| EngineError::Invalid(format!("invalid entry cursor: {e}")))?,
         };
         let (cells, row_families, ranges) = {
-            let ranges = self.ranges.read();
-            let row_families = self.row_families(&view, pass.times_of_all(schema.as_deref()));
+            let ranges = self.db.ranges.read();
+            let row_families = self
+                .series
+                .reader(&ranges)
+                .row_families(&view, pass.times_of_all(schema.as_deref()));
             (self.cell_iterator(&view), row_families, ranges.clone())
         };
         let snapshot = Snapshot {
@@ -207,78 +215,53 @@ impl RocksEngine {
             schema: schema.as_deref(),
             pass,
         };
-        let stored_bytes = |from: &[u8], to: &[u8]| self.bytes_between(from, to);
+        let stored_bytes = |from: &[u8], to: &[u8]| self.series.bytes_between(from, to);
         let mut page = read_entries(snapshot, spec, within, should_continue, stored_bytes)?;
         let total_bytes = self.measure_cells() + partitions.iter().map(|(_, bytes)| bytes).sum::<u64>();
         pass.finish(&mut page, &partitions, (pass_bytes, total_bytes));
         Ok(page)
     }
 
-    /// Returns separate cursors over cell records and series data, plus the range entries, from one snapshot.
-    pub(super) fn cell_and_series_iterators(
-        &self,
-        view: ReadView<'_>,
-    ) -> (CellIterator<'_>, RocksRowFamilies<'_>, Arc<RangeEntries>) {
-        let ranges = self.ranges.read();
-        (
-            self.cell_iterator(&view),
-            self.row_families(&view, TimestampRange::ALL),
-            ranges.clone(),
-        )
-    }
-
-    /// Creates an iterator over all entries. `_snapshot_guard` ensures that all column families show the same commits.
+    /// Creates an iterator over all entries.
     fn entry_iterator(
         &self,
         view: ReadView<'_>,
         windows: Vec<TimeWindow>,
         limits: BufferLimits,
-        _snapshot_guard: &RwLockReadGuard<'_, Arc<RangeEntries>>,
+        snapshot_guard: &SnapshotGuard<'_>,
     ) -> TabletIterator<'_> {
-        self.with_series((self.cell_iterator(&view), view), windows, limits, &Newest::default())
+        let series = self.series.reader(snapshot_guard);
+        self.with_series(
+            self.cell_iterator(&view),
+            &series,
+            view,
+            windows,
+            limits,
+            &Newest::default(),
+        )
     }
 
-    /// Adds the series cells to an iterator over cell records. The caller holds the snapshot guard.
+    /// Adds the series cells to an iterator over cell records of the same snapshot.
     fn with_series<'a>(
         &'a self,
-        (cells, view): (CellIterator<'a>, ReadView<'_>),
+        cells: CellIterator<'a>,
+        series: &SeriesReader<'a, '_>,
+        view: ReadView<'_>,
         windows: Vec<TimeWindow>,
         limits: BufferLimits,
         newest: &Newest,
     ) -> TabletIterator<'a> {
-        if !self.uses_series() {
+        if !self.db.uses_series() {
             return TabletIterator::Cells(cells);
         }
-        let row_families = self.row_families_after(&view, needed_times(&windows), newest);
+        let row_families = series.row_families_after(&view, needed_times(&windows), newest);
         let series = SeriesIterator::within(row_families, limits, windows);
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }
 
     pub(super) fn cell_iterator(&self, view: &ReadView<'_>) -> CellIterator<'_> {
-        let open = |at| (at, self.db.raw_iterator_cf_opt(self.entries_cf(at), view.options()));
-        CellIterator::new(self, self.cell_cfs_in_use().map(open))
-    }
-
-    /// Scans the state keyspace by prefix. Keys include the keyspace byte.
-    pub(super) fn scan_state(
-        &self,
-        prefix: &[u8],
-        from: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let mut options = ReadOptions::default();
-        if let Some(end) = prefix_end(prefix) {
-            options.set_iterate_upper_bound(end);
-        }
-        let mut iterator = self.db.raw_iterator_cf_opt(self.state_cf(), options);
-        iterator.seek(from.max(prefix));
-        let mut found = Vec::new();
-        while let Some((key, value)) = iterator.item().filter(|_| found.len() < limit) {
-            found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            iterator.next();
-        }
-        iterator.status().map_err(|e| self.error(&e))?;
-        Ok(found)
+        let open = |at| (at, self.db.raw_iterator_cf_opt(self.db.entries_cf(at), view.options()));
+        CellIterator::new(self, self.db.cell_cfs_in_use().map(open))
     }
 }
 

@@ -18,7 +18,7 @@
 
 use super::error;
 use super::filter::{FilterFactory, FilterState};
-use super::series::LentHeads;
+use super::series::lending::LentHeads;
 use super::series::options::column_families;
 use crate::api::EngineError;
 use crate::row_cache::RowCacheBudget;
@@ -84,14 +84,16 @@ pub struct RocksSettings {
     pub block_bytes: usize,
     /// Total row cache budget of all tablets; 0 disables the cache.
     pub row_cache_bytes: u64,
-    /// The tombstones that all reads hold for their current rows.
-    pub tombstone_bytes: usize,
+    /// What all reads collect: the tombstones of their current rows, and their results.
+    pub result_bytes: usize,
     /// A spill or a seal writes this much at a time. Commits wait for that write.
     pub batch_bytes: usize,
     /// The rows that one summary covers. An overwrite or a delete makes aggregates read that many until it is rebuilt.
     pub run_rows: usize,
     /// Imported blocks of one partition become a file from this size on. A smaller file would be mostly overhead.
     pub file_bytes_min: usize,
+    /// Compaction ends a file of sealed blocks at this size.
+    pub block_file_bytes: usize,
     /// Whether RocksDB starts compactions by itself. A simulation starts them, so that its runs can be repeated.
     pub compacts_automatically: bool,
 }
@@ -107,10 +109,11 @@ impl Default for RocksSettings {
             files_open_max: 512,
             block_bytes: 16 << 10,
             row_cache_bytes: 64 << 20,
-            tombstone_bytes: 1 << 30,
+            result_bytes: 1 << 30,
             batch_bytes: 256 << 10,
             run_rows: 2_048,
             file_bytes_min: 16 << 10,
+            block_file_bytes: 32 << 20,
             compacts_automatically: true,
         }
     }
@@ -122,7 +125,7 @@ pub struct RocksShared {
     cache: Cache,
     write_buffers: WriteBufferManager,
     row_cache: Arc<RowCacheBudget>,
-    pub(super) tombstone_memory: ByteBudget,
+    pub(super) result_memory: ByteBudget,
     /// The memory of all heads.
     pub(super) head_bytes: Arc<AtomicU64>,
     pub(super) lent_heads: LentHeads,
@@ -198,7 +201,7 @@ impl RocksShared {
             cache,
             write_buffers,
             row_cache: RowCacheBudget::new(settings.row_cache_bytes),
-            tombstone_memory: ByteBudget::new(settings.tombstone_bytes),
+            result_memory: ByteBudget::new(settings.result_bytes),
             head_bytes: Arc::default(),
             lent_heads: LentHeads::default(),
             settling: Default::default(),
@@ -240,6 +243,23 @@ impl RocksShared {
         }
     }
 
+    /// True while an engine is open in `dir` or below. An engine counts as open until it has finished closing, which
+    /// can be long after its last `Arc` was dropped.
+    pub fn has_engine_in(&self, dir: &Path) -> bool {
+        self.claimed.0.lock().iter().any(|claimed| claimed.starts_with(dir))
+    }
+
+    /// Waits until no engine is open in `dir` or below. Fails with [`EngineError::Io`] after three seconds.
+    pub fn await_no_engine_in(&self, dir: &Path) -> Result<(), EngineError> {
+        let (claimed, released) = &self.claimed;
+        let is_in_use = |claimed: &mut BTreeSet<PathBuf>| claimed.iter().any(|claimed| claimed.starts_with(dir));
+        let waited = released.wait_while_for(&mut claimed.lock(), is_in_use, CLOSE_WAIT);
+        if waited.timed_out() {
+            return Err(EngineError::Io(format!("{} is still in use", dir.display())));
+        }
+        Ok(())
+    }
+
     /// The memtable budget.
     pub fn memtables_bytes_max(&self) -> u64 {
         self.settings.memtables_bytes as u64
@@ -252,6 +272,16 @@ impl RocksShared {
 
     pub(super) fn row_cache(&self) -> &Arc<RowCacheBudget> {
         &self.row_cache
+    }
+
+    /// Changes the row caches' capacity. [`crate::Maintenance::evict_row_cache`] removes the excess.
+    pub fn set_row_cache_capacity(&self, bytes: u64) {
+        self.row_cache.set_max_bytes(bytes);
+    }
+
+    /// The memory for what reads collect. The engine reserves it for tombstones, and its callers for their results.
+    pub fn result_memory(&self) -> &ByteBudget {
+        &self.result_memory
     }
 
     /// Bytes held by the block cache.
@@ -298,7 +328,7 @@ impl RocksShared {
             change(&mut blocks);
             self.column_family(self.settings.memtable_bytes, blocks, compression)
         };
-        all.extend(column_families(series, filter)?);
+        all.extend(column_families(series, self.settings.block_file_bytes, filter)?);
         Ok(all)
     }
 

@@ -1,10 +1,12 @@
 //! [`RocksStats`]: RocksDB's statistics and properties, summed over a node's tablets.
 
-use super::db::RocksEngine;
 use super::shared::RocksShared;
+use super::tablet::RocksEngine;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// A flush without a spill must leave room for this fraction of the budget, so that flushes do not get ever smaller.
+const FLUSH_ROOM_DIVISOR: u64 = 32;
 /// A memtable up to this size holds next to nothing beyond its inline block.
 const EMPTY_MEMTABLE_BYTES: u64 = 3 << 10;
 
@@ -67,15 +69,17 @@ impl RocksShared {
             ..RocksStats::default()
         };
         // The debt of an engine that has stopped compacting must not throttle the others.
-        for engine in engines.filter(|engine| engine.check().is_ok() && !engine.cancelled.load(Ordering::Relaxed)) {
-            let state = |name| engine.property(engine.state_cf(), name);
+        for engine in engines.filter(|engine| engine.db.check().is_ok() && !engine.db.cancelled.load(Ordering::Relaxed))
+        {
+            let state = |name| engine.db.property(engine.db.state_cf(), name);
             let is_stalled = state(c"rocksdb.is-write-stopped") > 0 || state(c"rocksdb.actual-delayed-write-rate") > 0;
             stats.stalled_tablets += u64::from(is_stalled);
             stats.head_bytes += engine.head_bytes();
             stats.sealing_backlog_bytes += engine.sealing_backlog_bytes();
-            for family in engine.all_cfs() {
-                stats.pending_compaction_bytes += engine.property(family, c"rocksdb.estimate-pending-compaction-bytes");
-                let files = engine.property(family, c"rocksdb.num-files-at-level0");
+            for family in engine.db.all_cfs() {
+                stats.pending_compaction_bytes +=
+                    engine.db.property(family, c"rocksdb.estimate-pending-compaction-bytes");
+                let files = engine.db.property(family, c"rocksdb.num-files-at-level0");
                 stats.level0_files_max = stats.level0_files_max.max(files);
             }
         }
@@ -84,6 +88,19 @@ impl RocksShared {
 }
 
 impl RocksEngine {
+    /// True if the node is short of memory, and flushing the memtables alone would not help. The journal takes about as
+    /// much as the head, and is never read, while a spilled row costs twice as much to read.
+    pub(super) fn needs_spill(&self) -> bool {
+        let (used, budget) = (self.db.shared.memtables_bytes(), self.db.shared.memtables_bytes_max());
+        // The node asks for flushes from two thirds of the budget on.
+        let Some(excess) = used.checked_sub(budget / 3 * 2) else {
+            return false;
+        };
+        let head = self.series.head_memory().unsealed_bytes;
+        let memtables = self.measure_memtables().0.saturating_sub(head);
+        memtables < head.min(excess + budget / FLUSH_ROOM_DIVISOR)
+    }
+
     /// See [`crate::Maintenance::memtable_bytes`].
     pub(super) fn measure_memtables(&self) -> (u64, u64) {
         // RocksDB leaves out the unused part of the last arena block, which adds up over many tablets.
@@ -94,11 +111,13 @@ impl RocksEngine {
                 0
             }
         };
-        let (mut active, mut unflushed) = self.measure_heads();
-        for family in self.all_cfs() {
-            let all = allocated(self.property(family, c"rocksdb.cur-size-all-mem-tables"));
+        let heads = self.series.head_memory();
+        let mut active = heads.unsealed_bytes;
+        let mut unflushed = heads.all_bytes;
+        for family in self.db.all_cfs() {
+            let all = allocated(self.db.property(family, c"rocksdb.cur-size-all-mem-tables"));
             if all > 0 {
-                active += allocated(self.property(family, c"rocksdb.cur-size-active-mem-table"));
+                active += allocated(self.db.property(family, c"rocksdb.cur-size-active-mem-table"));
                 unflushed += all;
             }
         }

@@ -4,8 +4,9 @@
 //! can arrive between two snapshots. If the engine's horizon moves back, all later sweeps of the sweeper follow it.
 
 use super::batch::range_keys;
-use super::db::RocksEngine;
-use super::series::{EditBatch, TabletIterator};
+use super::series::EditBatch;
+use super::tablet::RocksEngine;
+use super::tablet_iterator::TabletIterator;
 use crate::api::{EngineError, GcReport, GcSafePoint};
 use crate::gc::policy::{GcContext, GcPolicy, Pass};
 use crate::gc::stats::GcStats;
@@ -39,7 +40,7 @@ impl<'a> Sweeper<'a> {
     /// Starts the sweeps of a GC, after waiting for any others.
     pub(super) fn collecting(engine: &'a RocksEngine, safe_point: GcSafePoint) -> Sweeper<'a> {
         let sweeping = engine.sweeping.lock();
-        let mut writer = engine.writer.lock();
+        let mut writer = engine.db.writer.lock();
         writer.sweep_horizon = safe_point.clamped(writer.purge_horizon).purge_horizon;
         Sweeper {
             fixed_horizon: None,
@@ -64,7 +65,7 @@ impl<'a> Sweeper<'a> {
     /// a snapshot therefore covers all that the snapshot holds.
     pub(super) fn horizon(&self) -> CommitTs {
         self.fixed_horizon
-            .unwrap_or_else(|| self.engine.writer.lock().sweep_horizon)
+            .unwrap_or_else(|| self.engine.db.writer.lock().sweep_horizon)
     }
 
     pub(super) fn report(&self) -> GcReport {
@@ -117,7 +118,7 @@ impl<'a> Sweeper<'a> {
         let engine = self.engine;
         let (iter, ranges) = engine.sweep_iterator(&RowRange::all(), None);
         let horizon = self.horizon();
-        let should_continue = || engine.check_running().is_ok();
+        let should_continue = || engine.db.check_running().is_ok();
         let mut iter = iter.cancellable(&should_continue);
         iter.seek(&[]);
         while let Some(row) = next_deleted_row(&mut iter, horizon)? {
@@ -134,7 +135,7 @@ impl<'a> Sweeper<'a> {
         let before = self.totals.series_bytes;
         self.sweep_target(target, pass)?;
         if self.totals.series_bytes > before {
-            self.engine.prune_directory(&target.rows)
+            self.engine.series.prune_directory(&target.rows)
         } else {
             Ok(())
         }
@@ -156,7 +157,7 @@ impl<'a> Sweeper<'a> {
     ) -> Result<GcPolicy, EngineError> {
         let engine = self.engine;
         let mut policy = GcPolicy::new(GcContext {
-            schema: engine.schema.load_full(),
+            schema: engine.db.schema.load_full(),
             now_micros: self.now_micros,
             ranges,
             purge_horizon: self.horizon(),
@@ -165,27 +166,27 @@ impl<'a> Sweeper<'a> {
         let yielder = Yielder::default();
         let should_continue = || {
             yielder.yield_if_due();
-            engine.check_running().is_ok()
+            engine.db.check_running().is_ok()
         };
         let iter = iter.cancellable(&should_continue);
-        let (mut edits, seen) = (EditBatch::default(), engine.journal_end());
+        let (mut edits, seen) = (EditBatch::default(), engine.series.journal_end());
         let totals = sweep(iter, start, &mut policy, |edit, family, placement| {
             if let (Edit::Delete(key), true) = (&edit, placement.series) {
                 self.edited.extend(partition_of(engine, key, family));
             }
-            engine.buffer_edit(&mut edits, edit, family, placement)?;
+            engine.series.buffer_edit(&mut edits, edit, family, placement)?;
             if edits.is_full() {
-                engine.write_edit_batch(std::mem::take(&mut edits), seen)?;
+                engine.series.write_edit_batch(std::mem::take(&mut edits), seen)?;
             }
             Ok(())
         });
         for violation in policy.take_violations() {
-            tracing::error!(dir = %engine.dir.display(), "corruption: {violation}");
+            tracing::error!(dir = %engine.db.dir.display(), "corruption: {violation}");
         }
-        engine.check()?;
+        engine.db.check()?;
         let totals = totals?;
         if totals.edits > 0 {
-            engine.write_edit_batch(edits, seen)?;
+            engine.series.write_edit_batch(edits, seen)?;
         }
         self.totals.add(totals);
         Ok(policy)
@@ -198,13 +199,15 @@ impl<'a> Sweeper<'a> {
         }
         // INV-125: a compaction may have dropped cells that were expired before the TTL was raised.
         for tombstone in obsolete.tombstones.iter().filter(|tombstone| tombstone.is_expiry()) {
-            engine.discard_summaries(tombstone)?;
+            engine.series.edit().discard_summaries(tombstone)?;
         }
-        engine.wait_for_write_stall()?;
-        let mut current = engine.ranges.write();
-        engine.write(|batch| range_keys(obsolete).for_each(|key| batch.delete_cf(engine.state_cf(), key)))?;
+        engine.db.wait_for_write_stall()?;
+        let mut current = engine.db.ranges.write();
+        engine
+            .db
+            .write(|batch| range_keys(obsolete).for_each(|key| batch.delete_cf(engine.db.state_cf(), key)))?;
         Arc::make_mut(&mut current).remove_all(obsolete);
-        engine.range_count.store(current.tombstones.len(), Ordering::Relaxed);
+        engine.db.range_count.store(current.tombstones.len(), Ordering::Relaxed);
         self.totals.tombstones_dropped += obsolete.tombstones.len() as u64;
         Ok(())
     }
@@ -238,21 +241,9 @@ fn next_deleted_row(iter: &mut impl EntryIterator, horizon: CommitTs) -> Result<
 
 /// The partition that holds a series cell.
 fn partition_of(engine: &RocksEngine, key: &[u8], family: FamilyId) -> Option<(FamilyId, i64)> {
-    let length = partition_micros(engine.block_micros_of(family)?);
+    let length = partition_micros(engine.db.block_micros_of(family)?);
     match key::parse_tail(&key[key::escaped_len(key).ok()?..]).ok()?.kind {
         EntryKind::Cell { timestamp, .. } => Some((family, partition_start(timestamp, length))),
         EntryKind::Tombstone { .. } => None,
-    }
-}
-
-impl RocksEngine {
-    /// Fails after poisoning or shutdown. Long scans stop then, because reopening the directory waits for them.
-    pub(super) fn check_running(&self) -> Result<(), EngineError> {
-        self.check()?;
-        if self.cancelled.load(Ordering::Relaxed) {
-            Err(EngineError::Cancelled)
-        } else {
-            Ok(())
-        }
     }
 }

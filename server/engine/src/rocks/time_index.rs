@@ -9,13 +9,12 @@
 //! INV-139: every cell record from the *floor* on has its row in the index, from the same write. The index may list
 //! more: deleted cells, and the rows that a split has given away. A read from below the floor does not use it.
 
-use super::db::{RocksEngine, TIME_FLOOR_KEY};
-use super::series::Keys;
-use super::shared::TIMES;
+use super::db::{Database, TIME_FLOOR_KEY};
+use super::keys::Keys;
 use super::view::ReadMode;
 use crate::api::EngineError;
 use crate::key;
-use rocksdb::ColumnFamily;
+use parking_lot::MutexGuard;
 use std::sync::atomic::Ordering;
 use tidemark_base::TimestampRange;
 
@@ -45,12 +44,12 @@ pub(super) struct IndexWriter {
 
 impl IndexWriter {
     /// Lists the row of a cell record.
-    pub(super) fn add(&mut self, engine: &RocksEngine, batch: &mut rocksdb::WriteBatch, row: &[u8], timestamp: i64) {
+    pub(super) fn add(&mut self, db: &Database, batch: &mut rocksdb::WriteBatch, row: &[u8], timestamp: i64) {
         // The floor only rises, so no later read expects what is left out here.
-        if timestamp < engine.time_floor.load(Ordering::SeqCst) {
+        if timestamp < db.time_floor.load(Ordering::SeqCst) {
             return;
         }
-        let now_micros = *self.now_micros.get_or_insert_with(|| engine.filter.now_micros());
+        let now_micros = *self.now_micros.get_or_insert_with(|| db.filter.now_micros());
         let is_far = timestamp > now_micros.saturating_add(AHEAD_MICROS);
         let bucket = if is_far { FAR_FUTURE } else { bucket_of(timestamp) };
         if self.last.0 != bucket || self.last.1 != row {
@@ -58,14 +57,14 @@ impl IndexWriter {
             row.clone_into(&mut self.last.1);
             let mut key = prefix(bucket).to_vec();
             key::push_escaped(&mut key, row);
-            batch.put_cf(engine.times_cf(), key, []);
+            batch.put_cf(db.times_cf(), key, []);
         }
     }
 }
 
 /// A superset of the rows that have a cell record within a time range.
 pub(super) struct IndexedRows<'a> {
-    engine: &'a RocksEngine,
+    db: &'a Database,
     mode: ReadMode,
     times: TimestampRange,
     /// Opened on first use. It then has at least the rows of the read's own, earlier snapshot.
@@ -100,9 +99,9 @@ impl<'a> IndexedRows<'a> {
     }
 
     fn open(&mut self) -> Result<Option<Keys<'a>>, EngineError> {
-        let mut keys = self.engine.time_keys(self.mode);
+        let mut keys = self.db.time_keys(self.mode);
         // After the snapshot, because a trim raises the floor before it deletes.
-        if self.times.from < self.engine.time_floor.load(Ordering::SeqCst) {
+        if self.times.from < self.db.time_floor.load(Ordering::SeqCst) {
             return Ok(None);
         }
         keys.seek(&prefix(bucket_of(self.times.from)))?;
@@ -126,15 +125,11 @@ impl<'a> IndexedRows<'a> {
     }
 }
 
-impl RocksEngine {
-    pub(super) fn times_cf(&self) -> &ColumnFamily {
-        self.db.cf_handle(TIMES).expect("opened with this column family")
-    }
-
+impl Database {
     fn time_keys(&self, mode: ReadMode) -> Keys<'_> {
         Keys::new(
             self,
-            self.db.raw_iterator_cf_opt(self.times_cf(), mode.options()),
+            self.raw.raw_iterator_cf_opt(self.times_cf(), mode.options()),
             &[],
             2,
         )
@@ -144,7 +139,7 @@ impl RocksEngine {
     pub(super) fn indexed_rows(&self, mode: ReadMode, times: TimestampRange) -> Option<IndexedRows<'_>> {
         let is_covered = times.from > i64::MIN && times.from >= self.time_floor.load(Ordering::SeqCst);
         is_covered.then(|| IndexedRows {
-            engine: self,
+            db: self,
             mode,
             times,
             keys: None,
@@ -153,7 +148,7 @@ impl RocksEngine {
     }
 
     pub(super) fn load_time_floor(&self) -> Result<(), EngineError> {
-        let stored = self.db.get_cf(self.state_cf(), TIME_FLOOR_KEY);
+        let stored = self.raw.get_cf(self.state_cf(), TIME_FLOOR_KEY);
         if let Some(stored) = stored.map_err(|e| self.error(&e))? {
             let invalid = |bytes| self.corruption(format!("invalid floor of the time index: {bytes:02x?}"));
             let floor = i64::from_be_bytes(stored.try_into().map_err(invalid)?);
@@ -162,8 +157,8 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Deletes the buckets that have grown old. The caller holds the flush lock.
-    pub(super) fn trim_time_index(&self) -> Result<(), EngineError> {
+    /// Deletes the buckets that have grown old.
+    pub(super) fn trim_time_index(&self, _flushing: &MutexGuard<'_, ()>) -> Result<(), EngineError> {
         let first = bucket_of(self.filter.now_micros().saturating_sub(KEPT_MICROS));
         let (floor, end) = (first.saturating_mul(BUCKET_MICROS), prefix(first));
         if floor <= self.time_floor.load(Ordering::SeqCst) {

@@ -3,9 +3,9 @@
 //! A file's checksum covers every byte, so this finds any damaged block without decompressing or decoding it.
 
 use super::batch::state_key;
-use super::db::RocksEngine;
 use super::error::{self, io};
 use super::manifest::{Manifest, SstFile};
+use super::tablet::RocksEngine;
 use crate::api::{EngineError, OnVerified, Verified};
 use bytes::Bytes;
 use rocksdb::{DB, Options};
@@ -52,7 +52,7 @@ impl RocksEngine {
 
     pub(super) fn verify_live_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
         for (&number, &expected) in self.live_manifest()?.files.range(from..) {
-            let path = self.dir.join(sst_name(number));
+            let path = self.db.dir.join(sst_name(number));
             match open_uncached(&path) {
                 Ok(file) => verify_file(&file, &path, number, expected, on_verified)?,
                 // A compaction has replaced it.
@@ -65,7 +65,7 @@ impl RocksEngine {
 
     /// Tries twice, because RocksDB may replace the manifest right after `CURRENT` was read.
     fn live_manifest(&self) -> Result<Manifest, EngineError> {
-        read_manifest(&self.dir).or_else(|_| read_manifest(&self.dir))
+        read_manifest(&self.db.dir).or_else(|_| read_manifest(&self.db.dir))
     }
 }
 

@@ -43,12 +43,12 @@ use xxhash_rust::xxh3::xxh3_64;
 /// rows, because a fill fails if a batch writes any row of its stripe.
 const STRIPES: usize = 1_024;
 /// Each eviction clears one in this many stripes.
-const EVICTION_GROUPS: usize = 16;
+pub const EVICTION_GROUPS: usize = 16;
 
 /// The memory budget shared by the row caches of all tablets.
 #[derive(Debug)]
 pub struct RowCacheBudget {
-    max_bytes: u64,
+    max_bytes: AtomicU64,
     used_bytes: AtomicU64,
     /// Number of fills that exceeded the budget.
     rejected: AtomicU64,
@@ -58,7 +58,7 @@ impl RowCacheBudget {
     /// Creates a budget of `max_bytes`; 0 disables caching.
     pub fn new(max_bytes: u64) -> Arc<RowCacheBudget> {
         Arc::new(RowCacheBudget {
-            max_bytes,
+            max_bytes: AtomicU64::new(max_bytes),
             used_bytes: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
         })
@@ -69,9 +69,17 @@ impl RowCacheBudget {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn set_max_bytes(&self, bytes: u64) {
+        self.max_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn max_bytes(&self) -> u64 {
+        self.max_bytes.load(Ordering::Relaxed)
+    }
+
     fn reserve(&self, bytes: usize) -> bool {
         let bytes = bytes as u64;
-        let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= self.max_bytes);
+        let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= self.max_bytes());
         self.used_bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok()
@@ -162,12 +170,13 @@ impl RowCache {
         stripe.rows = HashMap::new();
     }
 
-    /// Evicts a fraction of the rows, round robin, if any tablet's fill exceeded the budget since the last call. Called
-    /// about once a second. Cold rows eventually leave the cache, and hot rows are filled again.
+    /// Evicts a fraction of the rows, round robin, if any tablet's fill exceeded the budget since the last call, or if
+    /// the budget has shrunk. Called about once a second. Cold rows eventually leave, and hot rows are filled again.
     pub(crate) fn evict(&self) {
         let rejected = self.budget.rejected.load(Ordering::Relaxed);
         let mut eviction = self.eviction.lock();
-        if eviction.0 == rejected || self.stripes.get().is_none() {
+        let is_due = eviction.0 != rejected || self.budget.used_bytes() > self.budget.max_bytes();
+        if !is_due || self.stripes.get().is_none() {
             return;
         }
         *eviction = (rejected, (eviction.1 + 1) % EVICTION_GROUPS);
@@ -232,7 +241,7 @@ impl RowCache {
 
     /// Obtains a fill token before reading from storage. Returns `None` if the result could not be cached.
     pub(crate) fn fill_token(&self, row: &[u8]) -> Option<FillToken> {
-        if self.budget.max_bytes == 0 {
+        if self.budget.max_bytes() == 0 {
             return None;
         }
         // A batch accesses these two atomics in the opposite order, so at least one side sees the other.

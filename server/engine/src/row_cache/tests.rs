@@ -360,6 +360,10 @@ fn memory_is_bounded_and_released() {
         assert!(budget.used_bytes() <= 20_000);
     }
     assert!(budget.used_bytes() > 10_000);
+    // The first eviction is for the fills that were rejected, and the others are for the lower limit (INV-161).
+    budget.set_max_bytes(5_000);
+    (0..EVICTION_GROUPS).for_each(|_| rows.evict());
+    assert!((1..=5_000).contains(&budget.used_bytes()));
     drop(rows);
     assert_eq!(budget.used_bytes(), 0);
     let none = RowCache::new(RowCacheBudget::new(0));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! sweep     buffers the edits, grouped by record
-//! rewrite   for each record, under the editing lock:  get -> apply its edits -> put or delete
+//! rewrite   for each record, with the series editor:  get -> apply its edits -> put or delete
 //! ```
 //! Each record is re-read before it is changed, because points may have been merged into it since the sweep saw it.
 //! Only entries that the sweep decided on are removed.

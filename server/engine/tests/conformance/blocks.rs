@@ -9,7 +9,9 @@ use tidemark_base::codec::Malformed;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TableSchema, TimestampRange};
 use tidemark_engine::series::Merger;
-use tidemark_engine::{BlockRead, BlockSink, Engine, EntryBatch, Fingerprint, FingerprintCursor, VisibleBlock};
+use tidemark_engine::{
+    BlockRead, BlockSink, Engine, EntryBatch, Fingerprint, FingerprintCursor, FingerprintRead, VisibleBlock,
+};
 use tidemark_oracle::VisibleCell;
 
 /// A row, a family, a qualifier, a timestamp and a value.
@@ -95,6 +97,7 @@ fn back_up(engine: &dyn Engine, cut: CommitTs, backup: &mut Backup) -> (Vec<Cell
     let mut read = BlockRead {
         rows: RowRange::all(),
         inside: None,
+        timestamps: TimestampRange::ALL,
         cut,
         now_micros: NOW,
         as_of: None,
@@ -110,11 +113,23 @@ fn back_up(engine: &dyn Engine, cut: CommitTs, backup: &mut Backup) -> (Vec<Cell
     }
 }
 
-fn fingerprints(engine: &dyn Engine, schema: &TableSchema, cut: CommitTs, bytes: u64) -> Vec<Fingerprint> {
+fn fingerprints(
+    engine: &dyn Engine,
+    schema: &TableSchema,
+    cut: CommitTs,
+    timestamps: TimestampRange,
+    bytes: u64,
+) -> Vec<Fingerprint> {
     let (mut pieces, mut after) = (Vec::new(), None);
     loop {
-        let (source, rows) = ((engine, Arc::new(schema.clone())), (&RowRange::all(), after));
-        let cursor = FingerprintCursor::open(source, rows, (cut, NOW), &|| true).unwrap();
+        let read = FingerprintRead {
+            rows: RowRange::all(),
+            after,
+            timestamps,
+            cut,
+            now_micros: NOW,
+        };
+        let cursor = FingerprintCursor::open(engine, Arc::new(schema.clone()), read, &|| true).unwrap();
         let piece = cursor.unwrap().read(bytes).unwrap();
         after = piece.next.clone();
         pieces.push(piece);
@@ -165,10 +180,12 @@ pub fn check(world: &World, cut: CommitTs, visible: &[VisibleCell]) {
     clean.set_schema(schema.clone());
     write_engine(clean.engine(), &Vec::from_iter(visible.iter().map(entry))).unwrap();
     for bytes in [2, 150, u64::MAX] {
-        let [found, wanted] = [engine, clean.engine()].map(|engine| fingerprints(engine, schema, cut, bytes));
+        let [found, wanted] =
+            [engine, clean.engine()].map(|engine| fingerprints(engine, schema, cut, TimestampRange::ALL, bytes));
         assert_eq!(found, wanted);
         assert_eq!(found.iter().map(|piece| piece.cells).sum::<u64>(), visible.len() as u64);
     }
+    check_time_range(engine, schema, cut, visible);
 
     for (from, to) in [(i64::MIN, i64::MAX), (NOW - 3, NOW - 1)]
         .into_iter()
@@ -190,9 +207,47 @@ pub fn check(world: &World, cut: CommitTs, visible: &[VisibleCell]) {
     }
 }
 
+/// The pieces of a time range add up to the fingerprint of a tablet that has only the cells in that range.
+fn check_time_range(engine: &dyn Engine, schema: &TableSchema, cut: CommitTs, visible: &[VisibleCell]) {
+    let timestamps = TimestampRange {
+        from: NOW - 3,
+        to: NOW - 1,
+    };
+    let within = visible.iter().filter(|cell| timestamps.contains(cell.timestamp));
+    let mut clean = World::memory();
+    clean.set_schema(schema.clone());
+    write_engine(clean.engine(), &Vec::from_iter(within.map(entry))).unwrap();
+    let wanted = &fingerprints(clean.engine(), schema, cut, TimestampRange::ALL, u64::MAX)[0];
+    for bytes in [2, u64::MAX] {
+        let pieces = fingerprints(engine, schema, cut, timestamps, bytes);
+        assert_eq!(pieces.iter().map(|piece| piece.cells).sum::<u64>(), wanted.cells);
+        assert_eq!(
+            pieces.iter().map(|piece| piece.hash).fold(0, u64::wrapping_add),
+            wanted.hash
+        );
+    }
+}
+
+#[test]
+fn a_piece_of_a_time_range_passes_over_a_bounded_number_of_rows() {
+    let mut world = World::memory();
+    world.set_schema(world::schema());
+    let cells = ["a", "b", "c", "d", "e"].map(|row| cell(row, 0, "x", NOW - 1, 1, "old"));
+    write_engine(world.engine(), &cells).unwrap();
+    let pieces = fingerprints(
+        world.engine(),
+        &world::schema(),
+        CommitTs::MAX,
+        TimestampRange::one(NOW),
+        512,
+    );
+    let ends = Vec::from_iter(pieces.iter().filter_map(|piece| Some(&piece.next.as_ref()?.row[..])));
+    assert_eq!(ends, [b"b", b"d"]);
+}
+
 fn hash(world: &World) -> u64 {
     let schema = world::with_series(world::schema());
-    fingerprints(world.engine(), &schema, CommitTs::MAX, u64::MAX)[0].hash
+    fingerprints(world.engine(), &schema, CommitTs::MAX, TimestampRange::ALL, u64::MAX)[0].hash
 }
 
 #[test]

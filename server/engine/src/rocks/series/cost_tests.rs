@@ -3,7 +3,7 @@
 use super::tests::commit_ts;
 use crate::api::{Maintenance, RowReader};
 use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
-use crate::{Engine, EntrySpec};
+use crate::{Engine, EntrySpec, FingerprintCursor, FingerprintRead};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use std::path::Path;
 use std::sync::Arc;
@@ -120,7 +120,9 @@ fn latest_minutes(engine: &RocksEngine, row: &str) -> Vec<i64> {
 }
 
 fn block_bytes(engine: &RocksEngine) -> u64 {
-    engine.property(engine.blocks_cf(), c"rocksdb.live-sst-files-size")
+    engine
+        .db
+        .property(engine.series.blocks_cf(), c"rocksdb.live-sst-files-size")
 }
 
 #[test]
@@ -174,7 +176,7 @@ fn the_last_five_minutes_read_one_slice_and_no_slice_is_compacted() {
                 engine.flush().unwrap();
             }
         }
-        let stats = engine.shared.stats(std::iter::empty());
+        let stats = engine.db.shared.stats(std::iter::empty());
         assert!(
             stats.compaction_written_bytes * 20 < stats.flush_written_bytes,
             "{stats:?}"
@@ -388,4 +390,39 @@ fn the_backlog_of_one_device_does_not_make_a_copy_read_the_others() {
     batch.import(&page.entry_batch);
     batch.commit().unwrap();
     assert_eq!(count(&copy, TimestampRange::ALL, false), 24 * 4);
+}
+
+#[test]
+fn a_fingerprint_of_two_days_reads_under_a_tenth_of_a_month() {
+    const DEVICES: i64 = 40;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let hours = (0..30 * 24).flat_map(|hour| (0..DEVICES).map(move |device| (device, hour * HOUR)));
+    put(&engine, hours, 1);
+    engine.seal_all().unwrap();
+    engine.flush().unwrap();
+    engine.compact();
+    drop(engine);
+    let bytes_read = |days: i64| {
+        let engine = open(dir.path());
+        let read = FingerprintRead {
+            rows: RowRange::all(),
+            after: None,
+            timestamps: TimestampRange {
+                from: (30 - days) * 24 * HOUR,
+                to: i64::MAX,
+            },
+            cut: CommitTs::MAX,
+            now_micros: 0,
+        };
+        let (piece, bytes) = with_bytes_read(|| {
+            let cursor = FingerprintCursor::open(&engine, Arc::new(schema()), read, &|| true);
+            cursor.unwrap().unwrap().read(u64::MAX).unwrap()
+        });
+        assert_eq!(piece.cells, (days * 24 * DEVICES) as u64 * METRICS.len() as u64);
+        bytes
+    };
+    let [two_days, month] = [2, 30].map(bytes_read);
+    println!("bytes read: {two_days} for two days, {month} for the month");
+    assert!(two_days < month / 10, "{two_days} of {month} bytes");
 }

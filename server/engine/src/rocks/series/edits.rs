@@ -1,11 +1,11 @@
 //! Writes the edits of a GC sweep. An edit of a series entry rewrites every part that holds it.
 
-use super::blocks::partition_key;
-use super::runs::RunWriter;
+use super::partitions::partition_key;
+use super::runs::writer::RunWriter;
+use super::store::{SeriesEditor, SeriesStore};
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::read::iterator::Placement;
-use crate::rocks::RocksEngine;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::Merger;
 use crate::series::gc::{Edits, Rewrite};
@@ -23,7 +23,7 @@ const EDITS_MAX: usize = 64 << 10;
 /// Bytes of edits to cell records that are buffered.
 const EDIT_BYTES_MAX: usize = 1 << 20;
 
-/// Time blocks rewritten per acquisition of the editing lock: a few milliseconds of work.
+/// Time blocks rewritten by one editor: a few milliseconds of work.
 const REWRITES_PER_LOCK: usize = 64;
 
 /// Consecutive edits of a sweep. They are written atomically, so only a prefix of the sweep is ever visible (INV-14).
@@ -46,7 +46,7 @@ impl EditBatch {
     }
 }
 
-impl RocksEngine {
+impl SeriesStore {
     /// Adds one edit of a sweep to `edits`. The entry may be in a series record, in cell records or in both.
     pub(in crate::rocks) fn buffer_edit(
         &self,
@@ -57,20 +57,21 @@ impl RocksEngine {
     ) -> Result<(), EngineError> {
         if let (Edit::Delete(key), true) = (&edit, placement.series) {
             self.buffer_series_delete(edits, key, family)
-                .map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?;
+                .map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?;
         }
         if placement.cell || matches!(edit, Edit::Move(..)) {
-            self.push_edit(&mut edits.batch, edit, family);
+            self.db.push_edit(&mut edits.batch, edit, family);
         }
         Ok(())
     }
 
     fn buffer_series_delete(&self, edits: &mut EditBatch, key: &[u8], family: FamilyId) -> Result<(), Malformed> {
-        if let Some(length) = self.block_micros_of(family) {
+        if let Some(length) = self.db.block_micros_of(family) {
             edits.series_edits += 1;
             return edits.series.push(key.to_vec(), length);
         }
         if !self
+            .db
             .schema
             .load()
             .as_ref()
@@ -87,12 +88,18 @@ impl RocksEngine {
     ///
     /// Heads in memory cannot be edited. Those that the sweep has read, with journal entries before `seen`, are spilled
     /// if they matter.
-    pub(in crate::rocks) fn write_edit_batch(&self, mut edits: EditBatch, seen: u64) -> Result<(), EngineError> {
-        let is_unpurged = |family| !self.series.purged.lock().contains(family);
-        if edits.dropped.iter().any(is_unpurged) || self.is_in_memory(edits.series.prefixes(), seen)? {
+    pub(in crate::rocks) fn write_edit_batch(&self, edits: EditBatch, seen: u64) -> Result<(), EngineError> {
+        let is_unpurged = |family| !self.purged.lock().contains(family);
+        let is_in_memory = || self.edit().reader().is_in_memory(edits.series.prefixes(), seen);
+        if edits.dropped.iter().any(is_unpurged) || is_in_memory()? {
             self.spill(true)?;
         }
-        let _editing = self.series.editing.lock();
+        self.edit().write_sweep_edits(edits)
+    }
+}
+
+impl SeriesEditor<'_> {
+    fn write_sweep_edits(&self, mut edits: EditBatch) -> Result<(), EngineError> {
         edits.dropped.iter().try_for_each(|family| self.purge_family(*family))?;
         let mut merger = Merger::new();
         let mut runs = RunWriter::new(self);
@@ -112,7 +119,7 @@ impl RocksEngine {
             }
         }
         runs.finish(&mut edits.batch);
-        self.write_edits(edits.batch)
+        self.db.write_edits(edits.batch)
     }
 
     /// Calls `each` with the column family, key and value of every part of the time block with the key `record`.
@@ -121,30 +128,25 @@ impl RocksEngine {
         record: &[u8],
         mut each: impl FnMut(&ColumnFamily, &[u8], &[u8]) -> Result<(), Malformed>,
     ) -> Result<(), EngineError> {
-        let malformed = |e: Malformed| self.corruption(format!("{e}: series record {record:02x?}"));
-        for key in self
-            .series
-            .slices
-            .load_full()
-            .iter()
-            .map(|slice| head_key(slice.number, record))
-        {
+        let malformed = |e: Malformed| self.db.corruption(format!("{e}: series record {record:02x?}"));
+        let reader = self.reader();
+        for key in reader.version.slices.iter().map(|slice| head_key(slice.number, record)) {
             if let Some(value) = self
                 .db
-                .get_pinned_cf(self.head_cf(), &key)
-                .map_err(|e| self.error(&e))?
+                .get_pinned_cf(self.db.head_cf(), &key)
+                .map_err(|e| self.db.error(&e))?
             {
-                each(self.head_cf(), &key, &value).map_err(malformed)?;
+                each(self.db.head_cf(), &key, &value).map_err(malformed)?;
             }
         }
         let RecordKey { family, start } = RecordKey::parse(record).map_err(malformed)?;
         // The family has been dropped since the sweep began, so all of its blocks are garbage.
-        let Some(length) = self.block_micros_of(family).map(partition_micros) else {
+        let Some(length) = self.db.block_micros_of(family).map(partition_micros) else {
             return Ok(());
         };
         let (mut prefix, row_family) = (Vec::new(), &record[..row_family_len(record).map_err(malformed)?]);
         push_block_prefix(&mut prefix, row_family, partition_start(start, length), start);
-        let mut blocks = self.block_keys(ReadMode::Normal);
+        let mut blocks = reader.block_keys(ReadMode::Normal);
         blocks.seek(&prefix)?;
         while let Some((key, value)) = blocks.entry().filter(|(key, _)| key.starts_with(&prefix)) {
             each(self.blocks_cf(), key, value).map_err(malformed)?;
@@ -153,42 +155,44 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Deletes the series data of a dropped family without decoding it. The caller has spilled, and holds the
-    /// editing lock.
+    /// Deletes the series data of a dropped family without decoding it. No head in memory holds any.
     fn purge_family(&self, family: FamilyId) -> Result<(), EngineError> {
         // A dropped family receives no more series writes.
-        if self.series.purged.lock().contains(&family) {
+        if self.store.purged.lock().contains(&family) {
             return Ok(());
         }
         let mut batch = rocksdb::WriteBatch::default();
         let from = family.0.to_be_bytes();
         batch.delete_range_cf(self.blocks_cf(), &from[..], &[&from[..], &[u8::MAX; 9]].concat()[..]);
         batch.delete_range_cf(
-            self.state_cf(),
+            self.db.state_cf(),
             partition_key(family, i64::MIN),
             partition_key(family, i64::MAX),
         );
         let view = ReadView::all(ReadMode::Bulk);
         self.delete_runs(&mut batch, family, i64::MAX);
-        let slices = self.series.slices.load_full();
-        let heads = slices
+        let reader = self.reader();
+        let heads = reader
+            .version
+            .slices
             .iter()
             .map(|slice| slice.number)
-            .map(|n| (self.head_cf(), n.to_be_bytes().to_vec(), self.head_keys(n, &view)));
-        for (cf, prefix, mut keys) in heads.chain([(self.directory_cf(), Vec::new(), self.directory_keys(&view))]) {
+            .map(|n| (self.db.head_cf(), n.to_be_bytes().to_vec(), reader.head_keys(n, &view)));
+        for (cf, prefix, mut keys) in heads.chain([(self.db.directory_cf(), Vec::new(), reader.directory_keys(&view))])
+        {
             keys.seek(&[])?;
             while let Some(key) = keys.key() {
                 if row_family_len(key).is_ok_and(|length| family_of(&key[..length]) == family) {
                     batch.delete_cf(cf, [&prefix, key].concat());
                 }
                 if batch.size_in_bytes() >= EDIT_BYTES_MAX {
-                    self.write_edits(std::mem::take(&mut batch))?;
+                    self.db.write_edits(std::mem::take(&mut batch))?;
                 }
                 keys.next()?;
             }
         }
-        self.write_edits(batch)?;
-        self.series.purged.lock().insert(family);
+        self.db.write_edits(batch)?;
+        self.store.purged.lock().insert(family);
         Ok(())
     }
 }

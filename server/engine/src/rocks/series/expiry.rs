@@ -1,26 +1,24 @@
 //! Works on whole partitions for GC: drops expired ones, finds overwrites in one, and prunes the directory (ADR 44).
 
-use super::blocks::partition_key;
+use super::partitions::partition_key;
+use super::store::{SeriesEditor, SeriesStore};
 use crate::api::EngineError;
 use crate::gc::policy::OFFSET_MICROS;
 use crate::key;
-use crate::rocks::RocksEngine;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::directory::DirectoryEntry;
 use crate::series::overwrites::OverwriteDetector;
 use crate::series::parts::Parts;
 use crate::series::record_key::{
-    BLOCK_SUFFIX_BYTES, PARTITION_PREFIX_BYTES, parse_partition, partition_micros, partition_prefix, partition_start,
+    BLOCK_SUFFIX_BYTES, parse_partition, partition_micros, partition_prefix, partition_start,
 };
 use std::sync::atomic::Ordering;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{FamilyId, RowRange, TableSchema, TimestampRange};
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
-/// Stands for an expiry time that has to be looked up.
-const UNKNOWN: i64 = i64::MIN;
-/// Row families examined per acquisition of the lock that seals need: some milliseconds of work.
+/// Row families examined by one editor: some milliseconds of work.
 const PRUNED_ROW_FAMILIES_PER_LOCK: usize = 512;
 
 /// The partitions of a family that start before the result are garbage at `now_micros`, for every clock within the
@@ -48,99 +46,21 @@ fn garbage_micros(schema: &TableSchema, family: FamilyId, start: i64) -> Option<
     last.checked_add(family.ttl_micros?)?.checked_add(OFFSET_MICROS)
 }
 
-/// The bounds of a partition's keys.
-fn partition_bounds(family: FamilyId, start: i64) -> [[u8; PARTITION_PREFIX_BYTES]; 2] {
-    [start, start.saturating_add(1)].map(|start| partition_prefix(family, start))
-}
-
-impl RocksEngine {
-    /// Implements [`crate::Maintenance::next_expiry_micros`].
-    pub(in crate::rocks) fn known_expiry_micros(&self) -> Option<i64> {
-        Some(self.series.next_expiry_micros.load(Ordering::SeqCst)).filter(|micros| *micros != UNKNOWN)
-    }
-
-    /// Call this after the partitions or the schema have changed.
-    pub(in crate::rocks) fn forget_next_expiry(&self) {
-        self.series.next_expiry_micros.store(UNKNOWN, Ordering::SeqCst);
-    }
-
+impl SeriesStore {
     /// Implements [`crate::Maintenance::drop_expired`].
     pub(in crate::rocks) fn drop_expired_partitions(&self, now_micros: i64) -> Result<usize, EngineError> {
-        self.check()?;
+        self.db.check()?;
+        self.fit_rewrite_age();
         let cut = self
+            .edit()
             .cut_families(now_micros)
             .inspect_err(|_| self.forget_next_expiry())?;
         for (family, _) in cut.iter().filter(|(_, is_empty)| *is_empty) {
             // Files in level 0 wait for a compaction, which further writes to this family may never cause.
             let [from, to] = [i64::MIN, i64::MAX].map(|start| partition_prefix(*family, start));
-            self.compact_keys(self.blocks_cf(), Some(&from), Some(&to));
+            self.db.compact_keys(self.blocks_cf(), Some(&from), Some(&to));
         }
         Ok(cut.len())
-    }
-
-    /// Drops the expired partitions and finds the next expiry. Returns the families cut, and whether each is now empty.
-    fn cut_families(&self, now_micros: i64) -> Result<Vec<(FamilyId, bool)>, EngineError> {
-        // INV-70: no seal adds blocks meanwhile, so none of them was written under a TTL that was raised after this.
-        let _editing = self.series.editing.lock();
-        self.series.next_expiry_micros.store(i64::MAX, Ordering::SeqCst);
-        let (flushed, applied) = (self.filter.schema(), self.schema.load_full());
-        let flushed = mutant!(UnflushedTtlTrusted => applied.clone(), else flushed);
-        let mut blocks = self.block_keys(ReadMode::Normal);
-        let mut first_from = |key: &[u8]| {
-            blocks.seek(key)?;
-            let found = blocks.key().map(parse_partition).transpose();
-            found.map_err(|e| self.corruption(format!("{e}: after {key:02x?}")))
-        };
-        let (mut cut, mut next) = (Vec::new(), first_from(&[])?);
-        while let Some((family, oldest)) = next {
-            let live = flushed
-                .as_ref()
-                .and_then(|schema| first_live_partition(schema, family, now_micros));
-            if let Some(live) = live.filter(|live| oldest < *live) {
-                self.drop_partitions(family, live)?;
-                next = first_from(&partition_prefix(family, live))?;
-                cut.push((family, next.is_none_or(|(next, _)| next != family)));
-                continue;
-            }
-            let due = applied
-                .as_ref()
-                .and_then(|schema| garbage_micros(schema, family, oldest));
-            let next_expiry = &self.series.next_expiry_micros;
-            next_expiry.fetch_min(due.unwrap_or(i64::MAX), Ordering::SeqCst);
-            next = first_from(&partition_prefix(family, i64::MAX))?;
-        }
-        if !cut.is_empty() {
-            self.cache_partitions()?;
-        }
-        Ok(cut)
-    }
-
-    fn drop_partitions(&self, family: FamilyId, live: i64) -> Result<(), EngineError> {
-        let records = [i64::MIN, live].map(|start| partition_key(family, start));
-        let [from, to] = [i64::MIN, live].map(|start| partition_prefix(family, start));
-        // The files go first, because deleting them can uncover older keys. The range deletion covers those, and the
-        // files that RocksDB skips: those in level 0 or in a compaction.
-        let deleted = self.db.delete_file_in_range_cf(self.blocks_cf(), from, to);
-        deleted.map_err(|e| self.on_write_error(&e))?;
-        self.write(|batch| {
-            batch.delete_range_cf(self.blocks_cf(), from, to);
-            batch.delete_range_cf(self.state_cf(), &records[0], &records[1]);
-            self.delete_runs(batch, family, live);
-        })?;
-        self.request_flush();
-        mark(CoverageMark::PartitionDropped);
-        Ok(())
-    }
-
-    /// The approximate size of a partition's files.
-    pub(in crate::rocks) fn partition_bytes(&self, family: FamilyId, start: i64) -> u64 {
-        let [from, to] = partition_bounds(family, start);
-        self.bytes_in(self.blocks_cf(), &from, &to)
-    }
-
-    pub(in crate::rocks) fn compact_partition(&self, family: FamilyId, start: i64) {
-        let [from, to] = partition_bounds(family, start);
-        self.compact_keys(self.blocks_cf(), Some(&from), Some(&to));
     }
 
     /// Calls `each` with the row, the timestamps and the number of points of every time block in a partition that may
@@ -156,10 +76,10 @@ impl RocksEngine {
         let (mut time_block, mut total) = (Vec::new(), 0);
         blocks.seek(&prefix)?;
         while let Some(key) = blocks.key().filter(|key| key.starts_with(&prefix)) {
-            self.check_running()?;
+            self.db.check_running()?;
             time_block.clear();
             time_block.extend_from_slice(&key[..key.len().saturating_sub(BLOCK_SUFFIX_BYTES).max(prefix.len())]);
-            let malformed = |e: Malformed| self.corruption(format!("{e}: series block {time_block:02x?}"));
+            let malformed = |e: Malformed| self.db.corruption(format!("{e}: series block {time_block:02x?}"));
             while let Some((_, part)) = blocks.entry().filter(|(key, _)| key.starts_with(&time_block)) {
                 detector.add(part).map_err(malformed)?;
                 blocks.next()?;
@@ -179,15 +99,18 @@ impl RocksEngine {
     /// left, for which a read of latest values would search the whole history (INV-68, INV-75).
     pub(in crate::rocks) fn prune_directory(&self, rows: &RowRange) -> Result<(), EngineError> {
         let (lower, upper) = key::bounds(rows);
-        let mut from = self.uses_series().then_some(lower);
+        let mut from = self.db.uses_series().then_some(lower);
         while let Some(lower) = from {
-            self.check_running()?;
-            let editing = self.series.editing.lock();
-            let (_, mut row_families, _) = self.cell_and_series_iterators(ReadView {
+            self.db.check_running()?;
+            let editor = self.edit();
+            let view = ReadView {
                 mode: ReadMode::Bulk,
                 lower: Some(&lower),
                 upper: Some(&upper),
-            });
+            };
+            let mut row_families = self
+                .reader(&self.db.ranges.read())
+                .row_families(&view, TimestampRange::ALL);
             let mut batch = rocksdb::WriteBatch::default();
             row_families.seek(&lower)?;
             for _ in 0..PRUNED_ROW_FAMILIES_PER_LOCK {
@@ -196,17 +119,72 @@ impl RocksEngine {
                 };
                 match pruned_entry(&mut row_families)? {
                     Pruned::Unchanged => {}
-                    Pruned::Empty => batch.delete_cf(self.directory_cf(), row_family),
-                    Pruned::Entry(entry) => batch.put_cf(self.directory_cf(), row_family, entry),
+                    Pruned::Empty => batch.delete_cf(self.db.directory_cf(), row_family),
+                    Pruned::Entry(entry) => batch.put_cf(self.db.directory_cf(), row_family, entry),
                 }
                 row_families.next_row_family()?;
             }
             if !batch.is_empty() {
-                self.write_edits(batch)?;
+                self.db.write_edits(batch)?;
             }
             from = row_families.row_family().map(<[u8]>::to_vec);
-            parking_lot::MutexGuard::unlock_fair(editing);
+            editor.hand_over();
         }
+        Ok(())
+    }
+}
+
+impl SeriesEditor<'_> {
+    /// Drops the expired partitions and finds the next expiry. Returns the families cut, and whether each is now empty.
+    fn cut_families(&mut self, now_micros: i64) -> Result<Vec<(FamilyId, bool)>, EngineError> {
+        self.store.next_expiry_micros.store(i64::MAX, Ordering::SeqCst);
+        // INV-70: no seal adds blocks meanwhile, so none of them was written under a TTL that was raised after this.
+        let (flushed, applied) = (self.db.filter.schema(), self.db.schema.load_full());
+        let flushed = mutant!(UnflushedTtlTrusted => applied.clone(), else flushed);
+        let mut blocks = self.reader().block_keys(ReadMode::Normal);
+        let mut first_from = |key: &[u8]| {
+            blocks.seek(key)?;
+            let found = blocks.key().map(parse_partition).transpose();
+            found.map_err(|e| self.db.corruption(format!("{e}: after {key:02x?}")))
+        };
+        let (mut cut, mut next) = (Vec::new(), first_from(&[])?);
+        while let Some((family, oldest)) = next {
+            let live = flushed
+                .as_ref()
+                .and_then(|schema| first_live_partition(schema, family, now_micros));
+            if let Some(live) = live.filter(|live| oldest < *live) {
+                self.drop_partitions(family, live)?;
+                next = first_from(&partition_prefix(family, live))?;
+                cut.push((family, next.is_none_or(|(next, _)| next != family)));
+                continue;
+            }
+            let due = applied
+                .as_ref()
+                .and_then(|schema| garbage_micros(schema, family, oldest));
+            let next_expiry = &self.store.next_expiry_micros;
+            next_expiry.fetch_min(due.unwrap_or(i64::MAX), Ordering::SeqCst);
+            next = first_from(&partition_prefix(family, i64::MAX))?;
+        }
+        if !cut.is_empty() {
+            self.cache_partitions()?;
+        }
+        Ok(cut)
+    }
+
+    fn drop_partitions(&self, family: FamilyId, live: i64) -> Result<(), EngineError> {
+        let records = [i64::MIN, live].map(|start| partition_key(family, start));
+        let [from, to] = [i64::MIN, live].map(|start| partition_prefix(family, start));
+        // The files go first, because deleting them can uncover older keys. The range deletion covers those, and the
+        // files that RocksDB skips: those in level 0 or in a compaction.
+        let deleted = self.db.delete_file_in_range_cf(self.blocks_cf(), from, to);
+        deleted.map_err(|e| self.db.on_write_error(&e))?;
+        self.db.write(|batch| {
+            batch.delete_range_cf(self.blocks_cf(), from, to);
+            batch.delete_range_cf(self.db.state_cf(), &records[0], &records[1]);
+            self.delete_runs(batch, family, live);
+        })?;
+        self.db.request_flush();
+        mark(CoverageMark::PartitionDropped);
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 use crate::api::{Maintenance, RowReader};
 
 use super::*;
-use crate::rocks::{RocksSettings, RocksShared};
+use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
 use crate::{Engine, GcSafePoint};
 use std::sync::Arc;
 use tidemark_base::schema::Layout;
@@ -72,13 +72,15 @@ fn stored(engine: &RocksEngine) -> i64 {
 }
 
 fn block_bytes(engine: &RocksEngine) -> u64 {
-    engine.property(engine.blocks_cf(), c"rocksdb.live-sst-files-size")
+    engine
+        .db
+        .property(engine.series.blocks_cf(), c"rocksdb.live-sst-files-size")
 }
 
 fn directory_entries(engine: &RocksEngine) -> usize {
     let entries = engine
         .db
-        .iterator_cf(engine.directory_cf(), rocksdb::IteratorMode::Start);
+        .iterator_cf(engine.db.directory_cf(), rocksdb::IteratorMode::Start);
     entries.count()
 }
 
@@ -97,7 +99,7 @@ fn a_partition_is_dropped_as_files_when_its_last_cell_has_expired_for_every_cloc
     assert_eq!(engine.next_expiry_micros(), Some(due + PARTITION));
     assert!(block_bytes(&engine) < bytes / 2, "without a flush or a compaction");
     assert_eq!((stored(&engine), directory_entries(&engine)), (PARTITION, 2));
-    engine.prune_directory(&RowRange::all()).unwrap();
+    engine.series.prune_directory(&RowRange::all()).unwrap();
     assert_eq!((stored(&engine), directory_entries(&engine)), (PARTITION, 1));
 
     put(&engine, "late", 0..5, 3);
@@ -136,7 +138,10 @@ fn a_dropped_family_loses_its_blocks_and_its_directory_entries() {
     engine.set_schema(Arc::new(dropped));
     assert_eq!(engine.drop_expired(0), Ok(1));
     engine.collect_as_large(safe_point(0)).unwrap();
-    assert_eq!((engine.partitions(1), directory_entries(&engine)), (Ok(vec![]), 0));
+    assert_eq!(
+        (engine.series.partitions(1), directory_entries(&engine)),
+        (Ok(vec![]), 0)
+    );
 }
 
 #[test]
@@ -213,7 +218,11 @@ fn a_swept_column_leaves_the_directory() {
     batch.commit().unwrap();
     engine.seal_all().unwrap();
     engine.collect_as_large(safe_point(3)).unwrap();
-    let mut row_families = engine.row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::ALL);
+    let mut row_families = engine
+        .series
+        .edit()
+        .reader()
+        .row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::ALL);
     row_families.seek(&[]).unwrap();
     let columns = row_families.directory().unwrap().columns().unwrap();
     let columns = Vec::from_iter(columns.map(|(name, bounds)| (name, bounds.newest_start)));

@@ -25,7 +25,7 @@ fn open_with(dir: &Path, memtables_bytes: usize) -> RocksEngine {
 fn journal_entries(engine: &RocksEngine) -> usize {
     engine
         .db
-        .iterator_cf(engine.journal_cf(), rocksdb::IteratorMode::Start)
+        .iterator_cf(engine.db.journal_cf(), rocksdb::IteratorMode::Start)
         .count()
 }
 
@@ -39,7 +39,7 @@ fn a_restart_rebuilds_the_head_from_the_journal() {
         spills.then(|| engine.spill_all().unwrap());
         engine
             .db
-            .flush_cfs_opt(&engine.all_cfs(), &rocksdb::FlushOptions::default())
+            .flush_cfs_opt(&engine.db.all_cfs(), &rocksdb::FlushOptions::default())
             .unwrap();
         put(&engine, 90..95, 1);
         drop(engine);
@@ -52,7 +52,10 @@ fn a_restart_rebuilds_the_head_from_the_journal() {
     }
     assert_eq!(journal_entries(&engine), 2);
     engine.seal_all().unwrap();
-    assert_eq!((journal_entries(&engine), engine.measure_heads()), (0, (0, 0)));
+    assert_eq!(
+        (journal_entries(&engine), engine.series.head_memory().all_bytes),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -64,11 +67,15 @@ fn a_head_spills_when_memory_is_short_and_also_during_a_restart() {
         put_rows(&engine, devices(DEVICES, timestamp), 1, 512);
     }
     engine.flush().unwrap();
-    assert!(engine.measure_heads().0 > 30 << 20, "it was spilled without need");
+    assert!(
+        engine.series.head_memory().unsealed_bytes > 30 << 20,
+        "it was spilled without need"
+    );
     drop(engine);
     let engine = open_with(dir.path(), 8 << 20);
     for timestamp in 30..60 {
-        assert!(engine.measure_heads().1 < 10 << 20, "{:?}", engine.measure_heads());
+        let head_bytes = engine.series.head_memory().all_bytes;
+        assert!(head_bytes < 10 << 20, "{head_bytes}");
         put_rows(&engine, devices(DEVICES, timestamp), 1, 512);
         engine.flush().unwrap();
     }
@@ -84,25 +91,32 @@ fn a_head_stays_in_memory_while_flushing_its_journal_is_enough() {
     let spilled_bytes = (0..1_000).find_map(|round| {
         let rows = devices(200 * (round + 1), 0).skip(200 * round);
         put_rows(&engine, rows, 1, 512);
-        let head = engine.measure_heads().0;
-        if engine.shared.memtables_bytes() > BUDGET / 3 * 2 {
+        let head = engine.series.head_memory().unsealed_bytes;
+        if engine.db.shared.memtables_bytes() > BUDGET / 3 * 2 {
             engine.flush().unwrap();
             flushes += 1;
         }
-        (engine.measure_heads().0 == 0).then_some(head)
+        (engine.series.head_memory().unsealed_bytes == 0).then_some(head)
     });
     assert!(spilled_bytes > Some(BUDGET / 20 * 11), "{spilled_bytes:?}");
     assert!(flushes < 10, "{flushes}");
 }
 
-/// INV-69, INV-106: readers see every commit whole, while heads are frozen, spilled and sealed.
+/// INV-69, INV-106: readers see every commit whole, while heads are frozen, spilled and sealed, and blocks move.
 #[test]
 fn reads_miss_nothing_during_spills_and_seals() {
     const DEVICES: usize = 50;
     let dir = tempfile::tempdir().unwrap();
     let (engine, is_done) = (open(dir.path()), AtomicBool::new(false));
+    let freeze = |engine: &RocksEngine| engine.series.lend_heads();
+    let move_blocks = |engine: &RocksEngine| {
+        // Only the summarizer moves blocks, and it excludes seals.
+        let _no_seal = engine.series.sealing.lock();
+        let is_sparse = engine.series.version().is_sparse;
+        engine.series.move_blocks(!is_sparse)
+    };
     std::thread::scope(|scope| {
-        for work in [RocksEngine::spill_all, RocksEngine::seal_all] {
+        for work in [RocksEngine::spill_all, RocksEngine::seal_all, freeze, move_blocks] {
             let (engine, is_done) = (&engine, &is_done);
             scope.spawn(move || {
                 (0..5_000)
@@ -157,7 +171,9 @@ fn a_point_is_stored_like_its_cells() {
         }
         let entries = batch.size().entries;
         batch.commit().unwrap();
-        let mut journal = engine.db.iterator_cf(engine.journal_cf(), rocksdb::IteratorMode::Start);
+        let mut journal = engine
+            .db
+            .iterator_cf(engine.db.journal_cf(), rocksdb::IteratorMode::Start);
         (entries, journal.next().unwrap().unwrap())
     });
     assert_eq!(stored[0], stored[1]);
@@ -169,7 +185,10 @@ fn a_read_opens_the_head_on_disk_only_for_its_timestamps() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = open(dir.path());
     let rows_in_head = |engine: &RocksEngine, timestamp| {
-        let mut row_families = engine.row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::one(timestamp));
+        let mut row_families = engine
+            .series
+            .reader(&engine.db.ranges.read())
+            .row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::one(timestamp));
         row_families.seek(&[]).unwrap();
         let mut is_found = false;
         (row_families.time_block(i64::MIN..=i64::MAX, Tier::Head, &mut |_| is_found = true)).unwrap();
@@ -229,9 +248,12 @@ fn a_copy_reads_a_partition_only_after_a_change() {
     // A read of this partition would fail.
     let last = source
         .db
-        .iterator_cf(source.blocks_cf(), rocksdb::IteratorMode::End)
+        .iterator_cf(source.series.blocks_cf(), rocksdb::IteratorMode::End)
         .next();
-    (source.write(|batch| batch.put_cf(source.blocks_cf(), last.unwrap().unwrap().0, b"damaged"))).unwrap();
+    (source
+        .db
+        .write(|batch| batch.put_cf(source.series.blocks_cf(), last.unwrap().unwrap().0, b"damaged")))
+    .unwrap();
     copy(&source, &target, commit_ts(2).hlc);
     assert_eq!(visible(&target, 0).len(), 102, "a changed partition was passed over");
     target.seal_all().unwrap();

@@ -4,12 +4,12 @@
 //! than the row's newest point in memory, that point has all its columns, and no tombstone can hide the point.
 
 use super::head::{first_key, take_record};
-use super::slices::Slice;
+use super::store::SeriesReader;
+use super::version::Slice;
 use crate::api::EngineError;
 use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::EntryIterator;
-use crate::rocks::RocksEngine;
 use crate::rocks::view::ReadView;
 use crate::series::parts::{Parts, newest_columns};
 use crate::series::record_key::{RecordKey, row_family_prefix};
@@ -41,27 +41,27 @@ impl Newest {
     }
 }
 
-impl RocksEngine {
-    /// Looks at the open head for the only row of `view`. The caller holds the snapshot guard, and `cells` is of that
-    /// snapshot.
+impl SeriesReader<'_, '_> {
+    /// Looks at the open head for the only row of `view`. `cells` and `ranges` are of the same snapshot.
     pub(in crate::rocks) fn newest_points(
         &self,
         view: &ReadView<'_>,
-        (cells, ranges): (&mut impl EntryIterator, &RangeEntries),
+        cells: &mut impl EntryIterator,
+        ranges: &RangeEntries,
     ) -> Result<Newest, EngineError> {
         let mut newest = Newest::default();
         let Some((lower, length)) = view.lower.zip(view.only_row()) else {
             return Ok(newest);
         };
         let prefix = &lower[..length];
-        if self.series.slices.load().is_empty() || has_cell_records(cells, &row_family_prefix(prefix, FamilyId(0)))? {
+        if self.version.slices.is_empty() || has_cell_records(cells, &row_family_prefix(prefix, FamilyId(0)))? {
             return Ok(newest);
         }
-        let mut cursor = [self.memory_cursor(&self.open_head(), view)];
+        let mut cursor = [self.memory_cursor(&self.version.open_head().memory, view)];
         cursor[0].seek(prefix)?;
         let (mut key, mut parts, mut previous) = (Vec::new(), Parts::default(), None);
         while first_key(&cursor, &mut key) {
-            let malformed = |e| self.corruption(format!("{e}: series records at {prefix:02x?}"));
+            let malformed = |e| self.db.corruption(format!("{e}: series records at {prefix:02x?}"));
             let family = RecordKey::parse(&key).map_err(malformed)?.family;
             // The newest time block of a family comes first.
             let is_first = previous.replace(family) != Some(family);

@@ -1,6 +1,5 @@
 //! The options, merge operators and compaction filters of the series column families.
 
-use super::{BLOCKS, DIRECTORY, HEAD, JOURNAL, RUNS, SPARSE};
 use crate::key::escaped_len;
 use crate::rocks::filter::FilterState;
 use crate::series::Merger;
@@ -16,6 +15,17 @@ use std::sync::atomic::Ordering;
 use tidemark_base::schema::Compression;
 use tidemark_base::{TableSchema, limits};
 
+// The names are persisted.
+pub(in crate::rocks) const JOURNAL: &str = "series.journal";
+pub(in crate::rocks) const HEAD: &str = "series.head";
+pub(in crate::rocks) const BLOCKS: &str = "series.blocks";
+pub(in crate::rocks) const SPARSE: &str = "series.sparse";
+pub(in crate::rocks) const RUNS: &str = "series.runs";
+pub(in crate::rocks) const DIRECTORY: &str = "series.directory";
+
+/// The age for rewrites with which an engine opens; see `rewrite_age`. It suits all TTLs up to 30 days.
+pub(super) const AGE_SECONDS_MIN: u64 = 32 * 86_400;
+
 /// A latest-value read fetches one SST block from each slice of the head.
 const POINT_READ_BLOCK_BYTES: usize = 4 << 10;
 
@@ -27,7 +37,7 @@ const DIRECTORY_BLOCK_BYTES: usize = 8 << 10;
 const RESTART_INTERVAL: i32 = 64;
 
 /// Late data makes a new file span old partitions. A small first level limits what merging that file rewrites.
-const BLOCKS_OPTIONS: &str = "max_bytes_for_level_base=33554432;target_file_size_base=33554432";
+const BLOCKS_OPTIONS: &str = "max_bytes_for_level_base=33554432";
 
 /// Files move to the only other level without being rewritten, and a deletion reaches them at once.
 const APPENDED_OPTIONS: &str = "num_levels=2;level0_file_num_compaction_trigger=1";
@@ -41,6 +51,7 @@ const FILTER_BITS_PER_ROW: f64 = 10.0;
 /// of the SST blocks.
 pub(in crate::rocks) fn column_families(
     base: impl Fn(Compression, fn(&mut BlockBasedOptions)) -> Options,
+    block_file_bytes: usize,
     filter: &Arc<FilterState>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let mut head = base(Compression::Lz4, for_reads_of_rows).get_options_from_string(APPENDED_OPTIONS)?;
@@ -48,14 +59,16 @@ pub(in crate::rocks) fn column_families(
     head.set_prefix_extractor(SliceTransform::create(c"tidemark.row", row, Some(has_row)));
 
     // Blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
-    let sparse = base(Compression::Zstd, for_small_entries).get_options_from_string(BLOCKS_OPTIONS)?;
+    let mut sparse = base(Compression::Zstd, for_small_entries).get_options_from_string(BLOCKS_OPTIONS)?;
+    sparse.set_target_file_size_base(block_file_bytes as u64);
     // Files end at a partition, so that it can be dropped without a compaction.
     let cut =
         format!("sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={PARTITION_PREFIX_BYTES}}}");
-    let blocks = sparse.clone().get_options_from_string(cut)?;
+    let ages = format!("ttl={AGE_SECONDS_MIN};periodic_compaction_seconds={AGE_SECONDS_MIN}");
+    let blocks = sparse.clone().get_options_from_string(format!("{cut};{ages}"))?;
 
     let mut runs = base(Compression::Zstd, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
-    runs.set_merge_operator_associative("tidemark.runs", super::runs::merge);
+    runs.set_merge_operator_associative("tidemark.runs", super::runs::run::merge);
 
     let mut directory = base(Compression::Zstd, for_directory).get_options_from_string(DIRECTORY_OPTIONS)?;
     directory.set_merge_operator_associative("tidemark.directory", merge_directory);

@@ -7,13 +7,14 @@
 //! With a row per reading, nearly all rows of the directory lie outside a short time range. After such a row, the
 //! cursor asks the partitions of the range for their next row, and moves the directory there.
 
-use super::blocks::{PartitionRecord, PartitionRecords};
 use super::head::Head;
-use super::keys::Keys;
 use super::latest::Newest;
+use super::partitions::{PartitionRecord, PartitionRecords, partition_records};
+use super::store::SeriesReader;
 use crate::api::{CancelCheck, EngineError};
 use crate::key;
-use crate::rocks::RocksEngine;
+use crate::rocks::db::Database;
+use crate::rocks::keys::Keys;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::directory::DirectoryEntry;
@@ -30,9 +31,9 @@ use tidemark_base::{CommitTs, FamilyId, Hlc, RowRange, TimestampRange};
 
 /// The series data of one snapshot.
 pub(in crate::rocks) struct RocksRowFamilies<'a> {
-    engine: &'a RocksEngine,
+    db: &'a Database,
     mode: ReadMode,
-    pub(super) should_continue: CancelCheck<'a>,
+    pub(in crate::rocks) should_continue: CancelCheck<'a>,
     /// One per slice and per head in memory.
     pub(super) heads: Vec<Head<'a>>,
     directory: Keys<'a>,
@@ -59,37 +60,35 @@ pub(in crate::rocks) struct RocksRowFamilies<'a> {
     target: Vec<u8>,
 }
 
-impl RocksEngine {
-    /// Opens a cursor that may lack the time blocks outside `times`. The caller holds the snapshot guard; see
-    /// [`RocksEngine::ranges`].
-    pub(in crate::rocks) fn row_families(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksRowFamilies<'_> {
+impl<'a> SeriesReader<'a, '_> {
+    /// Opens a cursor that may lack the time blocks outside `times`.
+    pub(in crate::rocks) fn row_families(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksRowFamilies<'a> {
         self.row_families_after(view, times, &Newest::default())
     }
 
-    /// Like [`RocksEngine::row_families`], but the cursor may also lack the cells that `newest` supersedes.
+    /// Like [`SeriesReader::row_families`], but the cursor may also lack the cells that `newest` supersedes.
     pub(in crate::rocks) fn row_families_after(
         &self,
         view: &ReadView<'_>,
         times: TimestampRange,
         newest: &Newest,
-    ) -> RocksRowFamilies<'_> {
+    ) -> RocksRowFamilies<'a> {
         let is_needed = |(_, start): &&(FamilyId, i64)| (times.from..=times.to).contains(start);
         let iterators = match view.only_row() {
             Some(_) => 1,
-            None => 1 + self.series.partitions.load().iter().filter(is_needed).count(),
+            None => 1 + self.version.partitions.iter().filter(is_needed).count(),
         };
-        let slices = self.series.slices.load();
+        let slices = &self.version.slices;
         let on_disk = slices
             .iter()
             .filter(|slice| slice.times.overlaps(times) && !newest.supersedes(slice));
-        let in_memory = self.series.heads.load();
-        let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);
+        let in_memory = self.version.heads.iter().filter(|head| head.memory.bytes() > 0);
         RocksRowFamilies {
-            engine: self,
+            db: self.db,
             mode: view.mode,
             should_continue: &|| true,
             heads: (on_disk.map(|slice| self.slice_cursor(slice, view)))
-                .chain(in_memory.map(|(head, _)| self.memory_cursor(head, view)))
+                .chain(in_memory.map(|head| self.memory_cursor(&head.memory, view)))
                 .collect(),
             directory: self.directory_keys(view),
             blocks: (0..iterators).map(|_| self.block_keys(view.mode)).collect(),
@@ -124,7 +123,7 @@ impl<'a> RocksRowFamilies<'a> {
     fn changed_partition(&self, family: FamilyId, partition: i64) -> Option<i64> {
         let through = self.records.as_ref()?.range((family, i64::MIN)..=(family, partition));
         let is_wanted = |start: i64, record: &PartitionRecord| {
-            record.has_changed((&self.entry, start), self.least_hlc) && (record.may_repeat || !self.wants_only_repeats)
+            record.has_changed(&self.entry, start, self.least_hlc) && (record.may_repeat || !self.wants_only_repeats)
         };
         through
             .rev()
@@ -138,7 +137,7 @@ impl<'a> RocksRowFamilies<'a> {
         self.row_family.clear();
         self.is_entry_current = false;
         if let Some(key) = key {
-            let length = row_family_len(key).map_err(|e| self.engine.corruption(format!("{e}: {key:02x?}")))?;
+            let length = row_family_len(key).map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?;
             self.row_family.extend_from_slice(&key[..length]);
         }
         Ok(())
@@ -191,7 +190,7 @@ impl<'a> RocksRowFamilies<'a> {
             self.blocks[last].seek(&key)?;
             let Some(key) = self.blocks[last].key() else { break };
             let (family, start) = parse_partition(key).map_err(|e| self.malformed(e))?;
-            let length = self.engine.block_micros_of(family).map(partition_micros);
+            let length = self.db.block_micros_of(family).map(partition_micros);
             let first = length.map_or(i64::MIN, |length| partition_start(from, length));
             target = if start < first {
                 Some(partition_prefix(family, first).to_vec())
@@ -399,7 +398,7 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
 
     fn skip_below(&mut self, hlc: Hlc) -> Result<(), EngineError> {
         if hlc > Hlc::MIN && self.records.is_none() {
-            self.records = Some(self.engine.partition_records()?);
+            self.records = Some(partition_records(self.db)?);
         }
         self.least_hlc = hlc;
         Ok(())
@@ -415,7 +414,7 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
             ));
         }
         if self.records.is_none() {
-            self.records = Some(self.engine.partition_records()?);
+            self.records = Some(partition_records(self.db)?);
         }
         let family = family_of(&self.row_family);
         let records = self
@@ -426,7 +425,7 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
         let found = records.rev().find(
             |((_, start), record)| match record.greatest_epoch.cmp(&commit_ts.epoch) {
                 Ordering::Less => false,
-                Ordering::Equal => record.has_changed((&self.entry, *start), commit_ts.hlc),
+                Ordering::Equal => record.has_changed(&self.entry, *start, commit_ts.hlc),
                 Ordering::Greater => true,
             },
         );
@@ -441,12 +440,12 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
             .flatten()
             .filter(|(_, record)| record.timely_hlc < hlc);
         let end = |((family, start), _): (&(FamilyId, i64), _)| {
-            Some(start.saturating_add(partition_micros(self.engine.block_micros_of(*family)?)))
+            Some(start.saturating_add(partition_micros(self.db.block_micros_of(*family)?)))
         };
         Ok(skipped.filter_map(end).max().unwrap_or(i64::MIN))
     }
 
     fn corruption(&self, message: String) -> EngineError {
-        self.engine.corruption(message)
+        self.db.corruption(message)
     }
 }

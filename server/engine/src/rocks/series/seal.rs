@@ -9,14 +9,16 @@
 //! only copies entries, and readers take the union of all parts. No prefix can therefore change what a read returns. A
 //! sweep edits all copies of an entry, and a batch excludes it from reading to writing, so a batch revives nothing.
 
-use super::blocks::{BlockWriter, PartitionRecords, Place};
+use super::blocks::{BlockWriter, Place};
 use super::head::{Head, first_key, take_record};
-use super::keys::Keys;
-use super::runs::RunWriter;
-use super::slices::{SliceWriter, first_slice, slice_key};
+use super::partitions::{PartitionRecords, partition_records};
+use super::runs::writer::RunWriter;
+use super::slices::{Record, SliceWriter, slice_key};
+use super::store::{SeriesEditor, SeriesStore};
+use super::version::first_slice;
 use crate::api::EngineError;
-use crate::rocks::RocksEngine;
 use crate::rocks::db::CYCLES_KEY;
+use crate::rocks::keys::Keys;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::joined::{is_points, raw_points};
 use crate::series::limits::{BLOCK_BYTES_TARGET, CELLS_MAX};
@@ -47,21 +49,25 @@ const RETIRED_BYTES_MIN: u64 = 8 << 20;
 /// The records that a seal copies before the failpoint `seal` holds it.
 const RECORDS_BEFORE_FAILPOINT: usize = 3;
 
-impl RocksEngine {
-    /// Implements [`crate::Maintenance::seal_head`].
-    pub(in crate::rocks) fn seal_if_due(&self, now: Duration) -> Result<bool, EngineError> {
+impl SeriesStore {
+    /// Implements [`crate::Maintenance::seal_head`]. It builds no summaries while a sweep runs.
+    pub(in crate::rocks) fn seal_if_due(
+        &self,
+        now: Duration,
+        is_sweeping: impl FnOnce() -> bool,
+    ) -> Result<bool, EngineError> {
         if self.is_head_oversized() {
             self.spill(false)?;
         }
         if !failpoint::is_armed("seal") {
             let finished = self.seal(|| self.due_seal(now), usize::MAX)?;
-            self.summarize_if_quiet()?;
+            self.summarize_if_quiet(is_sweeping())?;
             return Ok(finished);
         }
         let finished = self.seal(|| self.due_seal(now), RECORDS_BEFORE_FAILPOINT)?;
-        if self.series.cycles().count() > 1 {
+        if self.version().has_closed_cycle() {
             // Without a flush, a crash would simply undo the whole seal.
-            self.flush_memtables()?;
+            self.flush()?;
             mark(CoverageMark::SealSuspended);
         }
         Ok(finished)
@@ -74,132 +80,116 @@ impl RocksEngine {
 
     /// The plan for the next seal, if one is due. An unfinished seal is always due.
     fn due_seal(&self, now: Duration) -> Option<SealPlan> {
-        let (oldest, open) = self.series.cycles().into_inner();
-        if oldest < open {
+        let version = self.version();
+        if version.has_closed_cycle() {
             return Some(SealPlan::default());
         }
-        let mut load = self.series.load.lock();
-        if self.series.slices.load().len() >= SLICES_MAX {
+        let mut load = self.load.lock();
+        if version.slices.len() >= SLICES_MAX {
             return load.due(now).or_else(|| Some(load.plan()));
         }
         load.due(now)
     }
 
-    /// Seals the whole head now, including unfinished time blocks. Blocks the caller; reads and writes continue.
+    /// Seals the whole head now, including unfinished time blocks.
     #[cfg(any(test, feature = "testing"))]
-    pub fn seal_all(&self) -> Result<(), EngineError> {
-        if self.series.cycles().count() > 1 {
+    pub(in crate::rocks) fn seal_all(&self) -> Result<(), EngineError> {
+        if self.version().has_closed_cycle() {
             self.seal(|| Some(SealPlan::default()), usize::MAX)?;
         }
         self.seal(|| Some(SealPlan::default()), usize::MAX)?;
         self.summarize(u64::MAX)
     }
 
-    /// Starts or continues a seal, but stops after copying at most one record. For tests of interrupted seals.
+    /// Starts or continues a seal, but stops after copying at most one record.
     #[cfg(any(test, feature = "testing"))]
-    pub fn seal_partly(&self) -> Result<(), EngineError> {
+    pub(in crate::rocks) fn seal_partly(&self) -> Result<(), EngineError> {
         self.seal(|| Some(SealPlan::default()), 1).map(drop)
     }
 
     /// Seals the oldest cycle if `plan` gives a plan. Stops after `records_max` records. Returns true if it
     /// finished.
     fn seal(&self, plan: impl FnOnce() -> Option<SealPlan>, records_max: usize) -> Result<bool, EngineError> {
-        let _one = self.series.sealing.lock();
-        let Some(plan) = plan().filter(|_| self.uses_series()) else {
+        let _one = self.sealing.lock();
+        let Some(plan) = plan().filter(|_| self.db.uses_series()) else {
             return Ok(false);
         };
-        let is_resumed = self.series.cycles().count() > 1;
+        let is_resumed = self.version().has_closed_cycle();
         let cycle = self.close_cycle()?;
         let mut sealer = Sealer::new(self, cycle, &plan, records_max)?;
         sealer.is_resumed = is_resumed;
         let mut from = Some(Vec::new());
         while let Some(key) = from {
-            if self.cancelled.load(Ordering::Relaxed) {
+            if self.db.cancelled.load(Ordering::Relaxed) {
                 return Err(EngineError::Cancelled);
             }
-            self.check()?;
+            self.db.check()?;
             from = sealer.write_batch(&key)?;
             if sealer.records_left == 0 {
                 return Ok(false);
             }
         }
         self.retire_cycle(cycle)?;
-        self.refresh_partitions()?;
-        let retired = self.bytes_in(self.head_cf(), &[], &first_slice(cycle + 1).to_be_bytes())
-            + self.bytes_in(self.journal_cf(), &[], &self.journal_start().to_be_bytes());
+        self.edit().refresh_partitions()?;
+        let retired = self
+            .db
+            .bytes_in(self.db.head_cf(), &[], &first_slice(cycle + 1).to_be_bytes())
+            + self
+                .db
+                .bytes_in(self.db.journal_cf(), &[], &self.version().journal_start().to_be_bytes());
         if retired >= RETIRED_BYTES_MIN {
-            self.flush_memtables()?;
+            self.flush()?;
         }
         // Only now, because flushing this would start a compaction of the files that the flush has just deleted. From
         // the first cycle on, because deleting files can uncover older keys, and a crash can come before this write.
         let retired = [0, first_slice(cycle + 1)].map(u64::to_be_bytes);
-        self.write(|batch| batch.delete_range_cf(self.head_cf(), retired[0], retired[1]))?;
+        self.db
+            .write(|batch| batch.delete_range_cf(self.db.head_cf(), retired[0], retired[1]))?;
         Ok(true)
     }
 
     /// Opens the next cycle, unless a seal is unfinished. Returns the closed one.
     fn close_cycle(&self) -> Result<u64, EngineError> {
-        let (oldest, open) = self.series.cycles().into_inner();
-        if oldest == open {
-            self.check()?;
-            let _editing = self.series.editing.lock();
-            let _writer = self.lock_writer()?;
-            self.write(|batch| batch.put_cf(self.state_cf(), CYCLES_KEY, encode_cycles(oldest, open + 1)))?;
-            self.series.open.store(open + 1, Ordering::Release);
-            self.series
-                .sealed_journal_end
-                .store(self.freeze_head(), Ordering::Release);
-            let closed = self.series.load.lock().close();
-            self.series.closed_bytes.store(closed, Ordering::Relaxed);
+        let mut editor = self.edit();
+        let cycle = editor.version().oldest_cycle;
+        if editor.version().has_closed_cycle() {
+            return Ok(cycle);
         }
-        Ok(oldest)
+        self.db.check()?;
+        let mut batch = rocksdb::WriteBatch::default();
+        batch.put_cf(self.db.state_cf(), CYCLES_KEY, encode_cycles(cycle, cycle + 1));
+        editor.freeze_head(batch, |next| {
+            next.open_cycle = cycle + 1;
+            next.sealed_journal_end = next.open_head().keys.start;
+            self.closed_bytes.store(self.load.lock().close(), Ordering::Relaxed);
+        })?;
+        Ok(cycle)
     }
 
     fn retire_cycle(&self, cycle: u64) -> Result<(), EngineError> {
-        let next = cycle + 1;
         let mut batch = rocksdb::WriteBatch::default();
-        batch.put_cf(self.state_cf(), CYCLES_KEY, encode_cycles(next, next));
-        let _editing = self.series.editing.lock();
-        let slices = Vec::clone(&self.series.slices.load());
-        let (retired, kept): (Vec<_>, Vec<_>) = slices.into_iter().partition(|slice| slice.cycle() < next);
-        for slice in retired {
-            batch.delete_cf(self.state_cf(), slice_key(slice.number));
+        batch.put_cf(self.db.state_cf(), CYCLES_KEY, encode_cycles(cycle + 1, cycle + 1));
+        let mut editor = self.edit();
+        for slice in editor.version().slices.iter().filter(|slice| slice.cycle() <= cycle) {
+            batch.delete_cf(self.db.state_cf(), slice_key(slice.number));
         }
-        let sealed = 0..self.series.sealed_journal_end.load(Ordering::Acquire);
-        self.drop_heads(sealed, batch, || {
-            self.series.oldest.store(next, Ordering::Release);
-            self.series.slices.store(Arc::new(kept));
+        let sealed = 0..editor.version().sealed_journal_end;
+        editor.drop_heads(sealed, batch, |next| {
+            next.oldest_cycle = cycle + 1;
+            next.slices.retain(|slice| slice.cycle() > cycle);
         })?;
-        self.series.closed_bytes.store(0, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Deletes the files before a cycle and a journal key, whose deletion must have been flushed.
-    pub(in crate::rocks) fn delete_retired_files(&self, (cycle, key): (u64, u64)) -> Result<(), EngineError> {
-        // The end of the range is inclusive, and a head key is longer than its slice number.
-        let ends = [
-            (self.head_cf(), first_slice(cycle)),
-            (self.journal_cf(), key.saturating_sub(1)),
-        ];
-        for (cf, end) in ends.into_iter().filter(|(_, end)| *end > 0) {
-            if self.bytes_in(cf, &[], &end.to_be_bytes()) > 0 {
-                let deleted = self
-                    .db
-                    .delete_file_in_range_cf(cf, 0u64.to_be_bytes(), end.to_be_bytes());
-                deleted.map_err(|e| self.on_write_error(&e))?;
-            }
-        }
+        self.closed_bytes.store(0, Ordering::Relaxed);
         Ok(())
     }
 
     /// Bytes of the open cycle that should have been sealed by now.
-    pub fn sealing_backlog_bytes(&self) -> u64 {
-        self.series.load.lock().backlog_bytes()
+    pub(in crate::rocks) fn sealing_backlog_bytes(&self) -> u64 {
+        self.load.lock().backlog_bytes()
     }
 
     /// Approximate bytes in the head, before packing and compression.
-    pub fn head_bytes(&self) -> u64 {
-        self.series.closed_bytes.load(Ordering::Relaxed) + self.series.load.lock().bytes()
+    pub(in crate::rocks) fn head_bytes(&self) -> u64 {
+        self.closed_bytes.load(Ordering::Relaxed) + self.load.lock().bytes()
     }
 }
 
@@ -210,111 +200,122 @@ fn encode_cycles(oldest: u64, open: u64) -> Vec<u8> {
 
 /// The state of one seal.
 struct Sealer<'a> {
-    engine: &'a RocksEngine,
+    store: &'a SeriesStore,
     cycle: u64,
     plan: &'a SealPlan,
-    /// The count of imports and the partition records before the seal. Time blocks beyond those have no sealed parts.
-    before: (u64, PartitionRecords),
+    /// The count of imports before the seal.
+    imports_before: u64,
+    /// Time blocks beyond these records have no sealed parts, unless an import has added some.
+    partitions_before: PartitionRecords,
     /// The first attempt may have had other parts, and has left blocks that only a merge keeps.
     is_resumed: bool,
     records_left: usize,
     /// The applied schema, and the flushed one, which decides what may be dropped.
     schemas: [Option<Arc<TableSchema>>; 2],
-    batch: rocksdb::WriteBatch,
     carried_bytes: u64,
     merger: Merger,
     yielder: Yielder,
-    writer: BlockWriter<'a>,
-    runs: RunWriter<'a>,
-    carried: SliceWriter<'a>,
+    carried: SliceWriter,
     key: Vec<u8>,
+}
+
+/// One atomic write of a seal.
+struct SealBatch<'e> {
+    editor: &'e SeriesEditor<'e>,
+    writes: rocksdb::WriteBatch,
+    /// The sealed blocks from before this batch.
+    blocks: Keys<'e>,
+    writer: BlockWriter<'e>,
+    runs: RunWriter<'e>,
 }
 
 impl<'a> Sealer<'a> {
     fn new(
-        engine: &'a RocksEngine,
+        store: &'a SeriesStore,
         cycle: u64,
         plan: &'a SealPlan,
         records_max: usize,
     ) -> Result<Sealer<'a>, EngineError> {
-        let before = {
-            let _editing = engine.series.editing.lock();
-            (
-                engine.series.imports.load(Ordering::Relaxed),
-                engine.partition_records()?,
-            )
-        };
+        // No import may come between the count and the records.
+        let _editor = store.edit();
         Ok(Sealer {
-            engine,
+            store,
             cycle,
             plan,
-            before,
+            imports_before: store.imports.load(Ordering::Relaxed),
+            partitions_before: partition_records(&store.db)?,
             is_resumed: false,
             records_left: records_max,
-            schemas: [engine.schema.load_full(), engine.filter.schema()],
-            batch: rocksdb::WriteBatch::default(),
+            schemas: [store.db.schema.load_full(), store.db.filter.schema()],
             carried_bytes: 0,
             merger: Merger::new(),
             yielder: Yielder::default(),
-            writer: BlockWriter::new(engine),
-            runs: RunWriter::new(engine),
-            carried: SliceWriter::new(engine),
+            carried: SliceWriter::default(),
             key: Vec::new(),
         })
     }
 
+    /// Cursors over the slices and the heads in memory of the closed cycle.
+    fn closed_heads(&self, editor: &SeriesEditor<'a>) -> Vec<Head<'a>> {
+        let view = ReadView::all(ReadMode::Bulk);
+        let reader = editor.reader();
+        let version = &reader.version;
+        let on_disk = version.slices.iter().filter(|slice| slice.cycle() == self.cycle);
+        let mut heads = Vec::from_iter(on_disk.map(|slice| reader.slice_cursor(slice, &view)));
+        let in_memory = version
+            .heads
+            .iter()
+            .filter(|head| head.keys.start < version.sealed_journal_end);
+        heads.extend(in_memory.map(|head| reader.memory_cursor(&head.memory, &view)));
+        heads
+    }
+
     /// Copies records from the key `from` on, in one atomic write. Returns the next key, unless it reached the end.
     fn write_batch(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        let engine = self.engine;
-        let _editing = engine.series.editing.lock();
-        let (view, end) = (
-            ReadView::all(ReadMode::Bulk),
-            engine.series.sealed_journal_end.load(Ordering::Acquire),
-        );
-        let slices = engine.series.slices.load_full();
-        let on_disk = slices.iter().filter(|slice| slice.cycle() == self.cycle);
-        let mut heads = Vec::from_iter(on_disk.map(|slice| engine.slice_cursor(slice, &view)));
-        let in_memory = engine.series.heads.load_full();
-        let closed = in_memory.iter().filter(|(_, keys)| keys.start < end);
-        heads.extend(closed.map(|(head, _)| engine.memory_cursor(head, &view)));
+        let store = self.store;
+        let mut editor = store.edit();
+        let mut heads = self.closed_heads(&editor);
         heads.iter_mut().try_for_each(|head| head.seek(from))?;
-        let mut blocks = engine.block_keys(ReadMode::Bulk);
-        let (mut read, mut key, mut parts) = (0, Vec::new(), Parts::default());
+        let mut batch = SealBatch {
+            editor: &editor,
+            writes: rocksdb::WriteBatch::default(),
+            blocks: editor.reader().block_keys(ReadMode::Bulk),
+            writer: BlockWriter::new(&editor),
+            runs: RunWriter::new(&editor),
+        };
+        let mut read = 0;
+        let mut key = Vec::new();
+        let mut parts = Parts::default();
         // On saturated cores a seal that yields gets a fifth of one, which may never catch up.
-        let may_yield = !self.plan.is_overdue && engine.sealing_backlog_bytes() == 0;
+        let may_yield = !self.plan.is_overdue && store.sealing_backlog_bytes() == 0;
         while read < BATCH_READ_BYTES
-            && self.batch.size_in_bytes() < engine.shared.settings.batch_bytes
+            && batch.writes.size_in_bytes() < store.db.shared.settings.batch_bytes
             && self.records_left > 0
             && first_key(&heads, &mut key)
         {
             take_record(&mut heads, &mut key, Some(&mut parts))?;
             read += key.len() + parts.bytes();
-            self.record(&key, &mut parts, &mut blocks)?;
+            self.record(&mut batch, &key, &mut parts)?;
             self.records_left -= 1;
             if may_yield {
                 self.yielder.yield_if_due();
             }
         }
-        self.writer.finish(&mut self.batch)?;
-        self.runs.finish(&mut self.batch);
-        self.carried.finish(&mut self.batch);
-        let bytes = self.batch.size_in_bytes() as u64;
+        let mut writes = batch.finish()?;
+        self.carried.finish(&mut editor, &mut writes);
+        let bytes = writes.size_in_bytes() as u64;
         // INV-125: a reader must see the blocks and their summaries from one moment.
-        engine.write_edits(std::mem::take(&mut self.batch))?;
-        engine.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let left = engine.series.closed_bytes.load(Ordering::Relaxed);
-        engine
-            .series
-            .closed_bytes
-            .store(left.saturating_sub(read as u64), Ordering::Relaxed);
-        let carried = std::mem::take(&mut self.carried_bytes);
-        engine.series.load.lock().inherit(carried, None);
+        store.db.write_edits(writes)?;
+        store.db.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let left = store.closed_bytes.load(Ordering::Relaxed).saturating_sub(read as u64);
+        store.closed_bytes.store(left, Ordering::Relaxed);
+        store.load.lock().inherit(std::mem::take(&mut self.carried_bytes), None);
         Ok(heads.iter().filter_map(Head::key).min().map(<[u8]>::to_vec))
     }
 
-    fn record(&mut self, key: &[u8], parts: &mut Parts, blocks: &mut Keys<'_>) -> Result<(), EngineError> {
-        let engine = self.engine;
-        let malformed = |e: Malformed| engine.corruption(format!("{e}: series record {key:02x?}"));
+    fn record(&mut self, batch: &mut SealBatch<'_>, key: &[u8], parts: &mut Parts) -> Result<(), EngineError> {
+        let store = self.store;
+        let malformed = |e: Malformed| store.db.corruption(format!("{e}: series record {key:02x?}"));
         let RecordKey { family, start } = RecordKey::parse(key).map_err(malformed)?;
         let [applied, flushed] = &self.schemas;
         if flushed.as_ref().is_some_and(|schema| schema.is_dropped(family)) {
@@ -330,7 +331,7 @@ impl<'a> Sealer<'a> {
         let Some(length) = block_micros.filter(|_| !is_carried) else {
             mutant!(SealLosesOpenBlock => return Ok(()));
             self.carried
-                .put(&mut self.batch, (key, parts), |_| true)
+                .put(batch.editor, &mut batch.writes, Record { key, parts }, |_| true)
                 .map_err(malformed)?;
             self.carried_bytes += parts.bytes() as u64;
             return Ok(());
@@ -340,23 +341,23 @@ impl<'a> Sealer<'a> {
             start,
             partition_micros: partition_micros(length),
             cycle: self.cycle,
-            may_be_shared: engine.series.imports.load(Ordering::Relaxed) != self.before.0,
+            may_be_shared: store.imports.load(Ordering::Relaxed) != self.imports_before,
             is_late: false,
         };
-        let sealed = self.before.1.get(&(family, place.partition()));
+        let sealed = self.partitions_before.get(&(family, place.partition()));
         place.is_late = sealed.is_some_and(|sealed| start <= sealed.newest_start);
         place.may_be_shared |= place.is_late;
-        self.runs.add(&place, parts, blocks)?;
+        batch.runs.add(&place, parts, &mut batch.blocks)?;
         // A single late point is not worth reading and encoding its block again.
         if self.is_resumed || place.may_be_shared && !only(parts).is_some_and(is_point) {
             place.push_prefix(&mut self.key);
-            place.may_be_shared = self.take_sealed_parts(blocks, parts)?;
+            place.may_be_shared = self.take_sealed_parts(batch, parts)?;
         }
-        self.put_blocks(place, parts).map_err(malformed)
+        self.put_blocks(batch, place, parts).map_err(malformed)
     }
 
     /// Merges the parts into one block. Those of a fast row become several, so that none needs much memory (INV-126).
-    fn put_blocks(&mut self, mut place: Place<'_>, parts: &Parts) -> Result<(), Malformed> {
+    fn put_blocks(&mut self, batch: &mut SealBatch<'_>, mut place: Place<'_>, parts: &Parts) -> Result<(), Malformed> {
         let mut groups = Vec::new();
         let mut cells = 0;
         for (at, part) in parts.iter().enumerate() {
@@ -375,11 +376,11 @@ impl<'a> Sealer<'a> {
             number = match group.clone().next() {
                 // An encoded value is not encoded again.
                 Some(part) if bounds[1] - bounds[0] == 1 && (is_block(part) || is_point(part)) => {
-                    self.writer.put(&mut self.batch, (place, number), part)?
+                    batch.writer.put(&mut batch.writes, place, number, part)?
                 }
-                _ => self
+                _ => batch
                     .writer
-                    .put(&mut self.batch, (place, number), &self.merger.merge(group)?)?,
+                    .put(&mut batch.writes, place, number, &self.merger.merge(group)?)?,
             };
         }
         Ok(())
@@ -387,7 +388,8 @@ impl<'a> Sealer<'a> {
 
     /// Deletes the small sealed parts of the time block at `self.key`, and adds them to `parts`. Otherwise a repeated
     /// import or a replay would store a time block twice. Returns true if it has left any.
-    fn take_sealed_parts(&mut self, blocks: &mut Keys<'_>, parts: &mut Parts) -> Result<bool, EngineError> {
+    fn take_sealed_parts(&mut self, batch: &mut SealBatch<'_>, parts: &mut Parts) -> Result<bool, EngineError> {
+        let blocks = &mut batch.blocks;
         let (mut bytes, mut has_left) = (0, false);
         blocks.seek(&self.key)?;
         while let Some((key, part)) = blocks.entry().filter(|(key, _)| key.starts_with(&self.key)) {
@@ -397,13 +399,21 @@ impl<'a> Sealer<'a> {
             if is_own || bytes + part.len() <= BLOCK_BYTES_TARGET / 2 {
                 bytes += part.len();
                 parts.push(part);
-                self.batch.delete_cf(self.engine.blocks_cf(), key);
+                batch.writes.delete_cf(batch.editor.blocks_cf(), key);
             } else {
                 has_left = true;
             }
             blocks.next()?;
         }
         Ok(has_left)
+    }
+}
+
+impl SealBatch<'_> {
+    fn finish(mut self) -> Result<rocksdb::WriteBatch, EngineError> {
+        self.writer.finish(&mut self.writes)?;
+        self.runs.finish(&mut self.writes);
+        Ok(self.writes)
     }
 }
 

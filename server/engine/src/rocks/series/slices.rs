@@ -7,10 +7,10 @@
 //! of other times skips it, and so does a read of latest values if the head in memory has newer ones of all its
 //! columns. A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
 
-use super::head::{Head, first_key, take_record};
-use super::state::Journaled;
+use super::head::{first_key, take_record};
+use super::store::{SeriesEditor, SeriesStore};
+use super::version::{JournaledHead, Slice, first_slice};
 use crate::api::EngineError;
-use crate::rocks::RocksEngine;
 use crate::rocks::db::SLICE_PREFIX;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::column_names::ColumnNames;
@@ -19,48 +19,34 @@ use crate::series::parts::Parts;
 use crate::series::record_key::{RecordKey, head_key};
 use crate::series::slicing::{HeadSample, RecordPacker};
 use crate::series::time_spans::TimeSpans;
+use rocksdb::WriteBatch;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::TimestampRange;
-use tidemark_base::codec::{Malformed, Reader, put_slice};
+use tidemark_base::codec::{Malformed, put_slice};
 
-const INDEX_BITS: u32 = 24;
 /// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
 const SPILL_FLUSH_DIVISOR: u64 = 6;
 pub(super) const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
-/// Estimates what a slice took in memory.
-const RAW_BYTES_PER_SPILLED_BYTE: u64 = 4;
-/// A spill releases the editing lock after reading this much, even if it has little to write.
+/// A spill releases the editor after reading this much, even if it has little to write.
 const BATCH_READ_BYTES: usize = 4 << 20;
-
-/// A slice that has records.
-#[derive(Clone)]
-pub(super) struct Slice {
-    pub(super) number: u64,
-    pub(super) times: Arc<TimeSpans>,
-    pub(super) columns: Arc<ColumnNames>,
-}
-
-impl Slice {
-    pub(super) fn cycle(&self) -> u64 {
-        self.number >> INDEX_BITS
-    }
-}
-
-/// The number of the first slice of a cycle.
-pub(super) fn first_slice(cycle: u64) -> u64 {
-    cycle << INDEX_BITS
-}
 
 /// The key of a slice's record in the state keyspace.
 pub(super) fn slice_key(number: u64) -> Vec<u8> {
     [&[SLICE_PREFIX][..], &number.to_be_bytes()].concat()
 }
 
-/// Adds records to a new slice. Its user holds the editing lock from the first record of a batch until that is written.
-pub(super) struct SliceWriter<'a> {
-    engine: &'a RocksEngine,
+/// The parts of one time block of one row family in the head.
+#[derive(Clone, Copy)]
+pub(super) struct Record<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) parts: &'a Parts,
+}
+
+/// Adds records to a new slice, in one batch or in several.
+#[derive(Default)]
+pub(super) struct SliceWriter {
     /// Assigned with the first record, in the cycle that is open then.
     number: Option<u64>,
     times: TimeSpans,
@@ -69,34 +55,25 @@ pub(super) struct SliceWriter<'a> {
     packer: RecordPacker,
 }
 
-impl<'a> SliceWriter<'a> {
-    pub(super) fn new(engine: &'a RocksEngine) -> SliceWriter<'a> {
-        SliceWriter {
-            engine,
-            number: None,
-            times: TimeSpans::default(),
-            columns: ColumnNames::default(),
-            has_added: false,
-            packer: RecordPacker::default(),
-        }
-    }
-
+impl SliceWriter {
     /// Adds the points of a record that `takes` accepts.
     pub(super) fn put(
         &mut self,
-        batch: &mut rocksdb::WriteBatch,
-        (key, parts): (&[u8], &Parts),
+        editor: &SeriesEditor<'_>,
+        batch: &mut WriteBatch,
+        record: Record<'_>,
         takes: impl Fn(i64) -> bool,
     ) -> Result<(), Malformed> {
+        let Record { key, parts } = record;
         let Some((value, times)) = self.packer.pack(parts, takes)? else {
             return Ok(());
         };
-        let series = &self.engine.series;
         let number = *self.number.get_or_insert_with(|| {
-            let after_last = series.slices.load().last().map_or(0, |last| last.number + 1);
-            after_last.max(first_slice(*series.cycles().end()))
+            let version = editor.version();
+            let after_last = version.slices.last().map_or(0, |last| last.number + 1);
+            after_last.max(first_slice(version.open_cycle))
         });
-        batch.put_cf(self.engine.head_cf(), head_key(number, key), value);
+        batch.put_cf(editor.db.head_cf(), head_key(number, key), value);
         self.times.add(times);
         let family = RecordKey::parse(key)?.family;
         for part in parts.iter() {
@@ -109,84 +86,50 @@ impl<'a> SliceWriter<'a> {
     }
 
     /// Completes a batch, and shows the slice to readers.
-    pub(super) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) {
+    pub(super) fn finish(&mut self, editor: &mut SeriesEditor<'_>, batch: &mut WriteBatch) {
         let (Some(number), true) = (self.number, std::mem::take(&mut self.has_added)) else {
             return;
         };
         let mut record = Vec::new();
         put_slice(&mut record, &self.times.encode());
         self.columns.encode(&mut record);
-        batch.put_cf(self.engine.state_cf(), slice_key(number), record);
+        batch.put_cf(editor.db.state_cf(), slice_key(number), record);
         let slice = Slice {
             number,
             times: Arc::new(self.times.clone()),
             columns: Arc::new(self.columns.clone()),
         };
-        let mut slices = Vec::clone(&self.engine.series.slices.load());
-        match slices.iter_mut().find(|known| known.number == number) {
-            Some(known) => *known = slice,
-            None => slices.push(slice),
-        }
-        self.engine.series.slices.store(Arc::new(slices));
+        editor.publish(
+            |next| match next.slices.iter_mut().find(|known| known.number == number) {
+                Some(known) => *known = slice,
+                None => next.slices.push(slice),
+            },
+        );
     }
 }
 
-impl RocksEngine {
-    pub(super) fn load_slices(&self) -> Result<(), EngineError> {
-        let parse = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
-            let mut r = Reader::new(value);
-            Ok(Slice {
-                number: u64::from_be_bytes(Reader::new(&key[1..]).array()?),
-                times: Arc::new(TimeSpans::decode(r.slice(value.len(), "too many time spans")?)?),
-                columns: Arc::new(ColumnNames::decode(&mut r)?),
-            })
-        };
-        let oldest = slice_key(first_slice(*self.series.cycles().start()));
-        let stored = self.scan_state(&[SLICE_PREFIX], &oldest, usize::MAX)?;
-        let slices = stored.iter().map(parse).collect::<Result<Vec<_>, Malformed>>();
-        let slices = slices.map_err(|e| self.corruption(format!("{e}: the record of a slice")))?;
-        let open = *self.series.cycles().end();
-        for slice in slices.iter().filter(|slice| slice.cycle() == open) {
-            let [from, to] = [slice.number, slice.number + 1].map(u64::to_be_bytes);
-            let bytes = self.bytes_in(self.head_cf(), &from, &to).max(1) * RAW_BYTES_PER_SPILLED_BYTE;
-            self.series.load.lock().inherit(bytes, slice.times.last());
-        }
-        self.series.slices.store(Arc::new(slices));
-        Ok(())
-    }
-
-    pub(super) fn slice_cursor(&self, slice: &Slice, view: &ReadView<'_>) -> Head<'_> {
-        Head::Disk(self.head_keys(slice.number, view), slice.times.clone())
-    }
-
-    /// Moves all heads in memory to disk, where the next flush makes them durable. For tests.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn spill_all(&self) -> Result<(), EngineError> {
-        self.spill(true)
-    }
-
+impl SeriesStore {
     /// Moves the heads in memory to disk, where the next flush makes them durable. Unless `is_whole`, it leaves those
-    /// that a seal is about to drop. The caller holds no lock but `sealing` and `sweeping`.
+    /// that a seal is about to drop. It takes an editor for each batch.
     pub(in crate::rocks) fn spill(&self, is_whole: bool) -> Result<(), EngineError> {
-        let _one = self.series.spilling.lock();
-        self.check()?;
-        let end = {
-            let _writer = self.lock_writer()?;
-            self.freeze_head()
-        };
-        let start = if is_whole {
-            0
-        } else {
-            self.series.sealed_journal_end.load(Ordering::Acquire)
-        };
-        let mut heads = Vec::clone(&self.series.heads.load());
-        heads.retain(|(_, keys)| (start..end).contains(&keys.start));
+        let _one = self.exclude_spills();
+        self.db.check()?;
+        let mut editor = self.edit();
+        editor.freeze_head(WriteBatch::default(), |_| {})?;
+        let version = editor.version();
+        let start = if is_whole { 0 } else { version.sealed_journal_end };
+        let frozen = start..version.open_head().keys.start;
+        let mut heads = version.heads.clone();
+        heads.retain(|head| frozen.contains(&head.keys.start));
+        drop(version);
+        drop(editor);
         heads.into_iter().try_for_each(|head| self.spill_head(head))
     }
 
     /// Writes one slice after the other, so that the files of its flushes do not overlap.
-    fn spill_head(&self, (head, keys): Journaled) -> Result<(), EngineError> {
-        let schema = self.schema.load_full();
+    fn spill_head(&self, journaled: JournaledHead) -> Result<(), EngineError> {
+        let JournaledHead { memory: head, keys } = journaled;
+        let schema = self.db.schema.load_full();
         let families = schema.iter().flat_map(|schema| &schema.families);
         let block_micros = families.filter_map(|family| family.layout.block_micros()).min();
         let sample = HeadSample::of(&head);
@@ -198,50 +141,58 @@ impl RocksEngine {
         let mut strays = Vec::new();
         for slice in slices {
             strays.clear();
-            self.spill_slice((&head, None), &mut unflushed, |writer, batch, record| {
+            self.spill_slice(&head, None, &mut unflushed, |writer, editor, batch, record| {
                 let has_strays = Cell::new(is_unusual(&mut usual, record)?);
                 if !has_strays.get() {
-                    writer.put(batch, record, |timestamp| {
+                    writer.put(editor, batch, record, |timestamp| {
                         has_strays.set(has_strays.get() || !main.contains(timestamp));
                         slice.contains(timestamp)
                     })?;
                 }
                 if has_strays.get() {
-                    strays.push(record.0.to_vec());
+                    strays.push(record.key.to_vec());
                 }
                 Ok(())
             })?;
         }
-        self.spill_slice((&head, Some(&strays)), &mut unflushed, |writer, batch, record| {
+        self.spill_slice(&head, Some(&strays), &mut unflushed, |writer, editor, batch, record| {
             let is_whole = is_unusual(&mut usual, record)?;
-            writer.put(batch, record, |timestamp| is_whole || !main.contains(timestamp))
+            writer.put(editor, batch, record, |timestamp| is_whole || !main.contains(timestamp))
         })?;
-        let _editing = self.series.editing.lock();
-        self.drop_heads(keys, rocksdb::WriteBatch::default(), || {})
+        self.edit().drop_heads(keys, WriteBatch::default(), |_| {})
     }
 
     /// Offers `put` the records of a head for a new slice: all, or those with the keys in `only`.
     fn spill_slice(
         &self,
-        (head, only): (&Arc<MemoryHead>, Option<&[Vec<u8>]>),
+        head: &Arc<MemoryHead>,
+        only: Option<&[Vec<u8>]>,
         unflushed: &mut u64,
-        mut put: impl FnMut(&mut SliceWriter<'_>, &mut rocksdb::WriteBatch, (&[u8], &Parts)) -> Result<(), Malformed>,
+        mut put: impl FnMut(&mut SliceWriter, &SeriesEditor<'_>, &mut WriteBatch, Record<'_>) -> Result<(), Malformed>,
     ) -> Result<(), EngineError> {
-        let mut cursor = [self.memory_cursor(head, &ReadView::all(ReadMode::Bulk))];
+        let mut cursor = [self.edit().reader().memory_cursor(head, &ReadView::all(ReadMode::Bulk))];
         cursor[0].seek(&[])?;
         let mut only = only.map(<[_]>::iter);
-        let flush_bytes = (self.shared.memtables_bytes_max() / SPILL_FLUSH_DIVISOR).max(SPILL_FLUSH_BYTES_MIN);
-        let (mut key, mut parts, mut writer) = (Vec::new(), Parts::default(), SliceWriter::new(self));
+        let flush_bytes = (self.db.shared.memtables_bytes_max() / SPILL_FLUSH_DIVISOR).max(SPILL_FLUSH_BYTES_MIN);
+        let mut key = Vec::new();
+        let mut parts = Parts::default();
+        let mut writer = SliceWriter::default();
         let mut has_more = true;
         while has_more {
-            self.check_running()?;
-            let editing = self.series.editing.lock();
+            self.db.check_running()?;
+            let mut editor = self.edit();
             // A seal has dropped it, and a sweep may have edited the copies since.
-            if !(self.series.heads.load().iter()).any(|(other, _)| Arc::ptr_eq(other, head)) {
+            if !editor
+                .version()
+                .heads
+                .iter()
+                .any(|other| Arc::ptr_eq(&other.memory, head))
+            {
                 return Ok(());
             }
-            let (mut batch, mut read) = (rocksdb::WriteBatch::default(), 0);
-            while has_more && batch.size_in_bytes() < self.shared.settings.batch_bytes && read < BATCH_READ_BYTES {
+            let mut batch = WriteBatch::default();
+            let mut read = 0;
+            while has_more && batch.size_in_bytes() < self.db.shared.settings.batch_bytes && read < BATCH_READ_BYTES {
                 match only.as_mut().map(Iterator::next) {
                     Some(Some(next)) => cursor[0].seek(next)?,
                     Some(None) => has_more = false,
@@ -251,19 +202,27 @@ impl RocksEngine {
                 if has_more {
                     take_record(&mut cursor, &mut key, Some(&mut parts))?;
                     read += parts.bytes();
-                    let added = put(&mut writer, &mut batch, (&key, &parts));
-                    added.map_err(|e| self.corruption(format!("{e}: series record {key:02x?}")))?;
+                    let added = put(
+                        &mut writer,
+                        &editor,
+                        &mut batch,
+                        Record {
+                            key: &key,
+                            parts: &parts,
+                        },
+                    );
+                    added.map_err(|e| self.db.corruption(format!("{e}: series record {key:02x?}")))?;
                 }
             }
-            writer.finish(&mut batch);
+            writer.finish(&mut editor, &mut batch);
             let bytes = batch.size_in_bytes() as u64;
-            self.write_raw(batch)?;
-            self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
-            parking_lot::MutexGuard::unlock_fair(editing);
+            self.db.write_raw(batch)?;
+            self.db.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            editor.hand_over();
             *unflushed += bytes;
             if *unflushed >= flush_bytes {
                 *unflushed = 0;
-                self.flush_memtables()?;
+                self.flush()?;
             }
         }
         Ok(())
@@ -271,10 +230,10 @@ impl RocksEngine {
 }
 
 /// True if a record has other columns than the `usual` ones.
-fn is_unusual(usual: &mut Option<ColumnNames>, (key, parts): (&[u8], &Parts)) -> Result<bool, Malformed> {
+fn is_unusual(usual: &mut Option<ColumnNames>, record: Record<'_>) -> Result<bool, Malformed> {
     let Some(usual) = usual else { return Ok(false) };
-    let family = RecordKey::parse(key)?.family;
-    for part in parts.iter() {
+    let family = RecordKey::parse(record.key)?.family;
+    for part in record.parts.iter() {
         if !usual.missing(family, part)?.is_empty() {
             return Ok(true);
         }

@@ -1,9 +1,9 @@
 //! Tests of which files are merged, and of the files that a table has after it was written row by row.
-use crate::api::{Maintenance, RowReader};
 
 use super::*;
 use crate::Engine;
-use crate::rocks::{RocksSettings, RocksShared};
+use crate::api::{Maintenance, RowReader};
+use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
 use rocksdb::WaitForCompactOptions;
 use std::sync::Arc;
 use tidemark_base::schema::Layout;
@@ -13,12 +13,13 @@ use tidemark_runtime::ManualClock;
 /// The lengths of the runs among files with these partitions and KiB.
 fn run_lengths(files: &[&[(u8, usize)]]) -> Vec<usize> {
     let file = |(partition, kib): (u8, usize)| File {
-        first: vec![partition; PARTITION_PREFIX_BYTES],
-        last: vec![partition; PARTITION_PREFIX_BYTES],
+        partition: vec![partition],
+        first: vec![partition],
+        last: vec![partition],
         bytes: kib << 10,
     };
     let files = Vec::from_iter(files.concat().into_iter().map(file));
-    runs(&files).map(<[File]>::len).collect()
+    runs(&files, 4 << 20).map(<[File]>::len).collect()
 }
 
 #[test]
@@ -36,32 +37,64 @@ fn a_merged_file_is_rewritten_only_when_it_doubles() {
     assert_eq!(run_lengths(&[&earlier, &[(0, 100); 10]]), [11]);
 }
 
-#[test]
-fn writing_row_by_row_leaves_few_files() {
-    const PARTITIONS: usize = 3;
-    let dir = tempfile::tempdir().unwrap();
+fn open(dir: &std::path::Path) -> RocksEngine {
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
-    let engine = RocksEngine::open(&dir.path().join("t"), &shared, ManualClock::new(0).shared()).unwrap();
+    let engine = RocksEngine::open(&dir.join("t"), &shared, ManualClock::new(0).shared()).unwrap();
     let mut schema = TableSchema::new(RegionId(1));
     schema.families = vec![FamilySettings {
         layout: Layout::Series { block_micros: 60 },
         ..FamilySettings::new("s", 0)
     }];
     engine.set_schema(Arc::new(schema));
+    engine
+}
+
+fn put(engine: &RocksEngine, row: u8, timestamp: i64) {
+    let mut batch = engine.write_batch();
+    batch.put_cell(CellRef {
+        row: &[row],
+        family: FamilyId::derive("s", 0),
+        qualifier: b"q",
+        timestamp,
+        commit_ts: CommitTs::MIN,
+        value: b"v",
+    });
+    batch.commit().unwrap();
+}
+
+#[test]
+fn a_journal_and_a_feed_that_are_flushed_often_keep_few_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    for row in 0..40 {
+        put(&engine, row, 0);
+        let mut batch = engine.write_batch();
+        batch.put_feed(u64::from(row) + 1, b"record");
+        batch.commit().unwrap();
+        engine.flush().unwrap();
+        engine.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
+        engine.merge_small_files().unwrap();
+    }
+    for cf in [engine.db.journal_cf(), engine.db.feed_cf()] {
+        let files = engine.db.get_column_family_metadata_cf(cf).file_count;
+        assert!((1..=RUN_FILES_MIN).contains(&files), "{files} files");
+    }
+    let entries = engine.entries().unwrap();
+    assert_eq!(entries.len(), 40);
+    drop(engine);
+    assert_eq!(open(dir.path()).entries().unwrap(), entries);
+}
+
+#[test]
+fn writing_row_by_row_leaves_few_files() {
+    const PARTITIONS: usize = 3;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
     // Each file overlaps no other and moves down as it is, like those of a table that has outgrown the first level.
     let at_once = [("level0_file_num_compaction_trigger", "1")];
-    engine.db.set_options_cf(engine.blocks_cf(), &at_once).unwrap();
+    engine.db.set_options_cf(engine.series.blocks_cf(), &at_once).unwrap();
     for (row, partition) in (0..12).flat_map(|row| (0..PARTITIONS).map(move |partition| (row, partition))) {
-        let mut batch = engine.write_batch();
-        batch.put_cell(CellRef {
-            row: &[row],
-            family: FamilyId::derive("s", 0),
-            qualifier: b"q",
-            timestamp: partition as i64 * 240,
-            commit_ts: CommitTs::MIN,
-            value: b"v",
-        });
-        batch.commit().unwrap();
+        put(&engine, row, partition as i64 * 240);
         engine.seal_all().unwrap();
         engine.flush().unwrap();
         engine.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();

@@ -1,8 +1,7 @@
 //! Tests of the series column families: sealing, crashes, parts, splits, expiry and dropped families.
 use crate::api::{Maintenance, RowReader};
 
-use crate::rocks::RocksEngine;
-use crate::rocks::{RocksSettings, RocksShared};
+use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
 use crate::series::limits::BLOCK_BYTES_TARGET;
 use crate::{Engine, GcSafePoint};
 use std::path::Path;
@@ -85,7 +84,7 @@ fn sizes(engine: &RocksEngine, cf: &rocksdb::ColumnFamily) -> Vec<usize> {
 pub(super) fn records(engine: &RocksEngine) -> (usize, usize) {
     engine.spill_all().unwrap();
     let count = |cf| sizes(engine, cf).len();
-    (count(engine.head_cf()), count(engine.blocks_cf()))
+    (count(engine.db.head_cf()), count(engine.series.blocks_cf()))
 }
 
 #[test]
@@ -115,7 +114,7 @@ fn an_interrupted_seal_loses_and_revives_nothing() {
         engine.seal_all().unwrap();
         put(&engine, 10..20, 1);
         // These are then only in the closed cycle. The others are also in the journal.
-        engine.spill(true).unwrap();
+        engine.series.spill(true).unwrap();
         put(&engine, 5_000..5_010, 1);
         put_rows(&engine, [(b"a".to_vec(), 7), (b"a".to_vec(), 8)].into_iter(), 1, 8);
         engine.flush().unwrap();
@@ -193,7 +192,7 @@ fn reads_and_splits_cover_more_partitions_than_are_cached() {
     }
     engine.seal_all().unwrap();
     engine.flush().unwrap();
-    assert_eq!(engine.partitions(usize::MAX).unwrap().len(), PARTITIONS);
+    assert_eq!(engine.series.partitions(usize::MAX).unwrap().len(), PARTITIONS);
     assert_eq!(visible(&engine, 0).len(), 40 * PARTITIONS);
     let bytes = engine.row_bytes(&RowRange::all());
     assert!(bytes.abs_diff(40 * 4_096 * PARTITIONS as u64) < bytes / 5, "{bytes}");
@@ -221,7 +220,7 @@ fn the_files_of_a_retired_cycle_go_without_a_compaction() {
     put_rows(&engine, devices(3_000, 0), 1, 4_096);
     engine.spill_all().unwrap();
     engine.compact();
-    let head_bytes = || engine.property(engine.head_cf(), c"rocksdb.live-sst-files-size");
+    let head_bytes = || engine.db.property(engine.db.head_cf(), c"rocksdb.live-sst-files-size");
     assert!(head_bytes() > 10 << 20);
     engine.seal_all().unwrap();
     assert!(head_bytes() < 1 << 20, "{}", head_bytes());
@@ -268,7 +267,7 @@ fn oversized_blocks_are_split() {
         engine.flush().unwrap();
     }
     engine.seal_all().unwrap();
-    let parts = sizes(&engine, engine.blocks_cf());
+    let parts = sizes(&engine, engine.series.blocks_cf());
     assert!(
         parts.len() > 1 && parts.iter().all(|bytes| *bytes < 2 * BLOCK_BYTES_TARGET),
         "{parts:?}"
@@ -300,7 +299,7 @@ fn a_time_block_is_one_record_and_expires_as_one() {
     engine.flush().unwrap();
     engine.compact();
     assert_eq!((visible(&engine, 0).len(), records(&engine)), (250, (0, 3)));
-    let mut entries = engine.db.raw_iterator_cf(engine.entries_cf(0));
+    let mut entries = engine.db.raw_iterator_cf(engine.db.entries_cf(0));
     entries.seek_to_first();
     assert!(!entries.valid(), "all cells are in series records");
 

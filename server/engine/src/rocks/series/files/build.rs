@@ -3,13 +3,14 @@
 //! A block stays in the entry batch if the caller says so, if it does not lie within one time block of a series family,
 //! or if its partition gets too little for a file.
 
-use super::PartitionFile;
+use super::index::PartitionFile;
 use crate::api::{BlockFiles, BuiltFile, CancelCheck, EngineError, InlineCheck};
 use crate::entry_batch::EntryBatch;
 use crate::key;
-use crate::rocks::RocksEngine;
 use crate::rocks::error::{self, io};
-use crate::rocks::series::blocks::{PartitionRecord, Place};
+use crate::rocks::series::blocks::Place;
+use crate::rocks::series::partitions::partition_records;
+use crate::rocks::series::store::SeriesStore;
 use crate::rocks::view::ReadMode;
 use crate::series::additions::subtract;
 use crate::series::directory::DirectoryEntry;
@@ -78,7 +79,7 @@ fn invalid(error: Malformed) -> EngineError {
     EngineError::Invalid(format!("invalid entry batch: {error}"))
 }
 
-impl RocksEngine {
+impl SeriesStore {
     /// Implements [`crate::Engine::build_files`].
     pub(in crate::rocks) fn build_block_files(
         &self,
@@ -100,9 +101,9 @@ impl RocksEngine {
         if partitions.is_empty() && removed.is_empty() {
             return Ok((entry_batch.clone(), Vec::new()));
         }
-        let mut bytes_min = self.shared.settings.file_bytes_min;
+        let mut bytes_min = self.db.shared.settings.file_bytes_min;
         if partitions.len() > EXTENDED_PARTITIONS_MAX {
-            let known = self.partition_records()?;
+            let known = partition_records(&self.db)?;
             let extended = partitions
                 .iter()
                 .filter(|blocks| known.contains_key(&blocks[0].partition()));
@@ -126,7 +127,7 @@ impl RocksEngine {
     ) -> Result<BTreeMap<(FamilyId, i64), Vec<Block>>, EngineError> {
         let (mut partitions, mut cutter) = (BTreeMap::<_, Vec<Block>>::new(), BlockCutter::default());
         let visited = entry_batch.try_blocks(|position, record, data| {
-            let Some(length) = self.block_micros_of(record.family) else {
+            let Some(length) = self.db.block_micros_of(record.family) else {
                 return Ok(());
             };
             let mut origins: Vec<[CommitTs; 2]> = Vec::new();
@@ -228,14 +229,14 @@ impl RocksEngine {
             path: Some(path.clone()),
         };
         // An error here says nothing about the tablet's own files.
-        let failed = |e: rocksdb::Error| error::map(&self.dir, &e);
-        let options = self.shared.block_file();
+        let failed = |e: rocksdb::Error| error::map(&self.db.dir, &e);
+        let options = self.db.shared.block_file();
         let mut writer = SstFileWriter::create(&options);
         writer.open(&path).map_err(failed)?;
         let (id, mut number, mut packer) = (file_id(blocks), 0u32, Packer::default());
         let mut described = PartitionFile {
             partition: blocks[0].partition(),
-            record: PartitionRecord::of(&blocks[0].place(), blocks[0].summary),
+            record: blocks[0].place().record(blocks[0].summary),
             keys: Default::default(),
         };
         let [first, key] = &mut described.keys;
@@ -244,9 +245,7 @@ impl RocksEngine {
             if !should_continue() {
                 return Err(EngineError::Cancelled);
             }
-            described.record = described
-                .record
-                .union(PartitionRecord::of(&block.place(), block.summary));
+            described.record = described.record.union(block.place().record(block.summary));
             if at > 0 && blocks[at - 1].key() != block.key() {
                 number = 0;
             }

@@ -3,16 +3,16 @@
 //! What describes the blocks is written first, so a reader never meets a block that the directory omits (INV-68) or a
 //! summary that lacks it (INV-125).
 
-use super::PartitionFile;
+use super::index::PartitionFile;
 use crate::api::{BuiltFile, EngineError};
 use crate::key;
-use crate::rocks::RocksEngine;
 use crate::rocks::error::io;
 use crate::rocks::series::blocks::{BlockWriter, Place};
-use crate::rocks::series::runs::RunWriter;
+use crate::rocks::series::runs::writer::RunWriter;
+use crate::rocks::series::store::{SeriesEditor, SeriesStore};
 use crate::rocks::shared::SERIES_CF_INDEX;
 use crate::rocks::view::ReadMode;
-use crate::row_cache::RowCacheBatch;
+use crate::row_cache::{RowCache, RowCacheBatch};
 use crate::series::record_key::{BLOCK_SUFFIX_BYTES, family_of};
 use bytes::Bytes;
 use rocksdb::IngestExternalFileOptions;
@@ -56,10 +56,14 @@ impl Index<'_> {
     }
 }
 
-impl RocksEngine {
-    /// Implements [`crate::Engine::ingest`].
-    pub(in crate::rocks) fn ingest_block_files(&self, files: &[(Bytes, Option<PathBuf>)]) -> Result<(), EngineError> {
-        self.check()?;
+impl SeriesStore {
+    /// Implements [`crate::Engine::ingest`]. Returns the number of cells in the files.
+    pub(in crate::rocks) fn ingest_block_files(
+        &self,
+        files: &[(Bytes, Option<PathBuf>)],
+        row_cache: &RowCache,
+    ) -> Result<u64, EngineError> {
+        self.db.check()?;
         let invalid = |why: &str| EngineError::Invalid(format!("invalid index of block files: {why}"));
         let ((index, _), files) = files.split_first().ok_or_else(|| invalid("it is missing"))?;
         let index = lz4_flex::block::decompress_size_prepended(index).map_err(|e| invalid(&e.to_string()))?;
@@ -67,26 +71,26 @@ impl RocksEngine {
         let staged = files.iter().map(|(bytes, source)| self.stage(bytes, source.as_deref()));
         let staged: Vec<BuiltFile> = staged.collect::<Result<_, _>>()?;
 
-        let editing = self.series.editing.lock();
-        let mut row_cache = RowCacheBatch::begin(&self.row_cache);
+        let mut editor = self.edit();
+        let mut row_cache = RowCacheBatch::begin(row_cache);
         for RowFamily { key, .. } in &index.row_families {
             let row = &key[..key::escaped_len(key).map_err(|e| invalid(e.0))?];
             row_cache.delete(&key::unescaped(row), Some(family_of(key)));
         }
-        let has_new_partition = self.write_index(&index)?;
-        self.begin_step()?;
+        let has_new_partition = editor.write_index(&index)?;
+        self.db.begin_step()?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         let paths = Vec::from_iter(staged.iter().filter_map(|file| file.path.as_ref()));
-        let ingested = self.db.ingest_external_file_cf_opts(self.blocks_cf(), &options, paths);
-        ingested.map_err(|e| self.on_write_error(&e))?;
-        self.entries_written.fetch_add(index.cells, Ordering::Release);
+        let ingested = self
+            .db
+            .ingest_external_file_cf_opts(editor.blocks_cf(), &options, paths);
+        ingested.map_err(|e| self.db.on_write_error(&e))?;
         row_cache.finish();
-        drop(editing);
         if has_new_partition {
-            self.refresh_partitions()?;
+            editor.refresh_partitions()?;
         }
-        Ok(())
+        Ok(index.cells)
     }
 
     /// Gives the file a path in the tablet's directory. It is written only if `source` cannot be linked, or differs.
@@ -106,13 +110,15 @@ impl RocksEngine {
         fs::write(&path, bytes).map_err(|e| io(&path, &e))?;
         Ok(staged)
     }
+}
 
-    /// Returns true if the files start a partition. The caller holds the editing lock.
+impl SeriesEditor<'_> {
+    /// Returns true if the files start a partition.
     fn write_index(&self, index: &Index<'_>) -> Result<bool, EngineError> {
-        self.series.imports.fetch_add(1, Ordering::Relaxed);
+        self.store.imports.fetch_add(1, Ordering::Relaxed);
         let mut batch = rocksdb::WriteBatch::default();
         let (mut writer, mut runs) = (BlockWriter::new(self), RunWriter::new(self));
-        let mut blocks = self.block_keys(ReadMode::Normal);
+        let mut blocks = self.reader().block_keys(ReadMode::Normal);
         for file in &index.files {
             // This replica may have sealed parts that were still in the leader's head.
             let [first, last] = &file.keys;
@@ -123,7 +129,7 @@ impl RocksEngine {
             writer.add_record(file.partition, record);
         }
         for RowFamily { key, entry, starts } in &index.row_families {
-            batch.merge_cf(self.directory_cf(), key, entry);
+            batch.merge_cf(self.db.directory_cf(), key, entry);
             for start in *starts {
                 runs.discard(&Place::of_sealed(key, i64::from_le_bytes(*start), 1))?;
             }
@@ -131,11 +137,11 @@ impl RocksEngine {
         runs.finish(&mut batch);
         let has_new_partition = writer.finish(&mut batch)?;
         let bytes = batch.size_in_bytes() as u64;
-        self.wait_for_write_stall()?;
-        let _snapshot_guard = self.ranges.write();
-        self.cf_mask.fetch_or(1 << SERIES_CF_INDEX, Ordering::Release);
-        self.write_raw(batch)?;
-        self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.db.wait_for_write_stall()?;
+        let _snapshot_guard = self.db.ranges.write();
+        self.db.cf_mask.fetch_or(1 << SERIES_CF_INDEX, Ordering::Release);
+        self.db.write_raw(batch)?;
+        self.db.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(has_new_partition)
     }
 }

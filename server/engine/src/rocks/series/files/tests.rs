@@ -2,6 +2,7 @@
 
 use crate::api::{BlockFiles, Maintenance, RowReader};
 use crate::rocks::RocksEngine;
+use crate::rocks::series::partitions::partition_records;
 use crate::rocks::series::tests::{commit_ts, devices, open, put_rows, records, visible};
 use crate::{Engine, EntryBatch, EntrySpec};
 use bytes::Bytes;
@@ -114,8 +115,7 @@ fn a_follower_finds_the_overwrites_among_its_own_sealed_parts() {
         ingest(replica, &built).unwrap();
         replica.seal_all().unwrap();
         assert!(
-            replica
-                .partition_records()
+            partition_records(&replica.db)
                 .unwrap()
                 .values()
                 .all(|record| record.may_repeat)

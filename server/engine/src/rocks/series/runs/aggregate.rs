@@ -7,18 +7,19 @@
 //! A record that overwrites a sealed cell divides its run. The rows before it have had their records added, and add
 //! their sealed blocks. The others are walked.
 
+use super::cursor::{RunCursor, for_each_sealed};
 use super::late::LateRecords;
 use super::plan::{Method, Part, RunPlan};
-use super::{Run, RunCursor, block_times};
+use super::run::{Run, block_times};
 use crate::api::EngineError;
 use crate::key;
 use crate::read::iterator::EntryIterator;
 use crate::read::plan::Plan;
 use crate::read::walk::Source;
-use crate::rocks::RocksEngine;
-use crate::rocks::series::RocksRowFamilies;
+use crate::rocks::db::Database;
 use crate::rocks::series::blocks::Place;
 use crate::rocks::series::head::{Head, first_key, take_record};
+use crate::rocks::series::row_families::RocksRowFamilies;
 use crate::series::additions::Change;
 use crate::series::aggregate::{BlockAggregator, BlockError, Target};
 use crate::series::parts::Parts;
@@ -32,7 +33,7 @@ use tidemark_runtime::{CoverageMark, mark};
 
 /// The aggregation of one family and range of rows.
 struct Pass<'p, 'a> {
-    engine: &'a RocksEngine,
+    db: &'a Database,
     runs: &'p mut RunCursor<'a>,
     row_families: &'p mut RocksRowFamilies<'a>,
     should_continue: &'p dyn Fn() -> bool,
@@ -56,7 +57,7 @@ impl<'a> RunCursor<'a> {
         run_plan.walk_exceptions(records, (rows, window.family), source.should_continue)?;
         let mut heads = std::mem::take(&mut source.row_families.heads);
         let mut pass = Pass {
-            engine: self.engine,
+            db: &self.store.db,
             runs: self,
             row_families: &mut source.row_families,
             should_continue: source.should_continue,
@@ -107,7 +108,7 @@ impl Pass<'_, '_> {
         while first_key(heads, &mut key) && key < upper {
             self.check_cancelled()?;
             let parsed = row_family_len(&key).and_then(|length| Ok((length, RecordKey::parse(&key)?)));
-            let (length, record) = parsed.map_err(|e| self.engine.corruption(format!("{e}: {key:02x?}")))?;
+            let (length, record) = parsed.map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?;
             let block = block_times(record.start, self.block_micros);
             let at = plan.period_from(block.from);
             let period = plan.periods.get_mut(at);
@@ -146,7 +147,7 @@ impl Pass<'_, '_> {
                 (self.family, self.plan),
                 (&row, &parts, times),
             )
-            .map_err(|e| self.engine.block_error(&row, e))?;
+            .map_err(|e| block_error(self.db, &row, e))?;
         }
         Ok(())
     }
@@ -165,21 +166,21 @@ impl Pass<'_, '_> {
     /// Adds the sealed cells of a part, unless it is walked.
     fn add_sealed(&mut self, part: &Part, times: TimestampRange) -> Result<(), EngineError> {
         self.check_cancelled()?;
-        let engine = self.engine;
+        let db = self.db;
         let (run, level) = match &part.method {
             Method::Head | Method::DeletedHead | Method::Walk => return Ok(()),
             Method::Blocks(run) => return self.add_blocks(run, times),
             Method::Summary(run, level) => (run, level),
         };
         let summary = self.runs.get(run, *level as u8)?;
-        let summary = summary.ok_or_else(|| engine.corruption(format!("the summary of {run:?} is missing")))?;
+        let summary = summary.ok_or_else(|| db.corruption(format!("the summary of {run:?} is missing")))?;
         let used = run_summary::add_to(self.out, summary, (self.family, self.plan), times);
-        match used.map_err(|e| engine.block_error(&run.rows.start, e))? {
+        match used.map_err(|e| block_error(db, &run.rows.start, e))? {
             Use::Added => {
                 mark(CoverageMark::SummaryRead);
                 return Ok(());
             }
-            Use::Outdated => engine.report_outdated(run),
+            Use::Outdated => self.runs.store.report_outdated(run),
             Use::OtherForm => {}
         }
         self.add_blocks(run, times)
@@ -188,19 +189,18 @@ impl Pass<'_, '_> {
     fn add_blocks(&mut self, run: &Run, times: TimestampRange) -> Result<(), EngineError> {
         let partition = partition_start(run.start, partition_micros(self.block_micros));
         let blocks = self.row_families.blocks_of(run.family, partition);
-        self.engine
-            .for_each_sealed(blocks, (run, self.block_micros), |row, parts| {
-                if !(self.should_continue)() {
-                    return Err(EngineError::Cancelled);
-                }
-                let added = add_parts(
-                    &mut self.blocks,
-                    self.out,
-                    (self.family, self.plan),
-                    (row, parts, times),
-                );
-                added.map(|()| true).map_err(|e| self.engine.block_error(row, e))
-            })
+        for_each_sealed(self.db, blocks, run, self.block_micros, |row, parts| {
+            if !(self.should_continue)() {
+                return Err(EngineError::Cancelled);
+            }
+            let added = add_parts(
+                &mut self.blocks,
+                self.out,
+                (self.family, self.plan),
+                (row, parts, times),
+            );
+            added.map(|()| true).map_err(|e| block_error(self.db, row, e))
+        })
     }
 }
 
@@ -220,12 +220,10 @@ fn add_parts(
     blocks.add(parts.iter(), &mut target)
 }
 
-impl RocksEngine {
-    fn block_error(&self, row: &[u8], error: BlockError) -> EngineError {
-        match error {
-            BlockError::Malformed(e) => self.corruption(format!("{e}: series records of row {}", row.escape_ascii())),
-            BlockError::Conflict(message) => self.corruption(message),
-            BlockError::Other(error) => error,
-        }
+fn block_error(db: &Database, row: &[u8], error: BlockError) -> EngineError {
+    match error {
+        BlockError::Malformed(e) => db.corruption(format!("{e}: series records of row {}", row.escape_ascii())),
+        BlockError::Conflict(message) => db.corruption(message),
+        BlockError::Other(error) => error,
     }
 }

@@ -1,9 +1,10 @@
 //! [`LateRecords`]: finds what a record of the head changes in a time block that has a summary.
 
-use super::{KIND_GAPS, Run, RunCursor, block_times};
+use super::cursor::RunCursor;
+use super::run::{KIND_GAPS, Run, block_times};
 use crate::api::EngineError;
+use crate::rocks::keys::Keys;
 use crate::rocks::series::blocks::Place;
-use crate::rocks::series::keys::Keys;
 use crate::series::additions::{Additions, Change};
 use crate::series::gaps::{self, Gaps};
 use crate::series::limits::CELLS_MAX;
@@ -37,8 +38,8 @@ impl LateRecords {
         (place, late): (&Place<'_>, &mut Parts),
         (runs, blocks): (&mut RunCursor<'_>, &mut Keys<'_>),
     ) -> Result<Change, EngineError> {
-        let engine = runs.engine;
-        let malformed = |e: Malformed| engine.corruption(format!("{e}: series records at {:02x?}", place.row_family));
+        let db = &runs.store.db;
+        let malformed = |e: Malformed| db.corruption(format!("{e}: series records at {:02x?}", place.row_family));
         if late.iter().map(cells_bound).sum::<usize>() > CELLS_MAX {
             return Ok(Change::Overwrites);
         }
@@ -58,10 +59,5 @@ impl LateRecords {
         }
         place.read_sealed(blocks, &mut self.sealed)?;
         (self.additions.reduce(&self.sealed, (late, &self.timestamps))).map_err(malformed)
-    }
-
-    /// Call this before another snapshot.
-    pub(super) fn forget_gaps(&mut self) {
-        self.gaps.clear();
     }
 }

@@ -8,7 +8,8 @@
 //! ```
 //! The first period begins inside a step of the fine level, and the last has no sealed blocks.
 
-use super::{Run, RunCursor, State, block_times};
+use super::cursor::RunCursor;
+use super::run::{Run, State, block_times};
 use crate::api::EngineError;
 use crate::key::{self, EntryKind};
 use crate::range_entry::RangeEntries;

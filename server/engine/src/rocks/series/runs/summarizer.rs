@@ -6,10 +6,11 @@
 //! ```
 //! The same steps follow a seal, an import, a sweep and a split.
 
-use super::{KIND_GAPS, KIND_RUN, Run, State, block_times};
+use super::cursor::for_each_sealed;
+use super::run::{KIND_GAPS, KIND_RUN, Run, State, block_times};
 use crate::api::EngineError;
 use crate::read::plan::Plan;
-use crate::rocks::RocksEngine;
+use crate::rocks::series::store::{SeriesEditor, SeriesStore};
 use crate::rocks::view::ReadMode;
 use crate::series::aggregate::BlockAggregator;
 use crate::series::count_points;
@@ -19,7 +20,6 @@ use crate::series::parts::Parts;
 use crate::series::pieces::columns_bound;
 use crate::series::run_summary::{Level, SummaryBuilder};
 use bytes::Bytes;
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use tidemark_base::read::ReadFilter;
 use tidemark_base::{FamilyId, FamilySettings, TableSchema};
@@ -38,17 +38,6 @@ const WIDE_RATIO: usize = 4;
 const SIZE_RATIO_DIVISOR: usize = 64;
 /// Aggregates report this many outdated summaries between two calls. Later ones report the rest.
 const OUTDATED_MAX: usize = 4_096;
-
-/// What the summarizer has to do.
-#[derive(Default)]
-pub(in crate::rocks::series) struct SummaryWork {
-    /// The time blocks that may have pending runs. They are removed under the editing lock.
-    pub(super) pending: BTreeSet<(FamilyId, i64)>,
-    /// Runs whose columns have changed their types since they were summarized.
-    outdated: Vec<Run>,
-    /// The count of imports at the last call.
-    imports: u64,
-}
 
 /// The rows at the start of a pending run that become a run of their own.
 struct Step<'a> {
@@ -95,37 +84,24 @@ impl Step<'_> {
     }
 }
 
-impl RocksEngine {
-    /// For an engine that opens.
-    pub(in crate::rocks::series) fn find_pending_runs(&self) -> Result<(), EngineError> {
-        let mut runs = self.run_cursor();
-        let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
-        while let Some(run) = next {
-            if run.state == State::Pending {
-                self.series.summaries.lock().pending.insert((run.family, run.start));
-            }
-            next = runs.next()?;
-        }
-        Ok(())
-    }
-
+impl SeriesStore {
     pub(super) fn report_outdated(&self, run: &Run) {
-        let outdated = &mut self.series.summaries.lock().outdated;
+        let outdated = &mut self.summaries.lock().outdated;
         if outdated.len() < OUTDATED_MAX {
             outdated.push(run.clone());
         }
     }
 
     pub(in crate::rocks::series) fn has_summary_work(&self) -> bool {
-        let work = self.series.summaries.lock();
+        let work = self.summaries.lock();
         !work.pending.is_empty() || !work.outdated.is_empty()
     }
 
     /// Does some of the work, unless an import or a sweep is running, which would undo it.
-    pub(in crate::rocks::series) fn summarize_if_quiet(&self) -> Result<(), EngineError> {
-        let imports = self.series.imports.load(Ordering::Relaxed);
-        let seen = std::mem::replace(&mut self.series.summaries.lock().imports, imports);
-        if seen != imports || self.sweeping.is_locked() {
+    pub(in crate::rocks::series) fn summarize_if_quiet(&self, is_sweeping: bool) -> Result<(), EngineError> {
+        let imports = self.imports.load(Ordering::Relaxed);
+        let seen = std::mem::replace(&mut self.summaries.lock().imports, imports);
+        if seen != imports || is_sweeping {
             return Ok(());
         }
         self.summarize(CALL_BYTES)
@@ -133,44 +109,58 @@ impl RocksEngine {
 
     /// Summarizes pending runs until it has read `bytes_max`.
     pub(in crate::rocks::series) fn summarize(&self, bytes_max: u64) -> Result<(), EngineError> {
-        let _one = self.series.sealing.lock();
-        let Some(schema) = self.schema.load_full() else {
+        let _one = self.sealing.lock();
+        let Some(schema) = self.db.schema.load_full() else {
             return Ok(());
         };
         if !self.has_summary_work() {
             return Ok(());
         }
         self.fit_files_to_partitions()?;
-        self.discard_outdated()?;
+        self.edit().discard_outdated()?;
         let plan = Plan::new(&ReadFilter::default(), Some(&schema))?;
         let yielder = Yielder::default();
         // The time block of the last step, and the row from which it has not been searched.
         let mut position = (None, Bytes::new());
         let mut bytes = 0;
         while bytes < bytes_max {
-            self.check_running()?;
-            let editing = self.series.editing.lock();
-            let newest = self.series.summaries.lock().pending.last().copied();
+            self.db.check_running()?;
+            let editor = self.edit();
+            let newest = self.summaries.lock().pending.last().copied();
             let Some(block) = newest else { break };
             let from = if position.0 == newest { position.1 } else { Bytes::new() };
             position = (newest, Bytes::new());
-            if let Some(run) = self.first_pending(block, &from)? {
-                let (end, read) = self.summarize_step(run, (&schema, &plan))?;
+            if let Some(run) = editor.first_pending(block, &from)? {
+                let (end, read) = editor.summarize_step(run, &schema, &plan)?;
                 position.1 = end.unwrap_or_default();
                 bytes += read + RUN_OVERHEAD_BYTES;
             } else if from.is_empty() {
-                self.series.summaries.lock().pending.remove(&block);
+                self.summaries.lock().pending.remove(&block);
             }
-            parking_lot::MutexGuard::unlock_fair(editing);
+            editor.hand_over();
             yielder.yield_if_due();
+        }
+        Ok(())
+    }
+}
+
+impl SeriesEditor<'_> {
+    /// For an engine that opens.
+    pub(in crate::rocks::series) fn find_pending_runs(&self) -> Result<(), EngineError> {
+        let mut runs = self.reader().run_cursor();
+        let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
+        while let Some(run) = next {
+            if run.state == State::Pending {
+                self.store.summaries.lock().pending.insert((run.family, run.start));
+            }
+            next = runs.next()?;
         }
         Ok(())
     }
 
     fn discard_outdated(&self) -> Result<(), EngineError> {
-        let _editing = self.series.editing.lock();
-        let outdated = std::mem::take(&mut self.series.summaries.lock().outdated);
-        let (mut runs, mut batch) = (self.run_cursor(), rocksdb::WriteBatch::default());
+        let outdated = std::mem::take(&mut self.store.summaries.lock().outdated);
+        let (mut runs, mut batch) = (self.reader().run_cursor(), rocksdb::WriteBatch::default());
         for reported in outdated {
             let found = runs.seek(reported.family, reported.start, &reported.rows.start)?;
             if let Some(run) = found.filter(|run| (run.family, run.start) == (reported.family, reported.start)) {
@@ -178,11 +168,11 @@ impl RocksEngine {
                 self.put_unsummarized(&mut batch, &Run { state, ..run });
             }
         }
-        self.write_edits(batch)
+        self.db.write_edits(batch)
     }
 
     fn first_pending(&self, block: (FamilyId, i64), from: &[u8]) -> Result<Option<Run>, EngineError> {
-        let mut runs = self.run_cursor();
+        let mut runs = self.reader().run_cursor();
         let mut next = runs.seek(block.0, block.1, from)?;
         while let Some(run) = next.filter(|run| (run.family, run.start) == block) {
             if run.state == State::Pending {
@@ -193,12 +183,12 @@ impl RocksEngine {
         Ok(None)
     }
 
-    /// Summarizes the first rows of a pending run. Returns their end and the size of their blocks. The caller holds the
-    /// editing lock.
+    /// Summarizes the first rows of a pending run. Returns their end and the size of their blocks.
     fn summarize_step(
         &self,
         pending: Run,
-        (schema, plan): (&TableSchema, &Plan),
+        schema: &TableSchema,
+        plan: &Plan,
     ) -> Result<(Option<Bytes>, u64), EngineError> {
         let mut batch = rocksdb::WriteBatch::default();
         let mut run = Run {
@@ -221,9 +211,9 @@ impl RocksEngine {
                 blocks: BlockAggregator::default(),
                 timestamps: Default::default(),
             };
-            let mut blocks = self.block_keys(ReadMode::Bulk);
-            self.for_each_sealed(&mut blocks, (&pending, length), |row, parts| {
-                if step.ends_before(parts, self.shared.settings.run_rows) {
+            let mut blocks = self.reader().block_keys(ReadMode::Bulk);
+            for_each_sealed(self.db, &mut blocks, &pending, length, |row, parts| {
+                if step.ends_before(parts, self.db.shared.settings.run_rows) {
                     run.rows.end = Some(Bytes::copy_from_slice(row));
                     return Ok(false);
                 }
@@ -233,7 +223,7 @@ impl RocksEngine {
             bytes = step.bytes as u64;
             self.put_summaries(&mut batch, &mut run, step);
         }
-        batch.put_cf(self.runs_cf(), run.key(KIND_RUN), run.encode());
+        batch.put_cf(self.db.runs_cf(), run.key(KIND_RUN), run.encode());
         if let Some(end) = run
             .rows
             .end
@@ -242,17 +232,17 @@ impl RocksEngine {
         {
             let mut rest = pending;
             rest.rows.start = end.clone();
-            batch.put_cf(self.runs_cf(), rest.key(KIND_RUN), rest.encode());
+            batch.put_cf(self.db.runs_cf(), rest.key(KIND_RUN), rest.encode());
         }
         let written = batch.size_in_bytes() as u64;
-        self.write_edits(batch)?;
-        self.unflushed_bytes.fetch_add(written, Ordering::Relaxed);
+        self.db.write_edits(batch)?;
+        self.db.unflushed_bytes.fetch_add(written, Ordering::Relaxed);
         Ok((run.rows.end, bytes))
     }
 
     /// Stores those summaries of a step that are small enough, and sets the state of its run.
     fn put_summaries(&self, batch: &mut rocksdb::WriteBatch, run: &mut Run, step: Step<'_>) {
-        let ratio = self.shared.settings.run_rows / SIZE_RATIO_DIVISOR;
+        let ratio = self.db.shared.settings.run_rows / SIZE_RATIO_DIVISOR;
         let is_small = |record: &[u8]| record.len() * ratio <= step.bytes;
         let Some(summaries) = step
             .summary
@@ -264,13 +254,13 @@ impl RocksEngine {
             if !is_small(&summary) {
                 break;
             }
-            batch.put_cf(self.runs_cf(), run.key(level as u8), summary);
+            batch.put_cf(self.db.runs_cf(), run.key(level as u8), summary);
             run.state = State::Summarized(level);
         }
         run.room = step.points;
         run.held = step.held.map(Bytes::from);
         if run.state != State::Plain && is_small(step.gaps.bytes()) {
-            batch.put_cf(self.runs_cf(), run.key(KIND_GAPS), step.gaps.bytes());
+            batch.put_cf(self.db.runs_cf(), run.key(KIND_GAPS), step.gaps.bytes());
         }
     }
 }

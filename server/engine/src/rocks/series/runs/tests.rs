@@ -173,12 +173,8 @@ impl World {
             Step::Crash => self.crash(),
             Step::Sweep => self.engine().settle(self.commits, commit_ts(self.commits)).unwrap(),
             Step::MoveBlocks => {
-                let is_sparse = self
-                    .engine()
-                    .series
-                    .is_sparse
-                    .load(std::sync::atomic::Ordering::Acquire);
-                self.engine().move_blocks(!is_sparse).unwrap();
+                let is_sparse = self.engine().series.version().is_sparse;
+                self.engine().series.move_blocks(!is_sparse).unwrap();
             }
             Step::Split(ref rows) if self.rows.overlaps(rows) => self.split(rows),
             Step::Split(_) => {}
@@ -355,7 +351,7 @@ proptest! {
         key in prop::collection::vec(0..3u8, 1..20),
         value in prop::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..12),
     ) {
-        let _ = super::Run::decode(&key, &value);
+        let _ = super::run::Run::decode(&key, &value);
     }
 }
 
@@ -379,7 +375,10 @@ fn a_raised_ttl_revives_no_summary() {
     world.put_block(0);
     world.engine().seal_all().unwrap();
     let engine = world.engine();
-    (engine.write(|batch| batch.delete_range_cf(engine.blocks_cf(), &[][..], &[u8::MAX; 13][..]))).unwrap();
+    (engine
+        .db
+        .write(|batch| batch.delete_range_cf(engine.series.blocks_cf(), &[][..], &[u8::MAX; 13][..])))
+    .unwrap();
     let scope = Scope::RowRange {
         end: None,
         family: Some(family()),
@@ -406,7 +405,7 @@ impl World {
     }
 
     fn runs_name(&self, row: u8) -> bool {
-        let mut runs = self.engine().run_cursor();
+        let mut runs = self.engine().series.edit().reader().run_cursor();
         let mut next = runs.seek(FamilyId(0), i64::MIN, &[]).unwrap();
         while let Some(run) = next {
             let mut keys = run.held.iter().chain([&run.rows.start]).chain(&run.rows.end);

@@ -6,15 +6,16 @@
 //! any other change                   deletes the summaries, and leaves the run pending
 //! ```
 
+use super::cursor::RunCursor;
 use super::late::LateRecords;
-use super::{KIND_GAPS, KIND_RUN, Run, RunCursor, SUMMARY_KINDS, State, block_times};
+use super::run::{KIND_GAPS, KIND_RUN, Run, SUMMARY_KINDS, State, block_key, block_times};
 use crate::api::{EngineError, RowSet};
 use crate::key;
 use crate::range_entry::RangeTombstone;
 use crate::read::plan::Plan;
-use crate::rocks::RocksEngine;
+use crate::rocks::keys::Keys;
 use crate::rocks::series::blocks::Place;
-use crate::rocks::series::keys::Keys;
+use crate::rocks::series::store::SeriesEditor;
 use crate::series::additions::Change;
 use crate::series::aggregate::BlockAggregator;
 use crate::series::gaps::GapWriter;
@@ -43,10 +44,10 @@ impl Touched {
     }
 }
 
-/// Its user holds the editing lock from the first change of a batch until that is written.
+/// Adds the changes of the runs to one batch, which its editor must write.
 pub(in crate::rocks::series) struct RunWriter<'a> {
-    engine: &'a RocksEngine,
-    /// Opened for each batch.
+    editor: &'a SeriesEditor<'a>,
+    /// Opened on first use.
     runs: Option<RunCursor<'a>>,
     /// The schema of the batch, and a plan that selects everything.
     schema: Option<(Arc<TableSchema>, Plan)>,
@@ -58,9 +59,9 @@ pub(in crate::rocks::series) struct RunWriter<'a> {
 }
 
 impl<'a> RunWriter<'a> {
-    pub(in crate::rocks::series) fn new(engine: &'a RocksEngine) -> RunWriter<'a> {
+    pub(in crate::rocks::series) fn new(editor: &'a SeriesEditor<'a>) -> RunWriter<'a> {
         RunWriter {
-            engine,
+            editor,
             runs: None,
             schema: None,
             touched: BTreeMap::new(),
@@ -79,7 +80,7 @@ impl<'a> RunWriter<'a> {
         if let Some(at) = touched.iter().rposition(|known| known.run.rows.contains(&self.row)) {
             return Ok(at);
         }
-        let runs = self.runs.get_or_insert_with(|| self.engine.run_cursor());
+        let runs = self.runs.get_or_insert_with(|| self.editor.reader().run_cursor());
         let stored = runs.seek(family, start, &self.row)?;
         let stored = stored.filter(|run| (run.family, run.start) == (family, start));
         touched.push(Touched {
@@ -111,7 +112,7 @@ impl<'a> RunWriter<'a> {
     /// For a change of the sealed parts of the time block with this record key.
     pub(in crate::rocks::series) fn discard_record(&mut self, record: &[u8]) -> Result<(), EngineError> {
         let parsed = row_family_len(record).and_then(|length| Ok((length, RecordKey::parse(record)?.start)));
-        let (length, start) = parsed.map_err(|e| self.engine.corruption(format!("{e}: {record:02x?}")))?;
+        let (length, start) = parsed.map_err(|e| self.editor.db.corruption(format!("{e}: {record:02x?}")))?;
         self.discard_at(&record[..length], start)
     }
 
@@ -129,7 +130,7 @@ impl<'a> RunWriter<'a> {
             touched.discard();
             return Ok(());
         }
-        if let (None, Some(schema)) = (&self.schema, self.engine.schema.load_full()) {
+        if let (None, Some(schema)) = (&self.schema, self.editor.db.schema.load_full()) {
             let plan = Plan::new(&ReadFilter::default(), Some(&schema))?;
             self.schema = Some((schema, plan));
         }
@@ -174,12 +175,10 @@ impl<'a> RunWriter<'a> {
         Ok(())
     }
 
-    /// Completes a batch.
-    pub(in crate::rocks::series) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) {
-        self.runs = None;
-        self.late.forget_gaps();
-        let schema = self.schema.take().map(|(schema, _)| schema);
-        let touched = std::mem::take(&mut self.touched).into_values().flatten();
+    /// Completes the batch.
+    pub(in crate::rocks::series) fn finish(self, batch: &mut rocksdb::WriteBatch) {
+        let schema = self.schema.map(|(schema, _)| schema);
+        let touched = self.touched.into_values().flatten();
         for Touched { mut run, added, .. } in touched.filter(|touched| touched.is_changed) {
             let family = schema.as_ref().and_then(|schema| schema.family(run.family));
             let added = added.zip(family).and_then(|(added, family)| {
@@ -188,10 +187,10 @@ impl<'a> RunWriter<'a> {
             });
             let (State::Summarized(finest), Some((summaries, gaps))) = (run.state, added) else {
                 run.state = State::Pending;
-                self.engine.put_unsummarized(batch, &run);
+                self.editor.put_unsummarized(batch, &run);
                 continue;
             };
-            let cf = self.engine.runs_cf();
+            let cf = self.editor.db.runs_cf();
             for (level, summary) in [Level::Coarse, Level::Fine].into_iter().zip(summaries) {
                 if level <= finest && !summary.is_empty() {
                     batch.merge_cf(cf, run.key(level as u8), summary);
@@ -203,25 +202,33 @@ impl<'a> RunWriter<'a> {
     }
 }
 
-impl RocksEngine {
-    /// Stores a run that is pending or plain, and deletes its summaries.
-    pub(super) fn put_unsummarized(&self, batch: &mut rocksdb::WriteBatch, run: &Run) {
-        batch.put_cf(self.runs_cf(), run.key(KIND_RUN), run.encode());
-        for kind in SUMMARY_KINDS {
-            batch.delete_cf(self.runs_cf(), run.key(kind));
-        }
-        if run.state == State::Pending {
-            self.series.summaries.lock().pending.insert((run.family, run.start));
+impl SeriesEditor<'_> {
+    /// Deletes a family's runs that start before `live`, with their blocks.
+    pub(in crate::rocks::series) fn delete_runs(&self, batch: &mut rocksdb::WriteBatch, family: FamilyId, live: i64) {
+        for kind in SUMMARY_KINDS.into_iter().chain([KIND_RUN]) {
+            let [from, to] = [i64::MIN, live].map(|start| block_key(kind, family, start));
+            batch.delete_range_cf(self.db.runs_cf(), from, to);
         }
     }
 
-    /// Gives every run the state that `change` returns, if any. The caller holds the editing lock.
+    /// Stores a run that is pending or plain, and deletes its summaries.
+    pub(super) fn put_unsummarized(&self, batch: &mut rocksdb::WriteBatch, run: &Run) {
+        batch.put_cf(self.db.runs_cf(), run.key(KIND_RUN), run.encode());
+        for kind in SUMMARY_KINDS {
+            batch.delete_cf(self.db.runs_cf(), run.key(kind));
+        }
+        if run.state == State::Pending {
+            self.store.summaries.lock().pending.insert((run.family, run.start));
+        }
+    }
+
+    /// Gives every run the state that `change` returns, if any.
     fn change_runs(
         &self,
         batch: &mut rocksdb::WriteBatch,
         change: impl Fn(&Run) -> Option<State>,
     ) -> Result<(), EngineError> {
-        let mut runs = self.run_cursor();
+        let mut runs = self.reader().run_cursor();
         let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
         while let Some(run) = next {
             if let Some(state) = change(&run).filter(|state| *state != run.state) {
@@ -232,7 +239,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Discards the summaries that include other rows than `kept`. The caller holds the editing lock.
+    /// Discards the summaries that include other rows than `kept`.
     pub(in crate::rocks) fn narrow_runs(
         &self,
         kept: &RowRange,
@@ -249,8 +256,7 @@ impl RocksEngine {
 
     /// Replaces the runs that contain erased rows, or end at one, with pending runs whose bounds are other rows.
     pub(in crate::rocks) fn merge_runs_of(&self, rows: &RowSet) -> Result<(), EngineError> {
-        let _editing = self.series.editing.lock();
-        let (mut runs, mut batch) = (self.run_cursor(), rocksdb::WriteBatch::default());
+        let (mut runs, mut batch) = (self.reader().run_cursor(), rocksdb::WriteBatch::default());
         let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
         let mut merged_start = None;
         while let Some(mut run) = next {
@@ -258,7 +264,7 @@ impl RocksEngine {
             if ends_at_row {
                 // INV-125: the runs of a time block cover all rows, so the next one starts at this end.
                 for kind in SUMMARY_KINDS.into_iter().chain([KIND_RUN]) {
-                    batch.delete_cf(self.runs_cf(), run.key(kind));
+                    batch.delete_cf(self.db.runs_cf(), run.key(kind));
                 }
                 merged_start.get_or_insert(run.rows.start);
             } else if rows.overlaps(&run.rows) {
@@ -271,12 +277,11 @@ impl RocksEngine {
             }
             next = runs.next()?;
         }
-        self.write_edits(batch)
+        self.db.write_edits(batch)
     }
 
     /// Discards the summaries that may include cells which a tombstone covers.
     pub(in crate::rocks) fn discard_summaries(&self, tombstone: &RangeTombstone) -> Result<(), EngineError> {
-        let _editing = self.series.editing.lock();
         let mut batch = rocksdb::WriteBatch::default();
         self.change_runs(&mut batch, |run| {
             let is_covered = tombstone.family.is_none_or(|family| family == run.family)
@@ -284,6 +289,6 @@ impl RocksEngine {
                 && run.rows.overlaps(&tombstone.rows);
             (is_covered && run.state != State::Plain).then_some(State::Pending)
         })?;
-        self.write_edits(batch)
+        self.db.write_edits(batch)
     }
 }

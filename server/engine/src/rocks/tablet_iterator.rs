@@ -1,26 +1,26 @@
 //! [`TabletIterator`]: the entries of both layouts in key order.
 
-use super::RocksRowFamilies;
+use super::iterator::CellIterator;
+use super::series::RocksRowFamilies;
+use super::time_index::IndexedRows;
 use crate::api::{CancelCheck, EngineError};
 use crate::key;
 use crate::read::iterator::{Cancellable, Covering, EntryIterator, Placement};
 use crate::read::selection::Selection;
 use crate::read::values::Comparison;
-use crate::rocks::iterator::CellIterator;
-use crate::rocks::time_index::IndexedRows;
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
 use tidemark_base::{CommitTs, FamilyId, TimestampRange};
 
 /// Iterates over all entries of a tablet. A tablet without series records skips the merging iterator.
-pub(in crate::rocks) enum TabletIterator<'a> {
+pub(super) enum TabletIterator<'a> {
     Cells(CellIterator<'a>),
     Both(Box<MergingIterator<CellIterator<'a>, SeriesIterator<RocksRowFamilies<'a>>>>),
 }
 
 impl<'a> TabletIterator<'a> {
     /// Also checks per row family and time block, because one move may pass many that a read does not select.
-    pub(in crate::rocks) fn cancellable(mut self, should_continue: CancelCheck<'a>) -> Cancellable<'a, Self> {
+    pub(super) fn cancellable(mut self, should_continue: CancelCheck<'a>) -> Cancellable<'a, Self> {
         if let TabletIterator::Both(both) = &mut self {
             both.second_mut().row_families_mut().should_continue = should_continue;
         }
@@ -28,7 +28,7 @@ impl<'a> TabletIterator<'a> {
     }
 
     /// Allows it to pass over the rows that have no cell within `times`.
-    pub(in crate::rocks) fn list_rows_within(&mut self, times: TimestampRange, indexed: Option<IndexedRows<'a>>) {
+    pub(super) fn list_rows_within(&mut self, times: TimestampRange, indexed: Option<IndexedRows<'a>>) {
         if let TabletIterator::Both(both) = self {
             both.second_mut().row_families_mut().listed_times = times;
         }

@@ -1,14 +1,14 @@
 //! [`Keys`]: a RocksDB iterator below a key prefix that avoids seeks when it moves forward a little.
 
+use super::db::Database;
+use super::watched::Watched;
 use crate::api::EngineError;
-use crate::rocks::RocksEngine;
-use crate::rocks::watched::Watched;
 use crate::series::lone_point::{is_lone, unpack};
 use rocksdb::DBRawIterator;
 
 /// Iterates over the keys with a prefix, which it hides from the caller. The iterator's bounds must enforce the prefix.
-pub(in crate::rocks) struct Keys<'a> {
-    engine: &'a RocksEngine,
+pub(super) struct Keys<'a> {
+    db: &'a Database,
     iterator: Watched<'a>,
     /// The prefix, followed by the floor: the iterator is at the first key at or after the floor.
     floor: Vec<u8>,
@@ -21,14 +21,9 @@ pub(in crate::rocks) struct Keys<'a> {
 }
 
 impl<'a> Keys<'a> {
-    pub(in crate::rocks) fn new(
-        engine: &'a RocksEngine,
-        iterator: DBRawIterator<'a>,
-        prefix: &[u8],
-        steps_max: usize,
-    ) -> Self {
+    pub(super) fn new(db: &'a Database, iterator: DBRawIterator<'a>, prefix: &[u8], steps_max: usize) -> Self {
         Keys {
-            engine,
+            db,
             iterator: Watched(iterator),
             floor: prefix.to_vec(),
             prefix_len: prefix.len(),
@@ -51,12 +46,12 @@ impl<'a> Keys<'a> {
         Some((key.get(self.prefix_len..)?, unpacked.unwrap_or(value)))
     }
 
-    pub(in crate::rocks) fn key(&self) -> Option<&[u8]> {
+    pub(super) fn key(&self) -> Option<&[u8]> {
         self.iterator.key()?.get(self.prefix_len..)
     }
 
     /// Moves to the first key at or after `target`.
-    pub(in crate::rocks) fn seek(&mut self, target: &[u8]) -> Result<(), EngineError> {
+    pub(super) fn seek(&mut self, target: &[u8]) -> Result<(), EngineError> {
         let is_forward = self.has_floor && self.floor[self.prefix_len..] <= *target;
         let has_arrived = |keys: &Keys<'_>| keys.key().is_none_or(|key| key >= target);
         if is_forward && has_arrived(self) {
@@ -103,7 +98,7 @@ impl<'a> Keys<'a> {
         let status = if self.iterator.valid() {
             self.unpack_current()
         } else {
-            self.iterator.status().map_err(|e| self.engine.error(&e))
+            self.iterator.status().map_err(|e| self.db.error(&e))
         };
         self.has_floor = has_floor && status.is_ok();
         status
@@ -114,7 +109,7 @@ impl<'a> Keys<'a> {
         point.clear();
         match self.iterator.item() {
             Some((key, value)) if is_lone(value) => {
-                unpack(key, value, point).map_err(|e| self.engine.corruption(format!("{e}: series block {key:02x?}")))
+                unpack(key, value, point).map_err(|e| self.db.corruption(format!("{e}: series block {key:02x?}")))
             }
             _ => Ok(()),
         }
