@@ -95,7 +95,7 @@ mod write_sampler;
 pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
 pub use changes::log::ChangeLog;
-pub use changes::{ChangeGap, ChangePage, ChangePosition, ChangeToken, LoggedRows, SnapshotEnd};
+pub use changes::{ChangeGap, ChangeLogSize, ChangePage, ChangePosition, ChangeToken, LoggedRows, SnapshotEnd};
 pub use command::operation::record_backup::BackupRecord;
 pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
@@ -110,7 +110,7 @@ pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-pub use read::{READ_BYTES_MAX, ReadEnd, decodes_blocks, spawn_latest_read, spawn_scan};
+pub use read::{READ_BYTES_MAX, ReadEnd, spawn_latest_read, spawn_scan};
 pub use scrub::FilesVerified;
 pub use settings::TabletSettings;
 #[cfg(any(test, feature = "testing"))]
@@ -129,5 +129,7 @@ pub use retirement::Split;
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::entry_batch::EntryBatch;
 pub use tidemark_engine::read::digest::cell_hashes;
-pub use tidemark_engine::{Access, CancelCheck, EntryPage, FeedRecord, Fingerprint, RangeDigest, RowSet, Undone};
+pub use tidemark_engine::{
+    Access, CancelCheck, EntryPage, FeedRecord, Fingerprint, FingerprintRead, RangeDigest, RowSet, Undone,
+};
 pub use tidemark_records::CopyProgress;

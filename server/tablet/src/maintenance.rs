@@ -43,9 +43,7 @@ impl Tablet {
             if self.has_large_backlog() {
                 *self.shared().backlog_end.lock() = Some(self.replication_state().last_commit_ts);
             }
-            if let Ok(engine) = self.engine() {
-                engine.evict_row_cache();
-            }
+            self.evict_row_cache();
             tokio::join!(
                 self.replay_quarantine(),
                 self.prepare_expiry(),
@@ -150,14 +148,12 @@ impl Tablet {
             if since < FEED_COMPACTION_GAP_MICROS || engine.feed_disk_bytes() < TRIMMED_FEED_BYTES_MIN {
                 return;
             }
-            let group = self.group().clone();
             let compact = move || -> Result<_, EngineError> {
                 let trimmed = engine.trimmed_feed_bytes();
                 if trimmed < TRIMMED_FEED_BYTES_MIN {
                     return Ok(());
                 }
                 shared.feed_compacted_at_micros.store(now, Ordering::Relaxed);
-                group.release_checkpoint();
                 engine.compact_feed()?;
                 shared.advance_log_clock(&*engine);
                 Ok(())

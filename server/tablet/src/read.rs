@@ -7,11 +7,12 @@ use tidemark_engine::row_cache::{read_latest, read_latest_cached};
 use tidemark_engine::{Access, CancelCheck, CellVisitor, Engine, EngineError};
 use tidemark_runtime::Yielder;
 
-/// The encoded and decoded series data that one read of the engine holds at most (INV-126).
+/// The encoded and decoded series data that one read of the engine holds at most (INV-126). The largest cell and one
+/// copy of it take as much.
 pub const READ_BYTES_MAX: usize = 16 << 20;
 
-/// True if reads of this table may decode blocks, and must therefore reserve [`READ_BYTES_MAX`] (INV-131).
-pub fn decodes_blocks(schema: &TableSchema) -> bool {
+/// True if reads of this table may decode blocks.
+pub(crate) fn decodes_blocks(schema: &TableSchema) -> bool {
     schema
         .families
         .iter()

@@ -70,6 +70,10 @@ pub(crate) struct Shared {
     pub(crate) feed_compacted_at_micros: AtomicI64,
     /// The change log's space has been freed through this record.
     pub(crate) changes_dropped_seq: AtomicU64,
+    /// The age in milliseconds beyond which the disks of the replicas cannot keep the change log.
+    pub(crate) changes_age_ms_max: AtomicU64,
+    /// The bytes appended to the feed since this replica started. They only measure a rate, and are not replicated.
+    pub(crate) feed_appended_bytes: AtomicU64,
     /// The last local write of a large backlog, until garbage collection has followed it.
     pub(crate) backlog_end: Mutex<Option<CommitTs>>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
@@ -174,6 +178,8 @@ impl Shared {
             unflushed_seen_bytes: AtomicU64::new(0),
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),
             changes_dropped_seq: AtomicU64::new(0),
+            changes_age_ms_max: AtomicU64::new(u64::MAX),
+            feed_appended_bytes: AtomicU64::new(0),
             backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
             expedited_seq: AtomicU64::new(0),

@@ -29,6 +29,7 @@ use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::{CellRef, GroupId, Hlc, TombstoneRef, VersionLimit};
 use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
 use tidemark_consensus::attachments::Attachment;
@@ -47,6 +48,8 @@ pub(crate) struct Replica<'a> {
     pub(crate) log: Option<(&'a dyn LogStore, GroupId)>,
     /// The index of the last compare command that it has applied.
     pub(crate) compared_index: u64,
+    /// Its count of the bytes that it has appended to the feed.
+    pub(crate) feed_appended_bytes: Option<&'a AtomicU64>,
 }
 
 /// The tablet state, the engine and the pending write batch during one apply call.
@@ -357,6 +360,9 @@ impl<'a> ApplyContext<'a> {
             .unwrap_or_default();
         let version = tidemark_runtime::mutant!(FeedNotGated => versions.local, else versions.shared);
         let prefixed = clock_lead::prefixed(version, self.lead_ms, bytes);
+        if let Some(appended) = self.replica.feed_appended_bytes {
+            appended.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        }
         self.batch.put_feed(seq, prefixed.as_deref().unwrap_or(bytes));
         self.state.apply_state.feed_next = seq + 1;
         seq

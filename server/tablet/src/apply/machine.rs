@@ -76,6 +76,7 @@ impl TabletStateMachine {
             let replica = Replica {
                 log: Some((&*self.log, self.shared.descriptor.tablet.group())),
                 compared_index: self.compared_index,
+                feed_appended_bytes: Some(&self.shared.feed_appended_bytes),
             };
             match apply_entries(&mut self.state, &*self.engine, replica, entries) {
                 Ok(responses) if applied.is_empty() => applied = responses,

@@ -16,8 +16,8 @@ use tidemark_base::{Error, Hlc, Reason, Result};
 use tidemark_engine::{Engine, EngineError, RowSet};
 use tidemark_records::ChangeMark;
 
-/// The size at which a tablet's log is trimmed whatever its age. Six hours of a busy tablet take about a tenth.
-const LOG_BYTES_MAX: u64 = 4 << 30;
+/// The approximate size of a record's mark, which [`ChangeMark::bytes`] does not count.
+const MARK_BYTES: u64 = 80;
 /// A trim waits until it can remove this part of the log, so that trims are rare.
 const TRIM_DIVISOR: u64 = 8;
 const TRIM_DELAY_MS_MAX: u64 = 600_000;
@@ -25,6 +25,19 @@ const TRIM_DELAY_MS_MAX: u64 = 600_000;
 const IDLE_CLOSE_MS: u64 = 60_000;
 /// The records that an erasure searches at a time.
 const SEARCH_BYTES: usize = 4 << 20;
+
+/// The size of a tablet's change log. Its bytes are counted before compression.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChangeLogSize {
+    /// The bytes of the records that have not been trimmed.
+    pub kept_bytes: u64,
+    /// The age of the oldest of those records.
+    pub age: Duration,
+    /// The bytes of all records since the log was turned on.
+    pub appended_bytes: u64,
+    /// How long the table's setting asks to keep a record.
+    pub length: Duration,
+}
 
 impl Tablet {
     /// Waits up to `timeout` until [`Tablet::read_changes`] would make progress. The page has no changes, but its
@@ -87,6 +100,30 @@ impl Tablet {
         self.engine().map_or(0, |engine| engine.changes_disk_bytes())
     }
 
+    /// The size of the change log, if the table has one.
+    pub fn change_log_size(&self) -> Option<ChangeLogSize> {
+        let length_ms = self.schema()?.changes_ms?;
+        let log = self.replication_state().changes.clone()?;
+        let bytes_through = |mark: &ChangeMark| mark.bytes + mark.seq * MARK_BYTES;
+        Some(ChangeLogSize {
+            kept_bytes: bytes_through(&log.last) - bytes_through(&log.trimmed),
+            age: Duration::from_millis(self.trim_time_ms().saturating_sub(log.oldest_hlc.ms())),
+            appended_bytes: bytes_through(&log.last),
+            length: Duration::from_millis(length_ms.get()),
+        })
+    }
+
+    /// Makes the leader trim the records that are older than `age_max`, even if the table's setting would keep them.
+    /// The node calls it with the limit of the fullest disk among the replicas, and with `None` while all have space.
+    pub fn limit_change_log(&self, age_max: Option<Duration>) {
+        let age_ms_max = age_max.map_or(u64::MAX, |age| age.as_millis() as u64);
+        self.shared().changes_age_ms_max.store(age_ms_max, Ordering::Relaxed);
+    }
+
+    fn trim_time_ms(&self) -> u64 {
+        self.expiry_micros().max(0).unsigned_abs() / 1_000
+    }
+
     fn log_view(&self) -> Result<LogView> {
         self.shared().check_not_retired()?;
         let state = self.replication_state();
@@ -100,24 +137,23 @@ impl Tablet {
         .ok_or_else(error::schema_pending)
     }
 
-    /// On the leader, trims the records that are too old or too many. No reader can prevent that.
+    /// On the leader, trims the records that are too old for the setting or for a disk. No reader can prevent that.
     pub(crate) async fn trim_changes_if_due(&self) {
         let length_ms = self.schema().and_then(|schema| schema.changes_ms);
         let (Some(length_ms), Some(log)) = (length_ms, self.replication_state().changes.clone()) else {
             return;
         };
-        let now_ms = self.expiry_micros().max(0).unsigned_abs() / 1_000;
-        let kept_ms = now_ms.saturating_sub(length_ms.get());
-        let delay_ms = trim_delay_ms(length_ms.get());
-        let is_old = log.oldest_hlc.ms() + delay_ms < kept_ms;
-        let is_large = log.last.bytes - log.trimmed.bytes > LOG_BYTES_MAX;
-        if log.is_empty() || !(is_old || is_large) || !self.is_leader() || self.is_retired() {
+        let now_ms = self.trim_time_ms();
+        let age_ms_max = self.shared().changes_age_ms_max.load(Ordering::Relaxed);
+        let age_ms = now_ms.saturating_sub(log.oldest_hlc.ms());
+        let is_old = age_ms > age_ms_max.min(length_ms.get() + trim_delay_ms(length_ms.get()));
+        if log.is_empty() || !is_old || !self.is_leader() || self.is_retired() {
             return;
         }
+        let kept_ms = now_ms.saturating_sub(age_ms_max.min(length_ms.get()));
         let shared = self.shared().clone();
         let find = move || {
-            let kept_bytes = (log.last.bytes).saturating_sub(LOG_BYTES_MAX - LOG_BYTES_MAX / TRIM_DIVISOR);
-            let is_due = |mark: &ChangeMark| Hlc(mark.hlc).ms() < kept_ms || (is_large && mark.bytes < kept_bytes);
+            let is_due = |mark: &ChangeMark| Hlc(mark.hlc).ms() < kept_ms;
             let engine = shared.engine()?;
             let through = log.last_mark_where(&*engine, is_due)?;
             let next = log.mark(&*engine, log.last.seq.min(through.seq + 1))?;

@@ -16,6 +16,7 @@ mod position;
 pub(crate) mod reader;
 pub(crate) mod record;
 
+pub use handle::ChangeLogSize;
 pub(crate) use handle::trim_delay_ms;
 pub use position::{ChangePosition, ChangeToken};
 pub use reader::{ChangeGap, ChangePage, LoggedRows, SnapshotEnd};

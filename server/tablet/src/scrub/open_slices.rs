@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tidemark_base::{CommitTs, Result, RowRange, TableSchema};
-use tidemark_engine::{Engine, Fingerprint, FingerprintCursor};
+use tidemark_base::{CommitTs, Result, RowRange, TableSchema, TimestampRange};
+use tidemark_engine::{Engine, Fingerprint, FingerprintCursor, FingerprintRead};
 
 /// Open cursors per replica. A periodic and a requested scrub may run at the same time.
 const SLICES_MAX: usize = 4;
@@ -42,9 +42,14 @@ impl Slices {
                 yielder.get_or_init(tidemark_runtime::Yielder::for_scan).yield_if_due();
                 true
             };
-            let (rows, moment) = ((&range, command.after), (CommitTs::MAX, log_micros));
-            let cursor =
-                schema.map(|schema| FingerprintCursor::open((&*engine, schema), rows, moment, &should_continue));
+            let read = FingerprintRead {
+                rows: range,
+                after: command.after,
+                timestamps: TimestampRange::ALL,
+                cut: CommitTs::MAX,
+                now_micros: log_micros,
+            };
+            let cursor = schema.map(|schema| FingerprintCursor::open(&*engine, schema, read, &should_continue));
             suspend_once().await;
             match cursor.transpose().map_err(engine_error)?.flatten() {
                 Some(cursor) => cursor.read(command.bytes_max).map_err(engine_error),

@@ -30,7 +30,8 @@ use tidemark_base::blocks::{BlocksBuilder, PackedBlock, for_each_block};
 use tidemark_base::cells::{CellsBuilder, PackedCell, for_each_cell};
 use tidemark_base::codec::Malformed;
 use tidemark_base::{
-    CellRef, CommitTs, Error, ErrorKind, FamilyId, Hlc, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
+    CellRef, CommitTs, Error, ErrorKind, FamilyId, Hlc, Reason, RegionId, Result, RowRange, TableSchema,
+    TimestampRange, VersionLimit,
 };
 use tidemark_engine::{BlockRead, BlockSink, CancelCheck, Engine, EngineError, EntryBatch, VisibleBlock};
 use tidemark_records::cold_command::RecordBackup;
@@ -286,6 +287,7 @@ pub(crate) fn read_page(
     let read = BlockRead {
         rows: request.rows.clone(),
         inside: inside.and_then(|at| at.after.clone()),
+        timestamps: TimestampRange::ALL,
         cut: inside.map_or(CommitTs::MAX, |at| at.cut),
         as_of: request.as_of,
         now_micros,

@@ -65,12 +65,23 @@ impl Tablet {
         reader.read_cached(spec, each)
     }
 
-    /// Waits for the memory of one bounded step of background work, if the table has series (INV-131). The thread that
-    /// decodes must hold the permit.
-    pub async fn reserve_decoding(&self) -> Option<Permit> {
-        if !read::decodes_blocks(&*self.schema()?) {
-            return None;
+    /// True if a read on a blocking thread must reserve [`read::READ_BYTES_MAX`], because it may decode series or load
+    /// a large cell (INV-131).
+    pub fn reads_need_memory(&self) -> bool {
+        self.schema().is_some_and(|schema| read::decodes_blocks(&schema))
+            || self.engine().is_ok_and(|engine| engine.has_large_cells())
+    }
+
+    /// Evicts part of the row cache, if the node's budget for it is exhausted.
+    pub fn evict_row_cache(&self) {
+        if let Ok(engine) = self.engine() {
+            engine.evict_row_cache();
         }
+    }
+
+    /// Waits for the memory of one bounded step of background work (INV-131). The thread that reads must hold the
+    /// permit.
+    pub async fn reserve_decoding(&self) -> Option<Permit> {
         let memory = &self.inner.decoding_memory;
         memory.acquire(read::READ_BYTES_MAX.min(memory.capacity())).await.ok()
     }

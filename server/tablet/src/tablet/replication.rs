@@ -145,6 +145,12 @@ impl Tablet {
         })
     }
 
+    /// The bytes that this replica has appended to its feed since it last started.
+    pub fn feed_appended_bytes(&self) -> u64 {
+        let appended = &self.shared().feed_appended_bytes;
+        appended.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// On the leader: the last record of the feed, if it has every write that was begun before this call. `None` while
     /// a write is in flight or the clock is not trusted.
     pub fn quiet_feed_end(&self) -> Option<u64> {

@@ -126,6 +126,18 @@ impl Tablet {
         exposure.map_or(Duration::ZERO, |(age, _)| age)
     }
 
+    /// True if this replica leads, has applied schema `revision`, and knows from a response of `peer` that the oldest
+    /// write that the peer lacks is younger than `lag_max`.
+    pub fn is_lag_within(&self, peer: RegionId, revision: u64, lag_max: Duration) -> bool {
+        let shared = &self.inner.shared;
+        let Some(schema) = shared.schema() else { return false };
+        let is_known = shared.progress.borrow().has_responded(&schema, peer);
+        self.is_leader()
+            && shared.replication().schema_revision >= revision
+            && is_known
+            && self.exposure(&schema, &[peer]) < lag_max
+    }
+
     /// How long this replica's node has been running.
     pub fn node_uptime(&self) -> Duration {
         self.inner.shared.clock.monotonic()

@@ -4,11 +4,10 @@ use super::Tablet;
 use crate::error::engine_error;
 use std::sync::Arc;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::resume::ResumeToken;
-use tidemark_base::{CellRef, CommitTs, ReadSpec, Result, RowRange, TableSchema};
+use tidemark_base::{CellRef, ReadSpec, Result, TableSchema};
 use tidemark_engine::read::pattern::Pattern;
 use tidemark_engine::{
-    Access, CancelCheck, CellCursor, Engine, EngineError, FeedRecord, Fingerprint, FingerprintCursor,
+    Access, CancelCheck, CellCursor, Engine, EngineError, FeedRecord, Fingerprint, FingerprintCursor, FingerprintRead,
 };
 
 /// The data of a replica. Reads block, so run them on a blocking thread. If a snapshot replaces the replica's engine,
@@ -41,16 +40,15 @@ impl Store {
             .map_err(engine_error)
     }
 
-    /// Digests about `bytes_max` of the rows after a position, as of a cut and a time; see [`FingerprintCursor`].
+    /// Digests about `bytes_max` of the cells that `read` selects; see [`FingerprintCursor`].
     pub fn fingerprint(
         &self,
         schema: Arc<TableSchema>,
-        rows: (&RowRange, Option<ResumeToken>),
-        moment: (CommitTs, i64),
+        read: FingerprintRead,
         bytes_max: u64,
         should_continue: CancelCheck<'_>,
     ) -> Result<Fingerprint> {
-        match FingerprintCursor::open((&*self.engine, schema), rows, moment, should_continue).map_err(engine_error)? {
+        match FingerprintCursor::open(&*self.engine, schema, read, should_continue).map_err(engine_error)? {
             Some(cursor) => cursor.read(bytes_max).map_err(engine_error),
             None => Ok(Fingerprint::default()),
         }

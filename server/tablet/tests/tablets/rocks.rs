@@ -47,6 +47,20 @@ fn files_are_set_aside_with_their_notes_once_no_read_uses_them() {
     assert!(!aside.exists());
 }
 
+/// INV-158.
+#[test]
+fn an_engine_that_closes_late_leaves_the_files_of_its_successor_alone() {
+    let root = tempfile::tempdir().unwrap();
+    let factory = factory(root.path());
+    let former = factory.open(TABLET).unwrap();
+    put_state(&former, b"old");
+    former.flush().unwrap();
+    factory.destroy(TABLET).unwrap();
+    assert!(matches!(factory.open(TABLET), Err(EngineError::Io(_))));
+    drop(former);
+    assert_eq!(factory.open(TABLET).unwrap().state(b"x"), Ok(None));
+}
+
 #[test]
 fn a_flush_after_the_removal_of_its_replica_is_cancelled_and_poisons_nothing() {
     let root = tempfile::tempdir().unwrap();

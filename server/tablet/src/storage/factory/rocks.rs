@@ -1,4 +1,7 @@
 //! The RocksDB engine factory, with one directory per tablet (`slots.rs`).
+//!
+//! **INV-158** No engine's files are created at the path of an engine that has not finished closing. RocksDB addresses
+//! its files by path. When it closes and misses its manifest, it writes a new one, over the files of its successor.
 
 use super::slots::{self, Slots};
 use super::{EngineFactory, Note};
@@ -23,8 +26,8 @@ pub struct RocksFactory {
 #[derive(Default)]
 struct Engines {
     log_clocks: BTreeMap<TabletId, Arc<LogClock>>,
-    /// Replaced slots that cursors may still be reading. Each is deleted once its engine has been dropped.
-    retired: Vec<(Weak<RocksEngine>, PathBuf)>,
+    /// Replaced slots that cursors may still be reading. Each is deleted once its engine has closed.
+    retired: Vec<PathBuf>,
     /// The current engine of each tablet.
     live: BTreeMap<TabletId, (Weak<RocksEngine>, PathBuf)>,
 }
@@ -50,6 +53,14 @@ impl RocksFactory {
         Slots::of(self.root.join(tablet.to_string()))
     }
 
+    /// INV-158: waits for the engine of a replica whose directory was deleted or set aside.
+    fn await_former_replica(&self, tablet: TabletId) -> Result<(), EngineError> {
+        if self.engines.lock().live.contains_key(&tablet) {
+            return Ok(());
+        }
+        self.shared.await_no_engine_in(self.slots(tablet).dir())
+    }
+
     fn open_dir(&self, tablet: TabletId, dir: &Path) -> Result<Arc<RocksEngine>, EngineError> {
         let log_clock = {
             let mut engines = self.engines.lock();
@@ -65,9 +76,9 @@ impl RocksFactory {
 }
 
 impl Engines {
-    fn sweep(&mut self) {
-        self.retired.retain(|(engine, path)| {
-            let read = engine.strong_count() > 0;
+    fn sweep(&mut self, shared: &RocksShared) {
+        self.retired.retain(|path| {
+            let read = shared.has_engine_in(path);
             if !read {
                 slots::remove(path);
             }
@@ -76,15 +87,16 @@ impl Engines {
     }
 
     fn is_read(&self, path: &Path) -> bool {
-        self.retired.iter().any(|(_, retired)| retired == path)
+        self.retired.iter().any(|retired| retired == path)
     }
 }
 
 impl EngineFactory for RocksFactory {
     fn open(&self, tablet: TabletId) -> Result<Arc<dyn Engine>, EngineError> {
+        self.await_former_replica(tablet)?;
         let dir = {
             let mut engines = self.engines.lock();
-            engines.sweep();
+            engines.sweep(&self.shared);
             self.slots(tablet).open(|path| engines.is_read(path))?
         };
         let engine = self.open_dir(tablet, &dir)?;
@@ -101,6 +113,7 @@ impl EngineFactory for RocksFactory {
     }
 
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError> {
+        self.await_former_replica(tablet)?;
         let slots = self.slots(tablet);
         let (number, dir) = slots.adopt(checkpoint)?;
         // Open it before making it live, so that an unusable checkpoint never replaces a working engine.
@@ -113,7 +126,7 @@ impl EngineFactory for RocksFactory {
         }
         let engine = opened?;
         let mut engines = self.engines.lock();
-        if let Some(old) = engines.live.insert(tablet, (Arc::downgrade(&engine), dir)) {
+        if let Some((_, old)) = engines.live.insert(tablet, (Arc::downgrade(&engine), dir)) {
             engines.retired.push(old);
         }
         Ok(engine)
@@ -130,6 +143,7 @@ impl EngineFactory for RocksFactory {
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
         let source = self.engine(parent);
         let source = source.ok_or_else(|| EngineError::Io(format!("{parent} is not open")))?;
+        self.await_former_replica(child)?;
         self.slots(child).create_from(|dir| source.checkpoint(dir))
     }
 
@@ -158,14 +172,10 @@ impl EngineFactory for RocksFactory {
     fn set_aside(&self, tablet: TabletId) -> Result<(), EngineError> {
         let slots = self.slots(tablet);
         slots.delete_set_aside()?;
+        // A read or a compaction would take its missing files for corruption.
+        self.shared.await_no_engine_in(slots.dir())?;
         let mut engines = self.engines.lock();
-        engines.sweep();
-        // An open engine addresses its files by path, and would delete those of its successor.
-        let has_this_tablet = |path: &Path| path.parent() == Some(slots.dir());
-        let mut all = engines.live.values().chain(&engines.retired);
-        if all.any(|(engine, path)| has_this_tablet(path) && engine.strong_count() > 0) {
-            return Err(EngineError::Io(format!("a read still uses the engine of {tablet}")));
-        }
+        engines.sweep(&self.shared);
         engines.log_clocks.remove(&tablet);
         engines.live.remove(&tablet);
         slots.set_aside()
@@ -176,7 +186,7 @@ impl EngineFactory for RocksFactory {
     }
 
     fn has_other_copy(&self, tablet: TabletId) -> Result<bool, EngineError> {
-        self.engines.lock().sweep();
+        self.engines.lock().sweep(&self.shared);
         self.slots(tablet).has_other_copy()
     }
 
@@ -196,7 +206,7 @@ impl EngineFactory for RocksFactory {
 
     fn advance_log_clock(&self, tablet: TabletId, micros: i64) {
         let mut engines = self.engines.lock();
-        engines.sweep();
+        engines.sweep(&self.shared);
         if let Some(log_clock) = engines.log_clocks.get(&tablet) {
             log_clock.advance(micros);
         }
