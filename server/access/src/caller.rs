@@ -179,6 +179,12 @@ impl fmt::Display for Caller {
     }
 }
 
+/// Whether the certificate with this key is revoked. `client` is its principal, unless it is a node's or an admin's.
+pub(crate) fn is_certificate_revoked(policy: &AccessPolicy, key: &[u8; 32], client: Option<&Principal>) -> bool {
+    policy.is_certificate_revoked(key, client.is_some())
+        || client.is_some_and(|holder| policy.is_all_withdrawn(key, holder))
+}
+
 /// Bounds a name that the caller chose, and escapes what a terminal would interpret.
 pub(crate) fn shorten(name: &str) -> String {
     name.escape_debug().take(NAME_BYTES_MAX + 1).collect()

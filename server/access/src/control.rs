@@ -3,7 +3,8 @@
 //! An allowed request reads only this node's memory. A denial first updates the catalog view, and is audited.
 
 use crate::audit::{Action, AuditLog};
-use crate::caller::{Authenticated, Caller, Credential, Need, Role};
+use crate::caller::{Authenticated, Caller, Credential, Need, Role, is_certificate_revoked};
+use crate::expiry::UsedCredentials;
 use crate::jwt::JwtVerifier;
 use crate::refresh::Refresher;
 use crate::token;
@@ -39,6 +40,7 @@ pub struct AccessControl(Option<Arc<Enforcer>>);
 struct Enforcer {
     options: AccessOptions,
     refresher: Refresher,
+    used: UsedCredentials,
     /// Until this monotonic time, an unknown token may be one that a peer created while this region was down.
     importing_until: Duration,
 }
@@ -61,6 +63,7 @@ impl AccessControl {
         AccessControl(Some(Arc::new(Enforcer {
             options,
             refresher,
+            used: UsedCredentials::default(),
             importing_until,
         })))
     }
@@ -73,6 +76,11 @@ impl AccessControl {
     /// Why `auth.jwt_keys` cannot be reloaded, if it cannot.
     pub fn jwt_keys_error(&self) -> Option<String> {
         self.0.as_ref()?.options.jwt.as_ref()?.keys_error()
+    }
+
+    /// The credentials that requests have presented; `None` for [`AccessControl::open`].
+    pub fn used_credentials(&self) -> Option<&UsedCredentials> {
+        self.0.as_ref().map(|enforcer| &enforcer.used)
     }
 
     /// [`AccessControl::authenticate_for`] a request to the admin listener.
@@ -111,6 +119,7 @@ impl AccessControl {
                 credential,
                 remote: connection.remote,
             };
+            enforcer.used.record(&caller, &policy, enforcer.options.clock.now_ms());
             enforcer.check_credential(&policy, &caller)?;
             Ok(Caller(Some(Arc::new(caller))))
         });
@@ -335,15 +344,11 @@ impl Enforcer {
         let (now_ms, name) = (self.options.clock.now_ms(), &caller.name);
         match &caller.credential {
             Credential::Certificate(certificate) => {
-                let key = &certificate.fingerprint.0;
-                let is_revoked = match &caller.role {
-                    Role::Client(holders) => {
-                        policy.is_certificate_revoked(key, true)
-                            || holders.iter().any(|holder| policy.is_all_withdrawn(key, holder))
-                    }
-                    _ => policy.is_certificate_revoked(key, false),
+                let client = match &caller.role {
+                    Role::Client(holders) => holders.first(),
+                    _ => None,
                 };
-                let state = if is_revoked {
+                let state = if is_certificate_revoked(policy, &certificate.fingerprint.0, client) {
                     "has been revoked"
                 } else if i128::from(now_ms / 1_000) > i128::from(certificate.not_after) {
                     "has expired"

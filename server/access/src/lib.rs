@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `control` | [`AccessControl`]: authenticates, authorizes, and notices revocations |
 //! | `caller` | [`Caller`] and [`Need`]: the pure decisions and their errors |
+//! | `expiry` | [`UsedCredentials`]: which credentials expire while they are in use |
 //! | `refresh` | Brings the catalog view up to date before a denial, at a bounded rate |
 //! | [`token`] | Generates and hashes API tokens |
 //! | `jwt` | Verifies JSON Web Tokens against a reloadable key file |
@@ -16,6 +17,7 @@
 mod audit;
 mod caller;
 mod control;
+mod expiry;
 mod jwt;
 mod refresh;
 pub mod token;
@@ -23,6 +25,7 @@ pub mod token;
 pub use audit::{Action, AuditLog};
 pub use caller::{Caller, Need};
 pub use control::{AccessControl, AccessOptions};
+pub use expiry::{EXPIRY_WARNING_MS, ExpiryReview, UsedCredential, UsedCredentials};
 #[cfg(any(test, feature = "testing"))]
 pub use jwt::decoders;
 pub use jwt::{JwtOptions, JwtVerifier};

@@ -81,7 +81,7 @@ pub use families::spec::{FamilyChange, FamilySpec};
 pub use families::stamp::{Stamp, Stamps};
 pub use families::{MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 pub use forward::CatalogForward;
-pub use impairment::Impairment;
+pub use impairment::{Impairment, WriteStop};
 pub use leader_cache::LeaderCache;
 pub use link_state::LinkState;
 pub use operation::change_node::check_may_leave;

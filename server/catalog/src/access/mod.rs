@@ -64,6 +64,15 @@ impl std::fmt::Debug for TokenRecord {
     }
 }
 
+/// The life of a token or a certificate, in milliseconds since the Unix epoch. The newer credential is the greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Validity {
+    /// When it was issued.
+    pub issued_ms: u64,
+    /// When it expires; `u64::MAX` if it never does.
+    pub expires_ms: u64,
+}
+
 /// The revocation of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokedCertificate {
