@@ -3,7 +3,7 @@
 use tidemark_proto::v1;
 use tidemark_replication::verify::{Difference, VerifyRequest};
 use tidemark_services::context::ServiceContext;
-use tidemark_services::convert::row_range;
+use tidemark_services::convert::{read_timestamps, row_range};
 use tidemark_services::rpc::errors::Failure;
 
 /// Handles `VerifyReplication`.
@@ -14,8 +14,11 @@ pub(crate) async fn verify(
     // The local clock decides for how long garbage collection is held back.
     context.check_clock()?;
     context.refresh_catalog(0).await?;
+    let timestamps = request.timestamps;
     let request = VerifyRequest {
         rows: row_range(&request.rows.unwrap_or_default())?.for_read()?,
+        timestamps: timestamps.map(|range| read_timestamps(Some(range))).transpose()?,
+        bytes_max: Some(request.bytes_max).filter(|bytes| *bytes > 0),
         table: request.table,
         peer: request.peer,
         repair_from: Some(request.repair_from).filter(|region| !region.is_empty()),
@@ -29,6 +32,8 @@ pub(crate) async fn verify(
         totals: Some(page.totals),
         tablets_done: page.tablets_done,
         tablets: page.tablets,
+        timestamps,
+        bytes_compared: Some(page.bytes_compared),
         rechecking: page.rechecking,
         resume_token: page.next.unwrap_or_default(),
     })

@@ -9,7 +9,7 @@ use super::messages::read_order;
 use std::cmp::Ordering;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, FamilyId, TimestampRange};
-use tidemark_proto::replication::{Cell, Cursor, Scanned};
+use tidemark_proto::replication::{Cell, Cursor, Piece, Scanned};
 
 /// The pieces of one scan, and the factor between their sizes.
 pub(super) const PIECES: u64 = 16;
@@ -67,11 +67,23 @@ pub(super) fn compare_scans<'a>(cursor: &Cursor, here: &'a Scanned, peer: &'a Sc
 }
 
 fn compare_pieces<'a>(cursor: &Cursor, here: &Scanned, peer: &Scanned) -> Compared<'a> {
-    let equal = here.pieces.iter().zip(&peer.pieces).take_while(|(a, b)| a == b).count();
+    let is_same = |a: &Piece, b: &Piece| a.digest == b.digest && a.cells == b.cells;
+    let equal = here
+        .pieces
+        .iter()
+        .zip(&peer.pieces)
+        .take_while(|(a, b)| is_same(a, b))
+        .count();
     let has_more = |side: &Scanned| side.pieces.len() > equal;
+    let has_more_cells = |side: &Scanned| side.pieces[equal..].iter().any(|piece| piece.cells > 0);
     // A side that has merely run out of time says nothing about the other's further pieces.
-    let contradicts = |side: &Scanned, other| side.unreadable.is_some() || (has_more(other) && side.is_last);
+    let contradicts = |side: &Scanned, other| side.unreadable.is_some() || (has_more_cells(other) && side.is_last);
     let differs = (has_more(here) && has_more(peer)) || contradicts(here, peer) || contradicts(peer, here);
+    // With a time range, pieces of the same cells can end at different rows, and both sides have read up to the
+    // earlier end. A piece without a position reaches the end of the rows.
+    let last_pieces = [here, peer].map(|side| side.pieces[..equal].last());
+    let ends = last_pieces.into_iter().flatten().map(|piece| &piece.last);
+    let end = ends.filter(|end| !end.row.is_empty()).min_by_key(|end| read_order(end));
     let equal = &here.pieces[..equal];
     let bytes = if differs {
         cursor.bytes / PIECES
@@ -80,7 +92,7 @@ fn compare_pieces<'a>(cursor: &Cursor, here: &Scanned, peer: &Scanned) -> Compar
     };
     Compared {
         next: Cursor {
-            after: equal.last().map(|piece| &piece.last).or(cursor.after.as_ref()).cloned(),
+            after: end.or(cursor.after.as_ref()).cloned(),
             bytes: bytes.clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX),
             lists: bytes < PIECE_BYTES_MIN,
             is_done: !differs && here.is_last && peer.is_last,
@@ -180,7 +192,7 @@ mod tests {
     use proptest::prelude::*;
     use prost::Message;
     use std::collections::BTreeMap;
-    use tidemark_proto::replication::{Piece, Position};
+    use tidemark_proto::replication::Position;
 
     /// Values by row. A cell is as large as the smallest piece, so that few cells need every level.
     type Table = BTreeMap<u16, u8>;
@@ -208,7 +220,33 @@ mod tests {
             pieces: read.chunks(per_piece).map(piece).collect(),
             cells: read.to_vec(),
             is_last: read.len() < wanted,
-            unreadable: None,
+            ..Scanned::default()
+        }
+    }
+
+    #[test]
+    fn equal_pieces_that_end_at_different_rows_continue_after_the_earlier_row() {
+        let ending_at = |row: &'static str| Scanned {
+            pieces: vec![Piece {
+                last: Position {
+                    row: row.into(),
+                    ..Position::default()
+                },
+                ..Piece::default()
+            }],
+            is_last: row.is_empty(),
+            ..Scanned::default()
+        };
+        for rows in [["c", "k"], ["k", "c"], ["c", ""], ["", "c"]] {
+            let [here, peer] = rows.map(ending_at);
+            let next = compare_scans(&first_cursor(), &here, &peer).next;
+            assert_eq!(
+                next,
+                Cursor {
+                    after: ending_at("c").pieces.pop().map(|piece| piece.last),
+                    ..first_cursor()
+                }
+            );
         }
     }
 

@@ -1,8 +1,8 @@
 //! Interprets the messages of verify.proto.
 
 use std::cmp::Reverse;
-use tidemark_base::{CommitTs, Hlc, RegionId, RowRange};
-use tidemark_proto::replication::{Cut, Position, Rows};
+use tidemark_base::{CommitTs, Hlc, RegionId, RowRange, TimestampRange};
+use tidemark_proto::replication::{Cut, Position, Rows, Timestamps};
 
 /// Expiry is evaluated this long after the cut. A cell that one region removes during the comparison has then expired
 /// for both.
@@ -17,6 +17,20 @@ pub(super) fn range_of(rows: &Rows) -> RowRange {
 
 pub(super) fn rows_of(RowRange { start, end }: RowRange) -> Rows {
     Rows { start, end }
+}
+
+pub(super) fn time_range_of(timestamps: Option<Timestamps>) -> TimestampRange {
+    timestamps.map_or(TimestampRange::ALL, |timestamps| TimestampRange {
+        from: timestamps.first,
+        to: timestamps.last,
+    })
+}
+
+pub(super) fn timestamps_of(range: TimestampRange) -> Timestamps {
+    Timestamps {
+        first: range.from,
+        last: range.to,
+    }
 }
 
 /// Sorts in the order of a read, which is the same for every layout.

@@ -44,10 +44,14 @@ pub struct VerifyRequest {
     pub peer: String,
     /// The rows to compare.
     pub rows: RowRange,
+    /// The timestamps to compare; `None` for all. A repair cannot have them.
+    pub timestamps: Option<TimestampRange>,
     /// Repairs differences with the cells of this region, which is either the local one or the peer.
     pub repair_from: Option<String>,
     /// The number of differences to list, up to [`DIFFERENCES_MAX`].
     pub limit: u32,
+    /// The call begins no further scan once [`VerifyPage::bytes_compared`] has reached this.
+    pub bytes_max: Option<u64>,
     /// Empty for the first call.
     pub resume: Bytes,
 }
@@ -59,6 +63,8 @@ pub struct VerifyPage {
     pub differences: Vec<Difference>,
     /// The totals of the run so far.
     pub totals: VerifyTotals,
+    /// An estimate of the stored size of the cells that this call has read in each region.
+    pub bytes_compared: u64,
     /// The local tablets that the current pass has finished.
     pub tablets_done: u32,
     /// The local tablets that overlap the requested rows.

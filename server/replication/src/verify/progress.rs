@@ -6,7 +6,7 @@ use super::{Difference, DifferenceKind};
 use bytes::Bytes;
 use prost::Message;
 use tidemark_base::{ReadSpec, Result, RowRange, TimestampRange};
-use tidemark_proto::replication::{Rows, Tally, Unit, VerifyToken};
+use tidemark_proto::replication::{Rows, Tally, Timestamps, Unit, VerifyToken};
 
 /// The units that share a cut.
 pub(super) const UNITS_MAX: usize = 16;
@@ -24,6 +24,8 @@ pub(super) struct Progress {
     pub(super) queued: Vec<Rows>,
     repaired: Vec<Rows>,
     pub(super) tally: Tally,
+    pub(super) timestamps: Option<Timestamps>,
+    pub(super) link: Option<u64>,
 }
 
 impl Progress {
@@ -42,6 +44,8 @@ impl Progress {
             queued: token.queued,
             repaired: token.repaired,
             tally: token.tally,
+            timestamps: token.timestamps,
+            link: token.link,
         })
     }
 
@@ -51,6 +55,8 @@ impl Progress {
             queued: self.queued,
             repaired: self.repaired,
             tally: self.tally,
+            timestamps: self.timestamps,
+            link: self.link,
         };
         token.encode_to_vec().into()
     }
@@ -135,6 +141,8 @@ pub(super) struct Findings {
     pub(super) differences: Vec<Difference>,
     /// Some scan has been compared.
     pub(super) has_advanced: bool,
+    /// The stored size of the cells that the scans have read.
+    pub(super) bytes_compared: u64,
     limit: u32,
     bytes: usize,
 }
@@ -145,6 +153,7 @@ impl Findings {
             tally,
             differences: Vec::new(),
             has_advanced: false,
+            bytes_compared: 0,
             limit,
             bytes: 0,
         }

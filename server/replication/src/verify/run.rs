@@ -1,7 +1,7 @@
 //! Coordinates one call of a verification: chooses cuts, has both regions scan, and writes repairs.
 
 use super::compare::{Compared, Side, compare_scans};
-use super::messages::repair_ts;
+use super::messages::{repair_ts, timestamps_of};
 use super::progress::{Findings, Progress, UNITS_MAX, add};
 use super::region::{Verifier, blocked, check_link, no_tablet};
 use super::{DIFFERENCES_MAX, VerifyPage, VerifyRequest};
@@ -41,6 +41,7 @@ impl Verifier {
         let findings = Mutex::new(Findings::new(progress.tally, request.limit.min(DIFFERENCES_MAX)));
         let started = self.clock.monotonic();
         let deadline = started + self.timeout.min(WAIT_MAX);
+        let may_continue = || self.clock.monotonic() < started + CALL_TIME && has_bytes_left(request, &findings);
         loop {
             let view = self.catalog.view();
             let advanced = match Run::new(self, &view, request, &findings) {
@@ -48,7 +49,7 @@ impl Verifier {
                 Err(error) => Err(error),
             };
             match advanced {
-                Ok(()) if !progress.is_done() && self.clock.monotonic() < started + CALL_TIME => {}
+                Ok(()) if !progress.is_done() && may_continue() => {}
                 Ok(()) => break,
                 // What was found or repaired must be reported. If the error persists, the next call returns it.
                 Err(_) if findings.lock().has_advanced => break,
@@ -79,18 +80,43 @@ impl Verifier {
 }
 
 fn starting_point(request: &VerifyRequest) -> Result<Progress> {
+    if request.repair_from.is_some() && request.timestamps.is_some() {
+        // Under a version limit, a cell outside the range decides which cells inside it are visible.
+        let error = Error::invalid(Reason::RequestInvalid, "a repair cannot be limited to a time range");
+        return Err(error.action("select the rows to repair instead"));
+    }
+    let timestamps = request.timestamps.map(timestamps_of);
     if request.resume.is_empty() {
-        return Ok(Progress::start(&request.rows));
+        let mut progress = Progress::start(&request.rows);
+        progress.timestamps = timestamps;
+        return Ok(progress);
     }
     let is_valid = |progress: &Progress| {
         let inside = |rows: RowRange| !rows.is_empty() && rows.intersect(&request.rows) == rows;
         !progress.is_done() && progress.units.len() <= UNITS_MAX && progress.remaining().all(inside)
     };
     let progress = Progress::from_token(request.resume.clone());
-    progress.filter(is_valid).ok_or_else(|| {
-        Error::invalid(Reason::RequestInvalid, "the resume token is not from this verification")
-            .action("pass the token of the previous response, and change nothing else")
-    })
+    let progress = progress.filter(|progress| is_valid(progress) && progress.timestamps == timestamps);
+    progress.ok_or_else(foreign_token)
+}
+
+fn foreign_token() -> Error {
+    Error::invalid(Reason::RequestInvalid, "the resume token is not from this verification")
+        .action("pass the token of the previous response and change nothing else, or start again")
+}
+
+fn has_bytes_left(request: &VerifyRequest, findings: &Mutex<Findings>) -> bool {
+    request
+        .bytes_max
+        .is_none_or(|bytes_max| findings.lock().bytes_compared < bytes_max)
+}
+
+/// The error when a node of 0.2.0 has dropped a field of a scan or of its result.
+fn too_old(region: &str, feature: &str) -> Error {
+    let why = format!("a node of region {region} runs a release that cannot verify with {feature}");
+    Error::new(ErrorKind::Unsupported, Reason::Unsupported, why).action(format!(
+        "upgrade all nodes of region {region}, or verify without {feature}"
+    ))
 }
 
 /// True if a new cut may succeed. Every step is safe to repeat: a repair that has taken effect leaves no difference.
@@ -123,6 +149,7 @@ struct Run<'a> {
     verifier: &'a Verifier,
     view: &'a CatalogView,
     table: &'a TableRecord,
+    request: &'a VerifyRequest,
     /// This region, the peer, and the table's other regions. Those receive repairs too, so they must pin as well.
     members: Vec<Member>,
     source: Option<Side>,
@@ -133,7 +160,7 @@ impl<'a> Run<'a> {
     fn new(
         verifier: &'a Verifier,
         view: &'a CatalogView,
-        request: &VerifyRequest,
+        request: &'a VerifyRequest,
         findings: &'a Mutex<Findings>,
     ) -> Result<Run<'a>> {
         let table = view.table_or_error(&request.table)?;
@@ -165,6 +192,7 @@ impl<'a> Run<'a> {
             verifier,
             view,
             table,
+            request,
             members,
             source,
             findings,
@@ -177,6 +205,12 @@ impl<'a> Run<'a> {
 
     /// Compares the next units under a new cut. `progress` keeps what was done before an error.
     async fn advance(&self, progress: &mut Progress, deadline: Duration) -> Result<()> {
+        // A token may be days old. What it has compared says nothing about a table that was linked again since.
+        let link = self.members[PEER].link.as_ref().map(|(_, token)| *token);
+        if progress.link.is_some() && progress.link != link {
+            return Err(foreign_token());
+        }
+        progress.link = link;
         self.add_units(progress).await?;
         if progress.is_done() {
             return Ok(());
@@ -304,30 +338,51 @@ impl<'a> Run<'a> {
         blocked(table, why).action(action)
     }
 
-    /// Compares a unit until it ends or the time is up.
+    /// Compares a unit until it ends, or the call has used up its time or its bytes.
     async fn compare(&self, unit: &mut Unit, reached: &Reached, until: Duration) -> Result<()> {
         let source = self.source.filter(|_| !self.findings.lock().tally.rechecking);
-        while !unit.cursor.is_done && self.verifier.clock.monotonic() < until {
+        let may_continue = || self.verifier.clock.monotonic() < until && has_bytes_left(self.request, self.findings);
+        while !unit.cursor.is_done && may_continue() {
             let task = |at, side| {
                 let scan = Scan {
                     after: unit.cursor.after.clone(),
                     bytes: unit.cursor.bytes,
                     with_values: source == Some(side),
+                    timestamps: self.request.timestamps.map(timestamps_of),
                 };
                 let step = if unit.cursor.lists { Step::List } else { Step::Digest };
                 reached.task(at, std::slice::from_ref(&unit.rows), step(scan))
             };
             let (here, peer) = (task(HERE, Side::Here), task(PEER, Side::Peer));
             let (here, peer): (Scanned, Scanned) = try_join(self.call(HERE, here), self.call(PEER, peer)).await?;
+            self.check_releases(&here, &peer)?;
             let compared = compare_scans(&unit.cursor, &here, &peer);
             if let Some(source) = source.filter(|_| !compared.mismatches.is_empty()) {
                 self.repair(unit, &compared, source, reached.cut).await?;
             }
             let mut findings = self.findings.lock();
+            add(
+                &mut findings.bytes_compared,
+                here.stored_bytes.max(peer.stored_bytes).unwrap_or(0),
+            );
             findings.record(unit, &compared, source.is_some());
             if let Some((side, error)) = compared.unreadable {
                 findings.record_unreadable(unit, &self.member(side).name, error);
             }
+        }
+        Ok(())
+    }
+
+    /// Fails if a node on the way to a tablet does not know a field that the request depends on. A region that has
+    /// ignored the time range would appear to have extra cells.
+    fn check_releases(&self, here: &Scanned, peer: &Scanned) -> Result<()> {
+        for (side, scanned) in [(Side::Here, here), (Side::Peer, peer)] {
+            if scanned.timestamps != self.request.timestamps.map(timestamps_of) {
+                return Err(too_old(&self.member(side).name, "a time range"));
+            }
+        }
+        if self.request.bytes_max.is_some() && here.stored_bytes.or(peer.stored_bytes).is_none() {
+            return Err(too_old(&self.members[HERE].name, "a rate"));
         }
         Ok(())
     }
@@ -400,6 +455,7 @@ fn page(view: &CatalogView, request: &VerifyRequest, mut progress: Progress, fin
     Ok(VerifyPage {
         differences,
         totals: progress.tally.totals,
+        bytes_compared: findings.bytes_compared,
         tablets_done: done.count() as u32,
         tablets: tablets.len() as u32,
         rechecking: progress.tally.rechecking,

@@ -1,7 +1,7 @@
 //! A tablet leader's part of a verification: holding the purge horizon, waiting for the cut, reading and repairing.
 
 use super::compare::{LIST_BYTES_MAX, PIECE_BYTES_MAX, PIECES, SCANNED_BYTES_MAX};
-use super::messages::{expiry_ms, range_of, read_ts, repair_ts};
+use super::messages::{expiry_ms, range_of, read_ts, repair_ts, time_range_of};
 use crate::call::{TabletReply, unsupported};
 use crate::status::covers;
 use bytes::Bytes;
@@ -12,7 +12,8 @@ use tidemark_base::{CellRef, CommitTs, Error, Hlc, ReadSpec, Reason, RegionId, R
 use tidemark_proto::replication::task::Step;
 use tidemark_proto::replication::{Cell, Cut, Piece, Pinned, Position, Repair, Rows, Scan, Scanned, Task, Waiting};
 use tidemark_tablet::{
-    Access, CancelCheck, EntryBatch, ReplicationState, Store, StreamState, Tablet, cell_hashes, spawn_scan,
+    Access, CancelCheck, EntryBatch, FingerprintRead, ReplicationState, Store, StreamState, Tablet, cell_hashes,
+    spawn_scan,
 };
 
 /// The pauses of one call that waits for the cut. The coordinator calls again.
@@ -151,7 +152,11 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
             scan: &scan,
             has_time: &|| replica.now_micros().abs_diff(started) < SCAN_MICROS_MAX,
             buffer: Vec::new(),
-            out: Scanned::default(),
+            out: Scanned {
+                timestamps: scan.timestamps,
+                stored_bytes: Some(0),
+                ..Scanned::default()
+            },
         };
         match reduce(&mut reading) {
             Ok(()) => {}
@@ -202,6 +207,7 @@ fn read_spec(tablet: &RowRange, rows: &[Rows], scan: &Scan) -> Result<ReadSpec> 
         resume_after,
         ..ReadSpec::default()
     };
+    spec.filter.timestamps = time_range_of(scan.timestamps);
     spec.normalize()?;
     Ok(spec)
 }
@@ -229,14 +235,18 @@ impl Reading<'_> {
             inside: (cell.family != ROW_END).then_some(cell),
         });
         while !self.out.is_last && (self.out.pieces.len() as u64) < PIECES {
-            let rows = (&self.spec.ranges[0], after);
-            let piece = self.store.fingerprint(
-                self.schema.clone(),
-                rows,
-                self.moment,
-                PIECE_BYTES_MAX,
-                self.should_continue,
-            )?;
+            let (cut, now_micros) = self.moment;
+            let read = FingerprintRead {
+                rows: self.spec.ranges[0].clone(),
+                after,
+                timestamps: self.spec.filter.timestamps,
+                cut,
+                now_micros,
+            };
+            let piece = self
+                .store
+                .fingerprint(self.schema.clone(), read, PIECE_BYTES_MAX, self.should_continue)?;
+            self.count_stored(piece.stored_bytes);
             after = piece.next;
             let last = after.clone().map(|ResumeToken { row, inside, .. }| Position {
                 row,
@@ -273,6 +283,7 @@ impl Reading<'_> {
                 let cell = cursor.cell();
                 digest = digest.wrapping_add(cell_hashes(&cell, &mut self.buffer).1);
                 (cells, bytes) = (cells + 1, bytes + size(&cell));
+                self.count_stored(cell.value.len() as u64);
                 cell.row.clone_into(&mut row);
                 cell.qualifier.clone_into(&mut qualifier);
                 last = Some(CellRef {
@@ -306,6 +317,7 @@ impl Reading<'_> {
         while bytes < bytes_max && cursor.advance()? {
             let cell = cursor.cell();
             bytes += size(&cell);
+            self.count_stored(cell.value.len() as u64);
             let (hash, _) = cell_hashes(&cell, &mut self.buffer);
             self.out.cells.push(Cell {
                 position: self.position(&cell),
@@ -317,6 +329,10 @@ impl Reading<'_> {
         }
         self.out.is_last = bytes < bytes_max;
         Ok(())
+    }
+
+    fn count_stored(&mut self, bytes: u64) {
+        *self.out.stored_bytes.get_or_insert(0) += bytes;
     }
 
     /// A family can be unknown only after a schema change, which invalidates the read.

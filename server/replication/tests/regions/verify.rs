@@ -2,6 +2,7 @@
 
 use crate::support::{Region, cell, east_and_west, tablet_settings, until, until_equal};
 use bytes::Bytes;
+use prost::Message;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::schema::{Layout, ReplicationMode};
@@ -9,7 +10,7 @@ use tidemark_base::{
     BatchBuilder, CellRef, CommitTs, FamilyId, Hlc, PackedBatch, Reason, RegionId, RowRange, Scope, TimestampRange,
 };
 use tidemark_catalog::{Command, FamilySpec, RequestId};
-use tidemark_proto::replication::ListPosition;
+use tidemark_proto::replication::{ListPosition, VerifyToken};
 use tidemark_replication::verify::DifferenceKind::{self, Changed, Extra, Missing, Rewritten, Unreadable};
 use tidemark_replication::verify::{VerifyPage, VerifyRequest};
 use tidemark_runtime::RngSource;
@@ -196,6 +197,105 @@ async fn every_kind_of_difference_is_named_and_repaired_from_either_region() {
         assert_eq!(value(&west, "b").as_deref(), Some(source));
         east.stop().await;
         west.stop().await;
+    }
+}
+
+fn request_within(from: i64, to: i64) -> VerifyRequest {
+    VerifyRequest {
+        timestamps: Some(TimestampRange { from, to }),
+        ..request(None)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_time_range_is_compared_exactly_or_refused() {
+    let (wires, east, west) = east_and_west(10).await;
+    link_tables(&east, &west).await;
+    for row in ["a", "z"] {
+        plant(&east, (row, "m", 9), "only here", OLD);
+        plant(&east, (row, "m", 10), "only here", OLD);
+        plant(&east, (row, "m", 15), "same", OLD);
+        plant(&west, (row, "m", 15), "same", OLD);
+        plant(&west, (row, "m", 20), "only there", OLD);
+        plant(&west, (row, "m", 21), "only there", OLD);
+    }
+    let page = run(&east, request_within(11, 19)).await;
+    assert!(page.is_equal() && page.totals.cells == 2, "{page:?}");
+    let page = run(&east, request_within(10, 20)).await;
+    let expected = [
+        ("a", 10, Missing),
+        ("a", 20, Extra),
+        ("z", 10, Missing),
+        ("z", 20, Extra),
+    ];
+    assert_eq!((found(&page), page.totals.differing()), (expected.into(), 4));
+
+    let repair = VerifyRequest {
+        repair_from: Some("east".to_owned()),
+        ..request_within(10, 20)
+    };
+    let error = east.replicator.verify(&repair).await.unwrap_err();
+    assert_eq!(error.reason(), Reason::RequestInvalid);
+
+    wires.wire("east", "west").has_old_scans.store(true, Ordering::Relaxed);
+    let error = east.replicator.verify(&request_within(11, 19)).await.unwrap_err();
+    assert!(
+        error.reason() == Reason::Unsupported && error.message().contains("region west"),
+        "{error}"
+    );
+    let paced = VerifyRequest {
+        bytes_max: Some(1),
+        ..request(None)
+    };
+    assert_eq!(run(&east, paced).await.totals.differing(), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_continues_only_its_own_time_range_and_link() {
+    let (_wires, east, west) = east_and_west(11).await;
+    link_tables(&east, &west).await;
+    plant(&east, ("a", "m", 15), "only here", OLD);
+    let first = VerifyRequest {
+        bytes_max: Some(1),
+        ..request_within(10, 20)
+    };
+    let resume = east.replicator.verify(&first).await.unwrap().next.unwrap();
+    let continued = |request| VerifyRequest {
+        resume: resume.clone(),
+        ..request
+    };
+    for other in [request(None), request_within(9, 20)] {
+        let error = east.replicator.verify(&continued(other)).await.unwrap_err();
+        assert_eq!(error.reason(), Reason::RequestInvalid);
+    }
+    assert_eq!(found(&run(&east, continued(first.clone())).await), [("a", 15, Missing)]);
+
+    let mut token = VerifyToken::decode(resume.clone()).unwrap();
+    token.link = Some(token.link.unwrap() ^ 1);
+    let relinked = VerifyRequest {
+        resume: token.encode_to_vec().into(),
+        ..first
+    };
+    let error = east.replicator.verify(&relinked).await.unwrap_err();
+    assert_eq!(error.reason(), Reason::RequestInvalid);
+}
+
+/// A client with a rate relies on this: `PIN_RELEASE` in client/rust/src/admin/verify/pace.rs is 90 s.
+#[tokio::test(start_paused = true)]
+async fn the_purge_horizon_advances_during_a_pause_of_90_seconds() {
+    let (_wires, east, west) = east_and_west(12).await;
+    link_tables(&east, &west).await;
+    assert!(run(&east, request(None)).await.is_equal());
+    let written = east.put(TABLE, "a", "m", "after the cut").await;
+    for _ in 0..9 {
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        // West's first tablet overlaps two of east's, and an idle one would hold its horizon back.
+        for row in ["a", "h"] {
+            east.put(TABLE, row, "m", "later").await;
+        }
+    }
+    for region in [&east, &west] {
+        assert!(region.tablets(TABLE)[0].replication_state().purge_horizon > written);
     }
 }
 

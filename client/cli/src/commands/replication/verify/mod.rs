@@ -1,19 +1,25 @@
 //! `tidemark replication verify`: compares a table with a peer region's copy, and repairs the differences.
 
+mod progress;
+
 use super::{Link, all, resolve_peer};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::{OutputFormat, Printer};
 use crate::syntax::bytes::escape;
-use crate::syntax::selection::Selection;
-use crate::syntax::size::format_size;
+use crate::syntax::selection::{CellSelection, Selection};
+use crate::syntax::size::{format_size, rate_arg};
 use crate::syntax::time::format_time;
 use clap::Args;
 use indicatif::ProgressBar;
+use progress::{Comparison, Progress, Stage};
 use serde_json::Value;
+use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Difference, ProcedureError, Verification, VerifyPage, VerifyTotals};
+use tidemark_client::{
+    Admin, Difference, ProcedureError, Reason, Timestamp, TimestampRange, Verification, VerifyPage, VerifyTotals,
+};
 
 /// The default timeout of one request. A server gives up on a link, and says why, well before it.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +42,8 @@ const COLUMNS: [&str; 8] = [
     before_help = "\
 Examples:
   tidemark replication verify telemetry --peer west
-  tidemark replication verify --all
+  tidemark replication verify --all --since -2d
+  tidemark replication verify --all --rate 32MiB --progress s3://backups/tidemark
   tidemark replication verify telemetry --peer west --prefix device-17
   tidemark replication verify telemetry --peer west --repair --from east --yes",
     after_help = "\
@@ -62,6 +69,18 @@ pub(crate) struct Verify {
     /// End key (exclusive)
     #[arg(long)]
     end: Option<String>,
+    /// Only cells with a timestamp at or after this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "repair")]
+    since: Option<String>,
+    /// Only cells with a timestamp before this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "repair")]
+    until: Option<String>,
+    /// Stored bytes per second to read in each region, on average, such as 32MiB; no limit by default
+    #[arg(long, value_name = "SIZE", value_parser = rate_arg)]
+    rate: Option<u64>,
+    /// Save the progress in this directory or object store URL; the same command then continues an interrupted run
+    #[arg(long, value_name = "LOCATION")]
+    progress: Option<String>,
     /// Maximum number of differences to list, up to 10000; the totals count all
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     limit: u32,
@@ -78,79 +97,154 @@ pub(crate) struct Verify {
 
 pub(super) async fn run(verify: Verify, context: &Context) -> Result<()> {
     let selection = Selection {
-        prefix: verify.prefix,
-        start: verify.start,
-        end: verify.end,
+        prefix: verify.prefix.clone(),
+        start: verify.start.clone(),
+        end: verify.end.clone(),
+        cells: CellSelection {
+            since: verify.since.clone(),
+            until: verify.until.clone(),
+            ..CellSelection::default()
+        },
         ..Selection::default()
     };
-    let rows = selection.range()?;
+    let mut request = Verification {
+        rows: selection.range()?,
+        timestamps: selection.cells.timestamps()?,
+        rate: verify.rate.and_then(NonZeroU64::new),
+        repair_from: verify.from.clone(),
+        limit: verify.limit,
+        ..Verification::new("", "")
+    };
     let admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
     let here = admin.cluster_status(false).await?.region;
-    let mut listing = Listing {
-        format: context.format,
-        names_link: verify.all,
-        printer: None,
-    };
-    let Some(table) = verify.table else {
-        return verify_all(&admin, &here, verify.peer.as_deref(), verify.limit, listing).await;
-    };
-    let link = Link {
-        table,
-        peer: verify.peer,
-    };
-    let request = Verification {
-        peer: resolve_peer(&admin, &link, true).await?,
-        table: link.table,
-        rows,
-        repair_from: verify.from,
-        limit: verify.limit,
-    };
+    if let Some(table) = &verify.table {
+        let link = Link {
+            table: table.clone(),
+            peer: verify.peer.clone(),
+        };
+        request.peer = resolve_peer(&admin, &link, true).await?;
+        request.table = link.table;
+    }
     if let Some(source) = &request.repair_from {
         confirm_repair(&request, &here, source, verify.yes)?;
     }
-    let verdict = verify_link(&admin, &request, &here, &mut listing).await;
-    let printed = listing.finish(verdict.is_ok());
+    let mut command = Command {
+        progress: Progress::open(&verify, &here).await?,
+        listing: Listing {
+            format: context.format,
+            names_link: verify.all,
+            printer: None,
+        },
+        admin,
+        here,
+    };
+    let verdict = if verify.all {
+        command.verify_all(verify.peer.as_deref(), &request).await
+    } else {
+        command.verify_link(request).await
+    };
+    command.progress.finish().await;
+    let printed = command.listing.finish(verdict.is_ok());
     verdict.and(printed)
 }
 
-/// Continues after a failure, so that one broken link does not leave the other tables unchecked.
-async fn verify_all(admin: &Admin, here: &str, only: Option<&str>, limit: u32, mut listing: Listing) -> Result<()> {
-    let mut failures = Vec::new();
-    for table in all::tables(admin, only).await? {
-        for peer in table.peers.iter().filter(|peer| only.is_none_or(|only| only == *peer)) {
-            let request = Verification {
-                limit,
-                ..Verification::new(&table.name, peer)
-            };
-            if let Err(failure) = verify_link(admin, &request, here, &mut listing).await {
-                failures.push((format!("{} with {peer}", table.name), failure));
-            }
-        }
-    }
-    let printed = listing.finish(failures.is_empty());
-    all::conclude("verification", failures).and(printed)
+/// What the comparisons of one command share.
+struct Command {
+    admin: Admin,
+    /// The name of the connected region.
+    here: String,
+    listing: Listing,
+    progress: Progress,
 }
 
-async fn verify_link(admin: &Admin, request: &Verification, here: &str, listing: &mut Listing) -> Result<()> {
-    let mut report = Report {
-        request,
-        here,
-        listing,
-        listed_cells: 0,
-        // indicatif hides the spinner if stderr is not a terminal.
-        bar: ProgressBar::new_spinner(),
-        logged: Instant::now(),
-    };
-    report.bar.enable_steady_tick(Duration::from_millis(200));
-    let show = |page: std::result::Result<&VerifyPage, &ProcedureError>| match page {
-        Ok(page) => report.show(page),
-        Err(failure) => {
-            report.progress(format!("retrying: {failure}"));
-            Ok(())
+impl Command {
+    /// Continues after a failure, so that one broken link does not leave the other tables unchecked.
+    async fn verify_all(&mut self, only: Option<&str>, template: &Verification) -> Result<()> {
+        let mut failures = Vec::new();
+        for table in all::tables(&self.admin, only).await? {
+            for peer in table.peers.iter().filter(|peer| only.is_none_or(|only| only == *peer)) {
+                let request = Verification {
+                    table: table.name.clone(),
+                    peer: peer.clone(),
+                    ..template.clone()
+                };
+                if let Err(failure) = self.verify_link(request).await {
+                    failures.push((format!("{} with {peer}", table.name), failure));
+                }
+            }
         }
-    };
-    let last = admin.verify_to_end(request, show).await;
-    report.finish(last)
+        all::conclude("verification", failures)
+    }
+
+    /// Continues the saved comparison of a table with a peer, or begins one.
+    async fn verify_link(&mut self, request: Verification) -> Result<()> {
+        let Verification { table, peer, .. } = &request;
+        let Some(saved) = self.progress.saved(table, peer) else {
+            return self.compare(&request, Comparison::begin(&request)).await;
+        };
+        if saved.stage == Stage::Equal {
+            let scope = describe_scope(saved.timestamps(), Some(saved.began_micros));
+            eprintln!("{table} was equal in {} and {peer}{scope}", self.here);
+            return Ok(());
+        }
+        eprintln!(
+            "continuing the comparison of {table} with {peer} that began at {}",
+            format_time(saved.began_micros)
+        );
+        // A relative time keeps the meaning that it had when the comparison began.
+        let continued = Verification {
+            timestamps: saved.timestamps(),
+            ..request.clone()
+        };
+        self.compare(&continued, saved).await
+    }
+
+    /// Runs a comparison from its stage to its end, and returns the verdict.
+    async fn compare(&mut self, request: &Verification, mut comparison: Comparison) -> Result<()> {
+        let resume = comparison.token();
+        let mut report = Report {
+            request,
+            here: &self.here,
+            listing: &mut self.listing,
+            resumed_from: (!resume.is_empty()).then_some(comparison.began_micros),
+            listed_cells: 0,
+            // indicatif hides the spinner if stderr is not a terminal.
+            bar: ProgressBar::new_spinner(),
+            logged: Instant::now(),
+        };
+        report.bar.enable_steady_tick(Duration::from_millis(200));
+        let mut run = self.admin.verify_from(request, resume);
+        let last = loop {
+            let on_retry = |error: &ProcedureError| {
+                report.progress(format!("retrying: {error}"));
+                Ok::<(), ProcedureError>(())
+            };
+            let page = match run.next_page(on_retry).await {
+                Ok(page) => page,
+                Err(error) => {
+                    // The server refuses the token of a table that was linked again. The next run must not repeat it.
+                    if error
+                        .request
+                        .as_ref()
+                        .is_some_and(|error| error.reason() == Reason::RequestInvalid)
+                    {
+                        comparison.stage = Stage::New;
+                        self.progress.save(&comparison).await;
+                    }
+                    break Err(error.into());
+                }
+            };
+            if let Err(failure) = report.show(&page) {
+                break Err(failure);
+            }
+            comparison.advance(&page);
+            self.progress.save(&comparison).await;
+            if page.next.is_none() {
+                break Ok(page);
+            }
+        };
+        report.finish(last)
+    }
 }
 
 fn confirm_repair(request: &Verification, here: &str, source: &str, yes: bool) -> Result<()> {
@@ -207,6 +301,8 @@ struct Report<'a> {
     request: &'a Verification,
     here: &'a str,
     listing: &'a mut Listing,
+    /// When the interrupted run began, if this one continues it.
+    resumed_from: Option<i64>,
     listed_cells: u64,
     bar: ProgressBar,
     logged: Instant,
@@ -256,17 +352,23 @@ impl Report<'_> {
         };
         let VerifyPage { totals, equal, .. } = last?;
         let Verification { table, peer, .. } = self.request;
-        let (here, exchanged) = (self.here, format_size(totals.bytes_exchanged));
+        let here = self.here;
+        let exchanged = format_size(totals.bytes_exchanged);
+        let scope = describe_scope(self.request.timestamps, self.resumed_from);
         eprintln!("compared {} cells; exchanged {exchanged} between regions", totals.cells);
         let unlisted = (totals.differing() + totals.remaining).saturating_sub(self.listed_cells);
         if unlisted > 0 {
-            eprintln!("{unlisted} differing cells are not listed; raise --limit, or select fewer rows");
+            let advice = match self.resumed_from {
+                Some(_) => "the interrupted run may have listed them",
+                None => "raise --limit, or select fewer rows",
+            };
+            eprintln!("{unlisted} differing cells are not listed; {advice}");
         }
         if let Some(source) = self.request.repair_from.as_ref().filter(|_| totals.repaired > 0) {
             eprintln!("repaired {} from {source}", summary(&totals));
         }
         if equal {
-            eprintln!("{table} is equal in {here} and {peer}");
+            eprintln!("{table} is equal in {here} and {peer}{scope}");
             return printed;
         }
         let (what, hint) = if totals.remaining > 0 {
@@ -283,8 +385,23 @@ impl Report<'_> {
             let hint = "follow the advice for each unreadable range, and verify again";
             (format!("{} unreadable ranges", totals.unreadable), hint.to_owned())
         };
-        let message = format!("{table} differs between {here} and {peer}: {what}");
+        let message = format!("{table} differs between {here} and {peer}{scope}: {what}");
         Err(Failure::new(ExitStatus::Rejected, message).hint(hint))
+    }
+}
+
+/// What limits a verdict, to be appended to it.
+fn describe_scope(timestamps: TimestampRange, resumed_from: Option<i64>) -> String {
+    let text = |bound: Option<Timestamp>| bound.map(|bound| format_time(bound.as_micros()));
+    let range = match (text(timestamps.start), text(timestamps.end)) {
+        (None, None) => String::new(),
+        (Some(start), None) => format!(" for timestamps since {start}"),
+        (None, Some(end)) => format!(" for timestamps before {end}"),
+        (Some(start), Some(end)) => format!(" for timestamps since {start} and before {end}"),
+    };
+    match resumed_from {
+        Some(began) => format!("{range}, in a run that began at {}", format_time(began)),
+        None => range,
     }
 }
 
