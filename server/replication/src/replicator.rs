@@ -3,6 +3,7 @@
 
 mod copies;
 mod dr_status;
+mod freshness;
 mod history;
 mod links;
 mod owners;
@@ -30,6 +31,7 @@ use crate::settings::ReplicationSettings;
 use crate::ship::heartbeat::Heartbeats;
 use crate::ship::shipper::{Shipper, ShipperDeps};
 use crate::ship::stream_view::StreamView;
+use crate::status::freshness::Freshness;
 use crate::status::leaders::{LeaderSample, Leaders};
 use crate::status::metrics::{LinkGauges, ReplicationMetrics};
 use crate::status::report::{IncomingReport, LinkStatus, NodeReport};
@@ -107,6 +109,7 @@ struct Inner {
     leaders: Arc<Leaders>,
     backlogs: Arc<BacklogGuard>,
     lag_cache: Mutex<LagCache>,
+    freshness: Mutex<Freshness>,
     /// See [`Replicator::set_can_write`].
     can_write: AtomicBool,
     stop: CancellationToken,
@@ -192,6 +195,7 @@ impl Replicator {
         let inner = Arc::new(Inner {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
+            freshness: Mutex::new(Freshness::new(options.clock.monotonic())),
             clock: options.clock,
             settings,
             metrics,
@@ -293,7 +297,10 @@ impl Replicator {
         let mut links = status::merge(&all, table, &reports, &mut inner.lag_cache.lock(), now, with_tablets);
         self.add_rounds(&view, &mut links, &reports, now.ms).await;
         links.iter_mut().for_each(|link| inner.rounds.annotate(&view, link));
-        links.iter_mut().for_each(|link| status::max_rpo::annotate(&view, link));
+        for link in &mut links {
+            status::max_rpo::annotate(&view, link);
+            link.round_since_failover = view.table(&link.table).and_then(crate::dr::round_since_failover);
+        }
         Ok((view, links))
     }
 
@@ -497,9 +504,11 @@ impl Inner {
     }
 }
 
-/// Starts automatic failover, the backlog guard, and the heartbeats with the gauges. None keeps `inner` alive.
+/// Starts automatic failover, the samples of freshness, the backlog guard, and the heartbeats with the gauges. None
+/// keeps `inner` alive.
 fn spawn_monitors(inner: &Arc<Inner>, tasks: &Tasks, mut heartbeats: Heartbeats) {
     protection::spawn(inner, tasks);
+    freshness::spawn(inner, tasks);
     let (backlogs, stop) = (inner.backlogs.clone(), inner.stop.clone());
     tasks.spawn("backlog-guard", async move {
         stop.run_until_cancelled(backlogs.run()).await;

@@ -45,6 +45,9 @@ pub struct ReplicationSettings {
     /// Memory budget for the batches that this node is receiving and applying; at least 32 MiB. Beyond it and the
     /// table's [`TABLE_RESERVE_BYTES`], the origin gets BUSY.
     pub receive_memory_bytes_max: usize,
+    /// Memory budget for the entry batches of all copies to one peer, and as much again for those that this node is
+    /// receiving; at least 32 MiB. It is separate from the feed's budgets, which a copy must not starve.
+    pub copy_memory_bytes_max: usize,
     /// Uncompressed bytes per entry batch of a copy; 1 KiB to 2 MiB. Entry batches are smaller on a slow or throttled
     /// link.
     pub copy_entry_batch_bytes_max: usize,
@@ -82,6 +85,7 @@ impl Default for ReplicationSettings {
             ship_timeout_ms: 15_000,
             inflight_bytes_max: 64 << 20,
             receive_memory_bytes_max: 128 << 20,
+            copy_memory_bytes_max: 64 << 20,
             copy_entry_batch_bytes_max: 1 << 20,
             copy_record_interval_ms: 2_000,
             retry_delay_ms: 100,
@@ -106,6 +110,7 @@ impl ReplicationSettings {
         self.ship_timeout_ms = self.ship_timeout_ms.clamp(1_000, 120_000);
         self.inflight_bytes_max = self.inflight_bytes_max.max(32 << 20);
         self.receive_memory_bytes_max = self.receive_memory_bytes_max.max(32 << 20);
+        self.copy_memory_bytes_max = self.copy_memory_bytes_max.max(32 << 20);
         self.copy_entry_batch_bytes_max = self.copy_entry_batch_bytes_max.clamp(1 << 10, 2 << 20);
         self.copy_record_interval_ms = self.copy_record_interval_ms.min(60_000);
         self.retry_delay_ms = self.retry_delay_ms.clamp(1, 10_000);

@@ -31,7 +31,7 @@ impl DiskSpace {
     }
 
     /// The budget of a link that has none of its own.
-    pub(super) fn default_budget(self, percent: u64) -> u64 {
+    pub fn default_budget(self, percent: u64) -> u64 {
         (self.usable_bytes() / 100)
             .saturating_mul(percent)
             .max(RELIEF_BYTES_MIN)

@@ -23,8 +23,6 @@ use tokio::sync::{Semaphore, watch};
 
 /// Scans that the copies of one node run at a time. Each occupies a core.
 const SCANS_MAX: usize = 2;
-/// Memory for the entry batches of all copies to one peer. Per peer, so that a slow one cannot starve the others.
-const MEMORY_BYTES_PER_PEER: usize = 64 << 20;
 /// How often a node with a throttled copy counts the nodes that share the rate.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -76,6 +74,7 @@ struct RunningLink {
 struct Running {
     copies: BTreeMap<(LinkKey, TabletId), RunningCopy>,
     links: BTreeMap<LinkKey, RunningLink>,
+    /// Per peer, so that a slow one cannot starve the others.
     memory: BTreeMap<String, ByteBudget>,
 }
 
@@ -209,8 +208,9 @@ impl Copier {
                 continue;
             }
             let memory = running.memory.entry(owed.peer.name.clone());
-            let memory = memory.or_insert_with(|| ByteBudget::new(MEMORY_BYTES_PER_PEER)).clone();
-            running.copies.insert(key, self.start(view, owed, share, memory));
+            let memory = memory.or_insert_with(|| ByteBudget::new(self.deps.settings.copy_memory_bytes_max));
+            let copy = self.start(view, owed, share, memory.clone());
+            running.copies.insert(key, copy);
         }
     }
 

@@ -29,8 +29,6 @@ use tidemark_runtime::{ByteBudget, Permit, SharedClock};
 use tidemark_tablet::{CopyFilter, CopyOrigin, EntryBatch, Tablet};
 use tokio::sync::Semaphore;
 
-/// Memory for the entry batches that a node is receiving. It is separate from the feed's, which a copy must not starve.
-const MEMORY_BYTES: usize = 64 << 20;
 /// Minimum charge of an entry batch, which therefore also limits their number.
 const ENTRY_BATCH_COST_BYTES_MIN: usize = 256 << 10;
 /// Entry batches that a node validates at a time. Each occupies a core.
@@ -81,7 +79,7 @@ impl CopyTarget {
             tablets: deps.tablets.clone(),
             clock: deps.clock.clone(),
             metrics: deps.metrics.clone(),
-            memory: ByteBudget::new(MEMORY_BYTES),
+            memory: ByteBudget::new(deps.settings.copy_memory_bytes_max),
             validations: Semaphore::new(VALIDATIONS_MAX),
         }
     }
@@ -135,7 +133,7 @@ impl CopyTarget {
         let cost = usize::try_from(header.chunk_bytes.saturating_mul(2)).unwrap_or(usize::MAX);
         let permit = self
             .memory
-            .try_acquire(cost.clamp(ENTRY_BATCH_COST_BYTES_MIN, MEMORY_BYTES));
+            .try_acquire(cost.clamp(ENTRY_BATCH_COST_BYTES_MIN, self.memory.capacity()));
         permit.ok_or_else(|| busy("this node's memory budget for incoming copies is exhausted"))
     }
 

@@ -29,11 +29,14 @@ use crate::link::admin::LinkAdmin;
 use crate::link::location::Location;
 use crate::link::monitor::Monitor;
 use owner_check::OwnerCheck;
-use std::collections::BTreeSet;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
-use tidemark_catalog::{CatalogView, Command, Ownership, OwnershipChange, ProtectionChange, TableRecord};
+use tidemark_catalog::{
+    CatalogView, Command, FailoverReport, Impairment, Ownership, OwnershipChange, ProtectionChange, TableRecord,
+};
 use tidemark_runtime::{CancellationToken, Tasks};
 
 /// How long a region waits to hear of newer epochs. A dead peer must not delay it for longer.
@@ -49,6 +52,8 @@ pub(crate) struct Owners {
     monitor: Arc<Monitor>,
     pub(crate) location: Location,
     owner_check: OwnerCheck,
+    /// See [`crate::Replicator::set_unwritable`].
+    pub(crate) unwritable: Mutex<BTreeMap<TableId, Impairment>>,
     /// When this node started, in milliseconds since the Unix epoch.
     pub(crate) started_ms: u64,
 }
@@ -64,6 +69,7 @@ impl Owners {
     ) -> Arc<Owners> {
         let owners = Arc::new(Owners {
             owner_check: OwnerCheck::new(&admin.clock),
+            unwritable: Mutex::default(),
             started_ms: admin.clock.now_ms(),
             admin,
             monitor,
@@ -89,6 +95,11 @@ impl Owners {
         let view = self.admin.catalog.view();
         let peers = owned(&view, table)?.0.links.keys().collect();
         Ok(self.monitor.ask_all(&view, peers, true, REFRESH_TIMEOUT).await)
+    }
+
+    /// See [`CatalogView::check_can_own`].
+    pub(crate) fn check_can_own(&self, view: &CatalogView, table: &TableRecord) -> Result<()> {
+        view.check_can_own(table, self.unwritable.lock().get(&table.id))
     }
 
     pub(crate) async fn change(&self, table: TableId, change: OwnershipChange) -> Result<()> {
@@ -144,6 +155,15 @@ pub(crate) fn owned<'a>(view: &'a CatalogView, table: &str) -> Result<(&'a Table
             .action(format!("replicate it: tidemark replication enable {table} --peer NAME"))
     })?;
     Ok((record, ownership))
+}
+
+/// See `LinkStatus.round_since_failover`.
+pub(crate) fn round_since_failover(table: &TableRecord) -> Option<u64> {
+    let ownership = table.owner()?;
+    let is_pending = |report: &&FailoverReport| report.from == ownership.failback.to && !report.drill;
+    let failover = ownership.reports.iter().rfind(is_pending)?;
+    let round = table.sync.as_ref().filter(|round| round.started_ms >= failover.at_ms);
+    Some(round.map_or(0, |round| round.id))
 }
 
 fn is_transient(error: &Error) -> bool {

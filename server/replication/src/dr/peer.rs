@@ -87,6 +87,7 @@ impl Owners {
         request: &OwnerRequest,
     ) -> Result<wire::MemberState> {
         let (view, id) = self.admit(from, request).await?;
+        self.check_can_own(&view, view.table_or_error(&request.table)?)?;
         // INV-80: the target learns of the decision by calling the owner, so it must be able to.
         let responded = self.monitor.ask_all(&view, [&from.name].into(), false, PUSH_TIMEOUT);
         if responded.await.is_empty() {

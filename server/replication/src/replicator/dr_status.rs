@@ -123,7 +123,12 @@ impl Replicator {
         let (mut verdicts, mut outages) = (Vec::new(), Outages::new());
         for record in records {
             // Facts of the latest view reveal a change of the owner during the survey.
-            let own = table_facts(&latest, latest.table_or_error(&record.name)?, Some(&observed));
+            let own = table_facts(
+                &self.inner.owners,
+                &latest,
+                latest.table_or_error(&record.name)?,
+                Some(&observed),
+            );
             let mut responses = BTreeMap::from([(view.region_name.as_str(), Response::Facts(&own))]);
             for (peer, facts) in peers.iter().filter(|(peer, _)| record.links.contains_key(**peer)) {
                 let response = match facts {
@@ -190,7 +195,7 @@ impl Replicator {
         let observed = timeout(OBSERVE_TIMEOUT, self.observe(&records)).await.ok();
         let latest = self.inner.catalog.view();
         let records = records.iter().filter_map(|record| latest.table(&record.name));
-        let tables = records.map(|record| table_facts(&latest, record, observed.as_ref()));
+        let tables = records.map(|record| table_facts(&self.inner.owners, &latest, record, observed.as_ref()));
         Ok(RegionFacts {
             tables: tables.collect(),
         })

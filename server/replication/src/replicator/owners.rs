@@ -245,7 +245,8 @@ fn doubt(
             (
                 risk,
                 format!(
-                    "restore one of them, or stop {standby} and keep it down until {here} reaches the witness again"
+                    "before you use --force, stop {standby}, and keep it down until {here} reaches the witness again; the \
+                     safe way is to restore {standby} or the witness"
                 ),
             )
         });

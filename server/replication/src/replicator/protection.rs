@@ -9,7 +9,7 @@ use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, Result, TableId};
-use tidemark_catalog::{Impairment, Phase, Witness};
+use tidemark_catalog::{Impairment, Phase, Witness, WriteStop};
 use tidemark_proto::v1::SetWitnessRequest;
 use tidemark_runtime::Tasks;
 
@@ -97,7 +97,12 @@ impl Replicator {
 
     /// Records which tables this region cannot write, as far as this node sees, and why. A standby takes them over.
     pub fn set_unwritable(&self, tables: BTreeMap<TableId, Impairment>) {
-        *self.inner.protector.unwritable.lock() = tables;
+        *self.inner.owners.unwritable.lock() = tables;
+    }
+
+    /// The tables with a witness whose writes have stopped until an operator acts, as far as this node sees.
+    pub fn stopped_writes(&self) -> Vec<WriteStop> {
+        self.inner.protector.stopped_writes.lock().clone()
     }
 
     async fn progress(&self, table: &str, peer: &str) -> Option<Progress> {
@@ -118,6 +123,7 @@ impl Replicator {
         Some(Progress {
             durable_ms: stored.and_then(|stored| latest_ms(&stored)),
             complete_through_ms: link_facts("", &link, started_ms).complete_through_ms,
+            rows_shipped: (link.lag_exact && link.lag_ms == 0).then_some(link.rows_shipped),
         })
     }
 }

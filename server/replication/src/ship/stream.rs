@@ -423,13 +423,16 @@ fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, re
             deps.metrics.record_shipped(&deps.table, &deps.peer, advance.rows);
         }
         Err((cause, delay)) => {
-            if core.cause().as_ref() != Some(&cause) {
+            let earlier = core.cause();
+            core.on_send_failed(first_seq, cause, now + deps.rng_source.jitter(delay));
+            if let Some(cause) = core.cause()
+                && Some(&cause) != earlier.as_ref()
+            {
                 tracing::warn!(
                     table = deps.table, peer = deps.peer, tablet = %deps.tablet.descriptor().tablet,
                     cause = %cause.message(&deps.peer), "shipping failed; will retry"
                 );
             }
-            core.on_send_failed(first_seq, cause, now + deps.rng_source.jitter(delay));
         }
     }
 }

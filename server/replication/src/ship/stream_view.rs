@@ -130,6 +130,7 @@ impl StreamView {
         let state = match &cause {
             Some(Cause::Paused) => StreamState::Paused,
             Some(cause) if cause.blocks() => StreamState::Blocked,
+            Some(Cause::PeerElecting(_)) => StreamState::Connecting,
             _ if !self.has_response => StreamState::Connecting,
             _ if lag.ms > lag_warn_ms => StreamState::Lagging,
             _ => StreamState::Streaming,

@@ -3,14 +3,23 @@
 //! When you add a cause, also document it in docs/runbooks/link-blocked.md.
 
 use crate::link::location::MOVE_ACTION;
+use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_catalog::{LinkRecord, LinkState, RolledBack, TableRecord};
+
+/// How long a tablet of either region may lack a leader before its stream is BLOCKED instead of CONNECTING. An election
+/// takes about a second, and several on a busy machine.
+pub const ELECTION_GRACE: Duration = Duration::from_secs(10);
 
 /// Why a stream is blocked or degraded. String payloads hold the underlying error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// The peer does not respond or is unavailable.
     PeerUnreachable(String),
+    /// The peer responds, but one of its tablets is changing its leader.
+    PeerElecting(String),
+    /// The peer has been electing for [`ELECTION_GRACE`].
+    PeerLeaderless(String),
     /// The TLS handshake fails, and no other address of the peer responds.
     TlsFailed(String),
     /// The peer is applying backpressure.
@@ -148,28 +157,26 @@ impl Cause {
             (Reason::LinkMissing | Reason::PeerNotFound | Reason::TableNotFound, _) => Cause::LinkMissing(message),
             (_, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => Cause::LinkMissing(message),
             (_, ErrorKind::Busy) | (Reason::TabletBehind | Reason::TabletSplit, _) => Cause::PeerBusy(message),
-            (
-                _,
-                ErrorKind::Unavailable
-                | ErrorKind::NotLeader
-                | ErrorKind::UnknownOutcome
-                | ErrorKind::DeadlineExceeded
-                | ErrorKind::StorageFull,
-            ) => Cause::PeerUnreachable(message),
+            (Reason::ConnectionLost, _) => Cause::PeerUnreachable(message),
+            (_, ErrorKind::NotLeader | ErrorKind::UnknownOutcome) | (Reason::NoLeader | Reason::ReplicaStopped, _) => {
+                Cause::PeerElecting(message)
+            }
+            (_, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded | ErrorKind::StorageFull) => {
+                Cause::PeerUnreachable(message)
+            }
             _ => Cause::Rejected(message),
         }
     }
 
     /// The retry policy for `error`, from which this cause was derived.
     pub fn backoff(&self, error: &Error) -> Backoff {
-        let transient = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::UnknownOutcome)
-            || matches!(
-                error.reason(),
-                Reason::NoLeader | Reason::ReplicaStopped | Reason::TabletSplit | Reason::TabletBehind
-            );
+        let is_transient = matches!(
+            error.reason(),
+            Reason::ConnectionLost | Reason::NoLeader | Reason::TabletSplit | Reason::TabletBehind
+        );
         match self {
-            Cause::LinkPreparing(_) => Backoff::Short,
-            Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if transient => Backoff::Short,
+            Cause::LinkPreparing(_) | Cause::PeerElecting(_) => Backoff::Short,
+            Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if is_transient => Backoff::Short,
             Cause::PeerBusy(_) | Cause::RetentionDiffers { .. } => Backoff::Moderate,
             _ => Backoff::Exponential,
         }
@@ -195,6 +202,7 @@ impl Cause {
         !matches!(
             self,
             Cause::PeerBusy(_)
+                | Cause::PeerElecting(_)
                 | Cause::LinkPreparing(_)
                 | Cause::Quarantined(_)
                 | Cause::AwaitingResponse
@@ -219,6 +227,11 @@ impl Cause {
     pub fn message(&self, peer: &str) -> String {
         match self {
             Cause::PeerUnreachable(why) => format!("{peer} is unreachable or unavailable: {why}"),
+            Cause::PeerElecting(why) => format!("a tablet in {peer} is changing its leader: {why}"),
+            Cause::PeerLeaderless(why) => {
+                let seconds = ELECTION_GRACE.as_secs();
+                format!("no leader in {peer} has accepted a batch for over {seconds} s: {why}")
+            }
             Cause::TlsFailed(why) => format!("there is no secure connection to {peer}: {why}"),
             Cause::Denied { message, .. } => format!("replication with {peer} is not allowed: {message}"),
             Cause::RetentionDiffers { message, .. } => format!("{peer} holds the stream back: {message}"),
@@ -270,7 +283,10 @@ impl Cause {
             ),
             Cause::Denied { action, .. } => format!("{action}; writes are retained and shipping resumes automatically"),
             Cause::RetentionDiffers { action, .. } => action.clone(),
-            Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
+            Cause::PeerBusy(_) | Cause::PeerElecting(_) | Cause::SchemaPending => String::new(),
+            Cause::PeerLeaderless(_) => format!(
+                "run in region {peer}: tidemark cluster health; writes are retained and shipping resumes automatically"
+            ),
             Cause::AwaitingResponse | Cause::FamiliesUnconfirmed => {
                 format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")
             }
@@ -334,7 +350,6 @@ impl Cause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn errors_are_classified_by_reason_first() {
@@ -349,6 +364,8 @@ mod tests {
         ));
         let down = Cause::from_error(&unavailable(Reason::PeerUnreachable));
         assert!(matches!(down, Cause::PeerUnreachable(_)) && down.blocks());
+        let reset = Cause::from_error(&Error::new(ErrorKind::UnknownOutcome, Reason::ConnectionLost, "m"));
+        assert!(reset.blocks() && reset.action("t", "west").contains("check the network"));
         let missing = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, "m"));
         assert!(missing.action("t", "west").contains("replication resync t --peer west"));
         assert!(matches!(
@@ -369,7 +386,8 @@ mod tests {
             (ErrorKind::NotLeader, Reason::NotLeader),
             (ErrorKind::Unavailable, Reason::NoLeader),
             (ErrorKind::UnknownOutcome, Reason::UnknownOutcome),
-            (ErrorKind::Unavailable, Reason::TabletBehind),
+            (ErrorKind::UnknownOutcome, Reason::ConnectionLost),
+            (ErrorKind::Unavailable, Reason::ReplicaStopped),
             (ErrorKind::Unavailable, Reason::TabletBehind),
             (ErrorKind::FailedPrecondition, Reason::LinkNotReady),
         ] {

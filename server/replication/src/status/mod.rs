@@ -1,16 +1,17 @@
 //! Merges the nodes' reports into the status of each link. Pure, except for a cache of the last exact lags.
 //!
 //! Lag is never underestimated (INV-43), so the merge iterates over the tablets in the catalog, not over the reports
-//! that arrived. A tablet that no node reports is BLOCKED. Its lag is bounded by the last exact value plus the time
-//! since, or else by the age of the link.
+//! that arrived. A tablet that no node reports is CONNECTING for the time of an election, and then BLOCKED. Its lag
+//! is bounded by the last exact value plus the time since, or else by the age of the link.
 //!
 //! [`report`] defines the reports, [`lag`] computes a stream's lag, [`watermark`] dates the watermarks, [`cause`]
-//! explains a blocked stream, `sync` adds the sync round, `max_rpo` checks the table's limit, and [`metrics`] exports
-//! the gauges and counters.
+//! explains a blocked stream, `sync` adds the sync round, `max_rpo` checks the table's limit, `freshness` tells
+//! clients how current the region is, and [`metrics`] exports the gauges and counters.
 
 pub(crate) mod backlog;
 pub mod cause;
 mod estimate;
+pub(crate) mod freshness;
 pub mod lag;
 pub(crate) mod leaders;
 pub(crate) mod max_rpo;
@@ -19,7 +20,7 @@ pub mod report;
 pub(crate) mod sync;
 pub mod watermark;
 
-use crate::status::cause::Cause;
+use crate::status::cause::{Cause, ELECTION_GRACE};
 use crate::status::lag::{Lag, millis_up};
 use crate::status::report::{IncomingReport, LinkStatus, NodeReport, RpoReport, StreamState, StreamStatus};
 use crate::status::watermark::Watermark;
@@ -68,10 +69,13 @@ pub fn links(view: &CatalogView) -> Vec<LinkInputs> {
         .collect()
 }
 
-/// The last exact lag of each stream, and when it was measured.
+/// What earlier merges have learned about each stream, by table, peer and tablet.
 #[derive(Debug, Default)]
 pub struct LagCache {
+    /// The last exact lag, and when it was measured.
     streams: BTreeMap<(String, String, u64), (u64, Duration)>,
+    /// Since when no node has reported the stream. The stream's next report removes the entry.
+    unreported_since: BTreeMap<(String, String, u64), Duration>,
 }
 
 impl LagCache {
@@ -105,8 +109,9 @@ impl LagCache {
                     .map(|tablet| (&link.table[..], &link.peer[..], tablet.0))
             })
             .collect();
-        self.streams
-            .retain(|(table, peer, tablet), _| current.contains(&(table.as_str(), peer.as_str(), *tablet)));
+        let exists = |key: &(String, String, u64)| current.contains(&(key.0.as_str(), key.1.as_str(), key.2));
+        self.streams.retain(|key, _| exists(key));
+        self.unreported_since.retain(|key, _| exists(key));
     }
 }
 
@@ -205,7 +210,14 @@ fn merge_stream(
     known: &mut LagCache,
     now: Now,
 ) -> StreamStatus {
-    let mut stream = reported.map_or_else(|| unreported(link, tablet, known, now), StreamStatus::clone);
+    let key = (link.table.clone(), link.peer.clone(), tablet.0);
+    let mut stream = if let Some(reported) = reported {
+        known.unreported_since.remove(&key);
+        reported.clone()
+    } else {
+        let since = *known.unreported_since.entry(key).or_insert(now.monotonic);
+        unreported(link, tablet, since, known, now)
+    };
     if stream.state() == StreamState::Unspecified {
         // A state of a later release must not look healthy.
         stream.set_state(StreamState::Blocked);
@@ -239,13 +251,19 @@ pub(crate) fn any_stream_missing(links: &[LinkInputs], table: Option<&str>, repo
     links.iter().filter(selected).any(has_missing_stream)
 }
 
-fn unreported(link: &LinkInputs, tablet: TabletId, known: &LagCache, now: Now) -> StreamStatus {
+/// The status of a stream that no node has reported from the time `since`, on the monotonic clock.
+fn unreported(link: &LinkInputs, tablet: TabletId, since: Duration, known: &LagCache, now: Now) -> StreamStatus {
     let cause = Cause::NoLeader;
+    let state = if now.monotonic < since + ELECTION_GRACE {
+        StreamState::Connecting
+    } else {
+        StreamState::Blocked
+    };
     StreamStatus {
         table: link.table.clone(),
         peer: link.peer.clone(),
         tablet: tablet.0,
-        state: StreamState::Blocked.into(),
+        state: state.into(),
         cause: cause.message(&link.peer),
         action: cause.action(&link.table, &link.peer),
         lag_ms: known.bound_ms(link, tablet, now.ms, now.monotonic),

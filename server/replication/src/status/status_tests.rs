@@ -101,7 +101,7 @@ fn the_greater_node_id_wins_within_a_term() {
 }
 
 #[test]
-fn an_unreported_tablet_is_blocked_with_an_upper_bound() {
+fn an_unreported_tablet_has_an_upper_bound() {
     let mut known = LagCache::default();
     let all = [node(vec![
         stream(2, 1, StreamState::Streaming, 0),
@@ -109,7 +109,7 @@ fn an_unreported_tablet_is_blocked_with_an_upper_bound() {
     ])];
     let one = [node(vec![stream(2, 1, StreamState::Streaming, 0)])];
     let never = merged(&[link()], &one, &mut known, NOW);
-    assert_eq!((never.state(), never.lag_ms), (StreamState::Blocked, 600_000));
+    assert_eq!((never.state(), never.lag_ms), (StreamState::Connecting, 600_000));
     assert!(!never.lag_exact && never.cause.contains("leads"));
     assert!(merged(&[link()], &all, &mut known, NOW).lag_exact);
     let later = Now {
@@ -118,6 +118,24 @@ fn an_unreported_tablet_is_blocked_with_an_upper_bound() {
         ..NOW
     };
     assert_eq!(merged(&[link()], &one, &mut known, later).lag_ms, 30_050);
+}
+
+#[test]
+fn an_unreported_tablet_is_blocked_once_an_election_would_have_ended() {
+    let mut known = LagCache::default();
+    let mut state_at = |seconds: u64, tablets: &[u64]| {
+        let streams = tablets.iter().map(|id| stream(*id, 1, StreamState::Streaming, 0));
+        let now = Now {
+            monotonic: NOW.monotonic + Duration::from_secs(seconds),
+            ..NOW
+        };
+        merged(&[link()], &[node(streams.collect())], &mut known, now).state()
+    };
+    assert_eq!(state_at(0, &[2]), StreamState::Connecting);
+    assert_eq!(state_at(9, &[2]), StreamState::Connecting);
+    assert_eq!(state_at(10, &[2]), StreamState::Blocked);
+    assert_eq!(state_at(11, &[2, 3]), StreamState::Streaming);
+    assert_eq!(state_at(12, &[2]), StreamState::Connecting);
 }
 
 #[test]

@@ -3,53 +3,111 @@
 //! Every node polls: in an owner for its own leases, and in a standby to know when the owner was last heard. The nodes
 //! of an owner read the witness when the standby grants nothing. Nearly all else is left to the catalog's leader.
 
-use super::Protector;
-use super::decide::{PeerState, Step};
-use super::lease::{Reading, nears_limit};
+use super::decide::Step;
+use super::lease::{Reading, has_outdated_bound, nears_limit};
 use super::steps::{Done, Job, Watermark};
 use super::store::Outcome;
-use super::tracked::{Key, Running, Tracked};
-use crate::call::{PeerCall, call_peer};
-use crate::protocol::RegionIdentity;
+use super::tracked::{Key, Local, Replicas, Running, Tracked};
+use super::{POLL_INTERVAL, Protector};
 use futures::future::{BoxFuture, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TableId;
-use tidemark_catalog::{CatalogView, Impairment, Protection, ProtectionChange, SharedRecord, WitnessRecord};
+use tidemark_catalog::{CatalogView, Impairment, WitnessRecord};
 use tidemark_proto::replication::{RegionLeases, TableLease};
 use tidemark_runtime::next_tick;
 
 /// The resolution of the timers.
 const TICK: Duration = Duration::from_millis(50);
-/// From one poll of a peer to the next, and from the end of a step to its repetition.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this, the next poll goes to another node of the peer.
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A table and the number of its [`Tracked`], so that no result reaches a later one.
-type Id = (TableId, u64);
+/// Names one [`Tracked`], so that no result reaches a later one of the same table.
+#[derive(Clone, Copy)]
+struct TrackedId {
+    table: TableId,
+    number: u64,
+}
 
 enum Event {
-    Polled(String, Reading, Option<RegionLeases>),
-    Read(Id, Reading, Box<Outcome<Option<WitnessRecord>>>),
-    /// The step in this slot has ended.
-    Ended(Id, usize, Done),
-    /// The step in this slot may be repeated.
-    Rested(Id, usize),
+    Polled {
+        peer: String,
+        sent: Reading,
+        /// `None` after an error or a timeout.
+        response: Option<RegionLeases>,
+    },
+    Read {
+        id: TrackedId,
+        sent: Reading,
+        result: Box<Outcome<Option<WitnessRecord>>>,
+    },
+    StepEnded {
+        id: TrackedId,
+        step: Step,
+        done: Done,
+    },
+    StepMayRepeat {
+        id: TrackedId,
+        step: Step,
+    },
     Cancelled,
+}
+
+/// When a peer is polled next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextPoll {
+    AfterTheRunningOne,
+    At(Duration),
+}
+
+/// What this node knows about its region at one moment.
+struct Moment<'a> {
+    view: Arc<CatalogView>,
+    unwritable: parking_lot::MutexGuard<'a, BTreeMap<TableId, Impairment>>,
+    is_leader: bool,
+    now: Duration,
+    now_ms: u64,
+}
+
+impl<'a> Moment<'a> {
+    fn of(protector: &'a Protector) -> Moment<'a> {
+        let admin = &protector.owners.admin;
+        // INV-113: the view precedes the time, so that no phase seems older than it is.
+        let view = admin.catalog.view();
+        Moment {
+            view,
+            unwritable: protector.owners.unwritable.lock(),
+            is_leader: admin.catalog.group().leadership().is_leader(),
+            now: protector.leases.now().monotonic,
+            now_ms: admin.clock.now_ms(),
+        }
+    }
+
+    /// `None` if the table is gone, or has no owner.
+    fn local(&self, id: TableId) -> Option<Local<'_>> {
+        let table = self.view.table_by_id(id)?;
+        Some(Local {
+            view: &self.view,
+            table,
+            ownership: table.owner()?,
+            protection: table.protection_now(),
+            impairment: self.unwritable.get(&id),
+            is_leader: self.is_leader,
+            now: self.now,
+            now_ms: self.now_ms,
+        })
+    }
 }
 
 pub(crate) struct Driver<'a> {
     protector: &'a Protector,
     watermark: &'a Watermark,
-    tables: BTreeMap<TableId, (u64, Tracked)>,
+    tables: BTreeMap<TableId, Tracked>,
     last_number: u64,
-    /// When each peer's next poll is due; the maximum while one is running.
-    polls: BTreeMap<String, Duration>,
-    lags_due: Duration,
+    /// A peer without an entry is polled at once.
+    polls: BTreeMap<String, NextPoll>,
+    sample_due: Duration,
     pending: FuturesUnordered<BoxFuture<'a, Event>>,
 }
 
@@ -61,7 +119,7 @@ impl<'a> Driver<'a> {
             tables: BTreeMap::new(),
             last_number: 0,
             polls: BTreeMap::new(),
-            lags_due: Duration::ZERO,
+            sample_due: Duration::ZERO,
             pending: FuturesUnordered::new(),
         }
     }
@@ -71,8 +129,7 @@ impl<'a> Driver<'a> {
         let admin = &self.protector.owners.admin;
         let mut changes = admin.catalog.watch();
         loop {
-            let view = admin.catalog.view();
-            self.round(&view, admin.catalog.group().leadership().is_leader());
+            let view = self.round();
             let is_idle = view.tables.values().all(|table| table.witness_in_force().is_none());
             let mut tick = std::pin::pin!(next_tick(&admin.clock, TICK));
             loop {
@@ -89,17 +146,21 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn round(&mut self, view: &Arc<CatalogView>, is_leader: bool) {
-        let now = self.protector.leases.now().monotonic;
-        self.track(view, now);
-        if now >= self.lags_due {
-            self.lags_due = now + POLL_INTERVAL;
-            self.measure_lags(now);
+    /// Starts whatever is due, and returns the view that this was decided on.
+    fn round(&mut self) -> Arc<CatalogView> {
+        let moment = Moment::of(self.protector);
+        let view = &moment.view;
+        self.track(view, moment.now);
+        if moment.now >= self.sample_due {
+            self.sample_due = moment.now + POLL_INTERVAL;
+            self.sample_replicas(view, moment.now);
             self.protector.leases.retain(|table| view.tables.contains_key(table));
         }
-        self.start_polls(view, now);
-        self.start_reads(view, is_leader, now);
-        self.start_steps(view, is_leader, now);
+        self.start_polls(view, moment.now);
+        self.start_reads(&moment);
+        self.start_steps(&moment);
+        self.publish_stops(&moment);
+        moment.view
     }
 
     fn track(&mut self, view: &CatalogView, now: Duration) {
@@ -110,190 +171,200 @@ impl<'a> Driver<'a> {
         }
         for table in view.tables.values() {
             let Some(key) = Key::of(view, table) else { continue };
-            let mut entry = match before.remove(&table.id) {
-                Some(same) if same.1.key == key => same,
-                _ => {
-                    // A new owner waits for its first lease.
-                    self.polls.retain(|_, due| *due == Duration::MAX);
+            let mut tracked = match before.remove(&table.id) {
+                Some(same) if same.key == key => same,
+                earlier => {
+                    // A new owner waits for its first lease, so the next poll starts at once.
+                    self.polls.retain(|_, next| *next == NextPoll::AfterTheRunningOne);
                     self.last_number += 1;
-                    (self.last_number, Tracked::new(key, table.protection.serial, now))
+                    let mut new = Tracked::new(self.last_number, key, table.protection.serial, now);
+                    new.latest_writes = earlier.and_then(|earlier| earlier.latest_writes);
+                    new
                 }
             };
-            entry.1.follow(table, now);
-            self.tables.insert(table.id, entry);
+            tracked.follow(table, now);
+            self.tables.insert(table.id, tracked);
         }
     }
 
-    fn measure_lags(&mut self, now: Duration) {
-        let tablets = self.protector.owners.admin.tablets.not_retired().into_iter();
-        let lagging: BTreeSet<TableId> = tablets
-            .filter(nears_limit)
-            .map(|tablet| tablet.descriptor().table)
-            .collect();
-        for (table, (_, tracked)) in &mut self.tables {
-            tracked.lagging_since = lagging.contains(table).then(|| tracked.lagging_since.unwrap_or(now));
-        }
-    }
-
-    fn start_polls(&mut self, view: &CatalogView, now: Duration) {
-        self.polls.retain(|_, due| *due > now);
-        for (_, tracked) in self.tables.values() {
-            let Some(peer) = view.peers.get(&tracked.key.peer) else {
+    fn sample_replicas(&mut self, view: &CatalogView, now: Duration) {
+        let mut by_table: BTreeMap<TableId, Replicas> = BTreeMap::new();
+        for tablet in self.protector.owners.admin.tablets.not_retired() {
+            let table = view.table_by_id(tablet.descriptor().table);
+            let Some(table) = table.filter(|table| self.tables.contains_key(&table.id)) else {
                 continue;
             };
-            if self.polls.contains_key(&peer.name) {
+            let replicas = by_table.entry(table.id).or_default();
+            if has_outdated_bound(&tablet, table) {
+                replicas.outdated_bound_at = Some(table.revision);
+            }
+            replicas.nears_limit |= nears_limit(&tablet);
+            replicas.fence = replicas.fence.or(self.protector.leases.fence(&tablet));
+            let state = tablet.replication_state();
+            let of_peers: u64 = state.streams.values().map(|stream| stream.rows_applied).sum();
+            replicas.writes += state.last_rows_seq + of_peers;
+        }
+        for (table, tracked) in &mut self.tables {
+            tracked.on_sample(by_table.remove(table).unwrap_or_default(), now);
+        }
+    }
+
+    fn publish_stops(&self, moment: &Moment<'_>) {
+        let stop_of = |(table, tracked): (&TableId, &Tracked)| {
+            let local = moment.local(*table)?;
+            tracked.inputs(&local).write_stop(&local.table.name)
+        };
+        *self.protector.stopped_writes.lock() = self.tables.iter().filter_map(stop_of).collect();
+    }
+
+    fn start_polls(&mut self, view: &Arc<CatalogView>, now: Duration) {
+        self.polls.retain(|_, next| match next {
+            NextPoll::AfterTheRunningOne => true,
+            NextPoll::At(due) => *due > now,
+        });
+        for tracked in self.tables.values() {
+            if self.polls.contains_key(&tracked.key.peer) {
                 continue;
             }
-            self.polls.insert(peer.name.clone(), Duration::MAX);
-            let (link, here) = (self.protector.owners.admin.peers.link(peer), RegionIdentity::of(view));
-            let (name, sent) = (peer.name.clone(), self.protector.leases.now());
+            let peer = tracked.key.peer.clone();
+            self.polls.insert(peer.clone(), NextPoll::AfterTheRunningOne);
+            let protector = self.protector;
+            let view = view.clone();
+            let sent = protector.leases.now();
             self.pending.push(Box::pin(async move {
-                let response =
-                    tokio::time::timeout(POLL_TIMEOUT, call_peer(&*link, here, PeerCall::PollLeases(()))).await;
-                Event::Polled(name, sent, response.ok().and_then(Result::ok))
+                let response = protector.poll(&view, &peer).await;
+                Event::Polled { peer, sent, response }
             }));
         }
     }
 
-    fn start_reads(&mut self, view: &CatalogView, is_leader: bool, now: Duration) {
+    fn start_reads(&mut self, moment: &Moment<'_>) {
         let Protector { leases, stores, .. } = self.protector;
-        for (&id, (number, tracked)) in &mut self.tables {
-            let Some(table) = view.table_by_id(id) else { continue };
-            if !tracked.begin_read(table.phase(), is_leader, leases.has_time(id, tracked.key.epoch), now) {
+        for (&table, tracked) in &mut self.tables {
+            let Some(local) = moment.local(table) else { continue };
+            if !tracked.begin_read(leases.has_long_lease(table, tracked.key.epoch), &local) {
                 continue;
             }
-            let (id, key, sent) = ((id, *number), tracked.key.clone(), leases.now());
+            let number = tracked.number;
+            let key = tracked.key.clone();
+            let sent = leases.now();
             self.pending.push(Box::pin(async move {
-                Event::Read(id, sent, Box::new(stores.record(&key.witness, &key.folder).await))
+                Event::Read {
+                    id: TrackedId { table, number },
+                    sent,
+                    result: Box::new(stores.record(&key.witness, &key.folder).await),
+                }
             }));
         }
     }
 
-    fn start_steps(&mut self, view: &Arc<CatalogView>, is_leader: bool, now: Duration) {
-        let (protector, watermark) = (self.protector, self.watermark);
-        let (unwritable, now_ms) = (protector.unwritable.lock(), protector.owners.admin.clock.now_ms());
-        for (&id, (number, tracked)) in &mut self.tables {
-            let Some(table) = view.table_by_id(id) else { continue };
-            let state = table.protection_now();
-            let Some(inputs) = tracked.inputs((view, table), (&state, unwritable.get(&id)), is_leader, (now, now_ms))
-            else {
-                continue;
-            };
-            let explain = inputs.cause().filter(|cause| *cause != state.cause);
-            let steps = [
-                inputs.step(),
-                explain.map(|cause| Step::Commit(ProtectionChange::Explain(cause))),
-            ];
-            for (slot, step) in steps.into_iter().enumerate() {
-                tracked.running[slot].take_if(|running| Some(&running.0) != step.as_ref());
-                let (Some(step), None) = (step, &tracked.running[slot]) else {
+    /// Starts the steps that the decisions want, and cancels the others.
+    fn start_steps(&mut self, moment: &Moment<'_>) {
+        let protector = self.protector;
+        let watermark = self.watermark;
+        for (&table, tracked) in &mut self.tables {
+            let Some(local) = moment.local(table) else { continue };
+            let steps = tracked.inputs(&local).steps();
+            tracked.running.retain(|running| steps.contains(&running.step));
+            for step in steps {
+                if tracked.running.iter().any(|running| running.step == step) {
                     continue;
-                };
+                }
                 let job = Job {
-                    view: view.clone(),
-                    table: id,
+                    view: moment.view.clone(),
+                    table,
                     key: tracked.key.clone(),
                     record: tracked.record().cloned(),
-                    peer: tracked.peer(now).cloned(),
+                    peer: tracked.peer(moment.now).cloned(),
                     served_at: tracked.good_at,
                 };
-                let (id, to_run) = ((id, *number), step.clone());
-                let (work, handle) = abortable(async move { protector.execute(to_run, &job, watermark).await });
-                tracked.running[slot] = Some(Running(step, handle));
-                let event = work.map(move |ended| ended.map_or(Event::Cancelled, |done| Event::Ended(id, slot, done)));
-                self.pending.push(Box::pin(event));
+                let id = TrackedId {
+                    table,
+                    number: tracked.number,
+                };
+                let wanted = step.clone();
+                let (work, task) = abortable(async move {
+                    let done = protector.execute(&step, &job, watermark).await;
+                    Event::StepEnded { id, step, done }
+                });
+                tracked.running.push(Running { step: wanted, task });
+                self.pending
+                    .push(work.map(|event| event.unwrap_or(Event::Cancelled)).boxed());
             }
         }
     }
 
-    fn tracked(&mut self, (table, number): Id) -> Option<&mut Tracked> {
-        let (current, tracked) = self.tables.get_mut(&table)?;
-        (*current == number).then_some(tracked)
+    fn tracked(&mut self, id: TrackedId) -> Option<&mut Tracked> {
+        self.tables
+            .get_mut(&id.table)
+            .filter(|tracked| tracked.number == id.number)
     }
 
     fn on_event(&mut self, event: Event) {
-        let protector = self.protector;
-        let now = protector.leases.now().monotonic;
         match event {
-            Event::Polled(peer, sent, response) => {
+            Event::Polled { peer, sent, response } => {
                 if let Some(response) = response {
                     self.on_response(&peer, sent, &response);
                 }
-                self.polls.insert(peer, sent.monotonic + POLL_INTERVAL);
+                self.polls.insert(peer, NextPoll::At(sent.monotonic + POLL_INTERVAL));
             }
-            Event::Read(id, sent, result) => {
-                let view = protector.owners.admin.catalog.view();
-                let Some(table) = view.table_by_id(id.0) else { return };
-                if let Some((tracked, ours)) = self.tracked(id).zip(table.ownership.as_ref())
-                    && tracked.key.epoch == ours.epoch
-                {
-                    let record =
-                        |held: &mut _| tracked.on_read(*result, (sent, now), (ours, table.protection.serial), held);
-                    protector.leases.update(id.0, ours.epoch, record);
-                }
-            }
-            Event::Ended(id, slot, done) => self.on_ended(id, slot, done, now),
-            Event::Rested(id, slot) => {
+            Event::Read { id, sent, result } => self.on_read(id, sent, *result),
+            Event::StepEnded { id, step, done } => self.on_step_ended(id, step, done),
+            Event::StepMayRepeat { id, step } => {
                 if let Some(tracked) = self.tracked(id) {
-                    tracked.running[slot] = None;
+                    tracked.running.retain(|running| running.step != step);
                 }
             }
             Event::Cancelled => {}
         }
     }
 
-    /// The step keeps its slot for a moment, so that only a different one can follow at once.
-    fn on_ended(&mut self, id: Id, slot: usize, done: Done, now: Duration) {
+    fn on_read(&mut self, id: TrackedId, sent: Reading, result: Outcome<Option<WitnessRecord>>) {
+        let protector = self.protector;
+        let moment = Moment::of(protector);
+        let Some(local) = moment.local(id.table) else { return };
+        let Some(tracked) = self.tracked(id) else { return };
+        let epoch = tracked.key.epoch;
+        if epoch == local.ownership.epoch {
+            let record = |held: &mut _| tracked.on_read(result, sent, &local, held);
+            protector.leases.update(id.table, epoch, record);
+        }
+    }
+
+    /// The step counts as running for another moment, so that only a different step can follow at once.
+    fn on_step_ended(&mut self, id: TrackedId, step: Step, done: Done) {
+        let now = self.protector.leases.now().monotonic;
         let Some(tracked) = self.tracked(id) else { return };
         match done {
             Done::Wrote(error) => tracked.on_write(error, now),
             Done::Marked(result) => tracked.on_mark(result, now),
             Done::Other => {}
         }
-        let (rest, handle) = abortable(tokio::time::sleep(POLL_INTERVAL));
-        let Some(running) = &mut tracked.running[slot] else {
+        let Some(running) = tracked.running.iter_mut().find(|running| running.step == step) else {
             return;
         };
-        running.1 = handle;
-        let event = rest.map(move |ended| ended.map_or(Event::Cancelled, |()| Event::Rested(id, slot)));
-        self.pending.push(Box::pin(event));
+        let delay = tokio::time::sleep(POLL_INTERVAL);
+        let (rest, task) = abortable(delay.map(move |()| Event::StepMayRepeat { id, step }));
+        running.task = task;
+        self.pending
+            .push(rest.map(|event| event.unwrap_or(Event::Cancelled)).boxed());
     }
 
     fn on_response(&mut self, peer: &str, sent: Reading, response: &RegionLeases) {
-        let admin = &self.protector.owners.admin;
-        let (view, unwritable) = (admin.catalog.view(), self.protector.unwritable.lock());
+        let moment = Moment::of(self.protector);
         let reported: BTreeMap<&String, &TableLease> =
             response.tables.iter().map(|theirs| (&theirs.table, theirs)).collect();
-        for (id, (_, tracked)) in &mut self.tables {
-            let Some(table) = view.table_by_id(*id) else { continue };
-            let Some(ours) = &table.ownership else { continue };
+        for (&id, tracked) in &mut self.tables {
+            let Some(local) = moment.local(id) else { continue };
             if tracked.key.peer != peer {
                 continue;
             }
             let epoch = tracked.key.epoch;
-            let theirs = reported.get(&table.name).filter(|theirs| {
-                theirs.history == table.history && theirs.epoch == epoch && admin.grants.allow(peer, &table.name)
-            });
-            let state = theirs.and_then(|theirs| peer_state(theirs)).unwrap_or_default();
-            if tracked.on_response(state, sent.monotonic, (ours, unwritable.get(id)), admin.clock.now_ms()) {
-                self.protector.leases.grant(*id, epoch, sent);
+            let theirs = reported.get(&local.table.name);
+            let state = theirs.and_then(|theirs| self.protector.peer_state(theirs, peer, local.table, epoch));
+            if tracked.on_response(state.unwrap_or_default(), sent.monotonic, &local) {
+                self.protector.leases.grant(id, epoch, sent);
             }
         }
     }
-}
-
-fn peer_state(theirs: &TableLease) -> Option<PeerState> {
-    let cause = theirs.unwritable.clone();
-    let impairment = if cause.is_empty() {
-        None
-    } else if theirs.slow {
-        Some(Impairment::Slow(cause))
-    } else {
-        Some(Impairment::Down(cause))
-    };
-    Some(PeerState {
-        agrees: true,
-        state: Protection::from_json(&theirs.protection).ok()?,
-        impairment,
-    })
 }

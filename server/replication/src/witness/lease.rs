@@ -8,8 +8,9 @@ use super::{LONG_LEASE, SHORT_LEASE};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::schema::{LeaseRule, epoch_number};
+use tidemark_base::schema::epoch_number;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TableSchema, WriteKind};
+use tidemark_catalog::TableRecord;
 use tidemark_runtime::{SharedClock, mutant};
 use tidemark_tablet::Tablet;
 
@@ -52,6 +53,15 @@ pub struct Admitted {
     kind: WriteKind,
     /// The ownership epoch, if the write is restricted.
     epoch: Option<u32>,
+}
+
+/// Why a tablet's leader refuses restricted writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fence {
+    /// Neither the standby nor the witness has given the node a lease.
+    NoLease,
+    /// The lag has reached `max-rpo`, and the protection has not ended.
+    AtMaxRpo,
 }
 
 /// The leases of one node.
@@ -98,7 +108,7 @@ impl Leases {
     }
 
     /// True while more than half of a long lease is left.
-    pub(super) fn has_time(&self, table: TableId, epoch: u32) -> bool {
+    pub(super) fn has_long_lease(&self, table: TableId, epoch: u32) -> bool {
         let held = self.held(table, epoch);
         held.renewed.is_some_and(|from| self.now().since(from) < LONG_LEASE / 2)
     }
@@ -113,7 +123,8 @@ impl Leases {
         let Some((rule, epoch)) = schema.lease.zip(restricted_epoch(schema, kind)) else {
             return Ok(());
         };
-        let (held, now) = (self.held(table, epoch), self.now());
+        let held = self.held(table, epoch);
+        let now = self.now();
         let lasts = |from: Option<Reading>, length| from.is_some_and(|from| now.since(from) < length);
         // A tablet that bounds the lag may be protected, and a claim then waits only for short leases.
         let is_unbounded = rule.lag_max_ms == 0;
@@ -135,15 +146,21 @@ impl Leases {
         };
         self.check(tablet.descriptor().table, &schema, kind)?;
         let epoch = restricted_epoch(&schema, kind);
-        // INV-115. Protection normally ends before this, so that writes go on. A table that throttles checks itself.
-        if let Some(rule) = epoch.and(schema.lease)
-            && schema.throttle_rpo_ms.is_none()
-            && lags(tablet, &schema, rule, Duration::ZERO)
-        {
-            let error = fenced("the standby lags by more than max-rpo, and the witness has not been told yet");
-            return Err(error.action("retry; if it lasts, restore the witness, or: tidemark dr witness TABLE --off"));
+        if epoch.is_some() && lags(tablet, &schema, limit_of) {
+            let error = fenced("the standby lags by more than max-rpo, and the protection has not ended yet");
+            return Err(error.action("retry; if it lasts, see: tidemark cluster health"));
         }
         Ok(Admitted { kind, epoch })
+    }
+
+    /// Why this node refuses the restricted writes of a tablet that it leads.
+    pub(super) fn fence(&self, tablet: &Tablet) -> Option<Fence> {
+        let schema = tablet.schema().filter(|_| tablet.is_leader())?;
+        let table = tablet.descriptor().table;
+        if self.check(table, &schema, WriteKind::Conditional).is_err() {
+            return Some(Fence::NoLease);
+        }
+        lags(tablet, &schema, limit_of).then_some(Fence::AtMaxRpo)
     }
 
     pub(crate) async fn confirm(&self, tablet: &Tablet, admitted: Admitted) -> Result<()> {
@@ -168,21 +185,44 @@ impl Leases {
     }
 }
 
-/// True if this node leads a tablet that will soon stop unless the protection ends. One that throttles should stop.
-pub(super) fn nears_limit(tablet: &Tablet) -> bool {
-    let Some(schema) = tablet.schema() else { return false };
-    let Some(rule) = schema.lease else { return false };
-    let margin = LAG_MARGIN.min(Duration::from_millis(rule.lag_max_ms / 2));
-    schema.throttle_rpo_ms.is_none() && lags(tablet, &schema, rule, margin)
+/// INV-115: the lag at which the tablets of a protected table stop. Protection normally ends before that.
+fn limit_of(max_rpo: Duration) -> Duration {
+    max_rpo
 }
 
-/// True if the rule bounds the lag, and the standby gets no writes or is within `margin` of that bound.
-fn lags(tablet: &Tablet, schema: &TableSchema, rule: LeaseRule, margin: Duration) -> bool {
-    if rule.lag_max_ms == 0 || !tablet.is_leader() || mutant!(StandbyLagIgnored) {
+/// The lag at which protection ends, so that the tablets need not stop.
+fn protection_ends_at(max_rpo: Duration) -> Duration {
+    max_rpo - LAG_MARGIN.min(max_rpo / 2)
+}
+
+/// The lag below which protection begins. It is another margin lower, so that a steady lag does not make it flap.
+pub(super) fn protection_begins_at(max_rpo: Duration) -> Duration {
+    protection_ends_at(protection_ends_at(max_rpo))
+}
+
+/// True if this node leads a tablet that will soon stop unless the protection ends.
+pub(super) fn nears_limit(tablet: &Tablet) -> bool {
+    tablet
+        .schema()
+        .is_some_and(|schema| lags(tablet, &schema, protection_ends_at))
+}
+
+/// True if the tablet has the table's revision, but bounds the lag at another `max-rpo`.
+pub(super) fn has_outdated_bound(tablet: &Tablet, table: &TableRecord) -> bool {
+    let schema = tablet.schema().filter(|schema| schema.revision == table.revision);
+    let rule = schema.and_then(|schema| schema.lease);
+    rule.is_some_and(|rule| rule.lag_max_ms != 0 && rule.lag_max_ms != table.rpo_limit_ms())
+}
+
+/// True if this node leads a tablet that bounds the lag, and the standby gets no writes or lags by more than the
+/// `threshold` for that bound. A table that throttles has its own check, and is meant to stop.
+fn lags(tablet: &Tablet, schema: &TableSchema, threshold: fn(Duration) -> Duration) -> bool {
+    let Some(rule) = schema.lease else { return false };
+    if rule.lag_max_ms == 0 || schema.throttle_rpo_ms.is_some() || !tablet.is_leader() || mutant!(StandbyLagIgnored) {
         return false;
     }
     schema.link(rule.standby).is_none()
-        || tablet.exposure(schema, &[rule.standby]) + margin > Duration::from_millis(rule.lag_max_ms)
+        || tablet.exposure(schema, &[rule.standby]) > threshold(Duration::from_millis(rule.lag_max_ms))
 }
 
 fn restricted_epoch(schema: &TableSchema, kind: WriteKind) -> Option<u32> {
@@ -206,8 +246,18 @@ fn fenced(cause: &str) -> Error {
 mod tests {
     use super::*;
     use std::sync::Arc;
+    use tidemark_base::schema::LeaseRule;
     use tidemark_base::{RegionId, ReplicationMode, Writer};
     use tidemark_runtime::ManualClock;
+
+    #[test]
+    fn protection_begins_a_margin_below_its_end() {
+        let seconds = |max_rpo| {
+            let max_rpo = Duration::from_secs(max_rpo);
+            [protection_begins_at(max_rpo), protection_ends_at(max_rpo)].map(|lag| lag.as_secs())
+        };
+        assert_eq!([4, 30, 300].map(seconds), [[1, 2], [22, 26], [292, 296]]);
+    }
 
     /// INV-113.
     #[test]

@@ -72,7 +72,8 @@ impl Verdict {
 
     /// The record, if it shows that the region `here` has started from old disks.
     pub(crate) fn forgotten(&self, here: RegionId, table: &TableRecord) -> Option<&WitnessRecord> {
-        let (record, ours) = (self.record()?, table.ownership.as_ref()?);
+        let record = self.record()?;
+        let ours = table.ownership.as_ref()?;
         shows_rollback(record, here, ours, table.protection.serial).then_some(record)
     }
 
@@ -102,7 +103,8 @@ impl Verdict {
 impl Protector {
     /// Reads a table's record, and takes over a later owner or witness from it. `None` if the table has no witness.
     pub(crate) async fn consult(&self, table: &TableRecord) -> Option<Verdict> {
-        let (witness, ours) = (table.witness_in_force()?, table.ownership.as_ref()?);
+        let witness = table.witness_in_force()?;
+        let ours = table.ownership.as_ref()?;
         let record = self.stores.record(witness, &folder_of(table)).await;
         // INV-45: a copy of the region reports what it reads, but does not act on it.
         let view = self.owners.admin.catalog.view();
@@ -119,7 +121,7 @@ impl Protector {
             && is_third
             && record.is_ok()
         {
-            let marked = self.stores.marked_ms(witness, (&folder_of(table), standby)).await;
+            let marked = self.stores.marked_ms(witness, &folder_of(table), standby).await;
             marked_ms = marked.unwrap_or(u64::MAX);
         }
         let now_ms = self.owners.admin.clock.now_ms();

@@ -15,7 +15,7 @@
 //! |---|---|
 //! | `lease` | the checks of the write path |
 //! | `record` | the changes of the record in the witness; pure |
-//! | `decide` | the next step of a table; pure |
+//! | `decide` | the states, the transitions and the next step of a table; pure |
 //! | `driver`, `tracked` | the loop that polls, keeps the timers and starts the steps |
 //! | `steps` | executes a step |
 //! | `manual` | the part of `dr failover` and `dr status` that concerns the witness |
@@ -32,17 +32,18 @@ mod tracked;
 
 pub(crate) use steps::Progress;
 
+use crate::call::{PeerCall, call_peer};
 use crate::dr::Owners;
 use crate::peer_check::check_peer;
 use crate::protocol::RegionIdentity;
+use decide::PeerState;
 use lease::Leases;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use store::{OpenWitness, Stores};
-use tidemark_base::{Result, TableId};
-use tidemark_catalog::{Impairment, SharedRecord, TableRecord};
+use tidemark_base::Result;
+use tidemark_catalog::{CatalogView, Impairment, Protection, SharedRecord, TableRecord, WriteStop};
 use tidemark_proto::replication::{RegionLeases, TableLease};
 use tidemark_runtime::SharedClock;
 
@@ -55,14 +56,18 @@ const SHORT_WAIT: Duration = Duration::from_millis(3_300);
 const LONG_WAIT: Duration = Duration::from_secs(66);
 /// After this long without a good response of the other region, a node turns to the witness.
 const DOUBT_AFTER: Duration = Duration::from_millis(750);
+/// From one poll of a peer to the next, and from the end of a step to its repetition.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// After this, the next poll goes to another node of the peer.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This node's part in the automatic failover of all tables.
 pub(crate) struct Protector {
     owners: Arc<Owners>,
     pub(crate) leases: Leases,
     pub(crate) stores: Stores,
-    /// See [`crate::Replicator::set_unwritable`].
-    pub(crate) unwritable: Mutex<BTreeMap<TableId, Impairment>>,
+    /// See [`crate::Replicator::stopped_writes`].
+    pub(crate) stopped_writes: Mutex<Vec<WriteStop>>,
 }
 
 impl Protector {
@@ -71,7 +76,35 @@ impl Protector {
             owners: owners.clone(),
             leases: Leases::new(system_clock),
             stores: Stores::new(open),
-            unwritable: Mutex::default(),
+            stopped_writes: Mutex::default(),
+        })
+    }
+
+    /// Asks a peer for its state of all tables. Returns `None` after an error or a timeout.
+    async fn poll(&self, view: &CatalogView, peer: &str) -> Option<RegionLeases> {
+        let link = self.owners.admin.peers.link(view.peers.get(peer)?);
+        let call = call_peer(&*link, RegionIdentity::of(view), PeerCall::PollLeases(()));
+        tokio::time::timeout(POLL_TIMEOUT, call).await.ok()?.ok()
+    }
+
+    /// What `peer` has reported, if the report is about this table in this epoch.
+    fn peer_state(&self, theirs: &TableLease, peer: &str, table: &TableRecord, epoch: u32) -> Option<PeerState> {
+        let is_same_table = theirs.table == table.name && theirs.history == table.history && theirs.epoch == epoch;
+        if !is_same_table || !self.owners.admin.grants.allow(peer, &table.name) {
+            return None;
+        }
+        let cause = theirs.unwritable.clone();
+        let impairment = if cause.is_empty() {
+            None
+        } else if theirs.slow {
+            Some(Impairment::Slow(cause))
+        } else {
+            Some(Impairment::Down(cause))
+        };
+        Some(PeerState {
+            agrees: true,
+            protection: Protection::from_json(&theirs.protection).ok()?,
+            impairment,
         })
     }
 
@@ -80,7 +113,8 @@ impl Protector {
         let admin = &self.owners.admin;
         // INV-113: a stale view could grant a lease after the claim.
         admin.catalog.read_barrier().await?;
-        let (view, unwritable) = (admin.catalog.view(), self.unwritable.lock());
+        let view = admin.catalog.view();
+        let unwritable = self.owners.unwritable.lock();
         check_peer(&view, from)?;
         let state = |table: &TableRecord| {
             let ours = table.ownership.as_ref().filter(|ours| ours.witness_version > 0)?;

@@ -3,8 +3,25 @@
 //! Each is evaluated on the version that it replaces, so it may be delayed or repeated.
 
 use tidemark_base::RegionId;
-use tidemark_catalog::{Claim, Ownership, Phase, Protection, WitnessRecord};
+use tidemark_catalog::{CatalogView, Claim, Ownership, Phase, Protection, WitnessRecord};
 use tidemark_runtime::mutant;
+
+/// A region's ID and name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Region<'a> {
+    pub(super) id: RegionId,
+    pub(super) name: &'a str,
+}
+
+impl Region<'_> {
+    /// The region whose catalog this is.
+    pub(super) fn of(view: &CatalogView) -> Region<'_> {
+        Region {
+            id: view.region,
+            name: &view.region_name,
+        }
+    }
+}
 
 /// A change of the record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,9 +47,10 @@ pub(super) enum Edit {
 
 /// The region that changes the record, as its catalog was when it decided on that.
 pub(super) struct Author<'a> {
-    pub(super) here: (RegionId, &'a str),
-    pub(super) ours: &'a Ownership,
-    pub(super) state: &'a Protection,
+    pub(super) here: Region<'a>,
+    pub(super) ownership: &'a Ownership,
+    pub(super) protection: &'a Protection,
+    /// The next renewal.
     pub(super) random: u64,
     pub(super) now_ms: u64,
 }
@@ -87,9 +105,9 @@ impl Edit {
     /// The record that replaces `current`; `None` if the change does not apply to it.
     pub(super) fn apply(&self, current: Option<&WitnessRecord>, by: &Author<'_>) -> Option<WitnessRecord> {
         let installed = WitnessRecord {
-            ownership: stored_part(by.ours),
+            ownership: stored_part(by.ownership),
             protected: false,
-            serial: by.state.serial,
+            serial: by.protection.serial,
             renewal: by.random,
             renewed_ms: by.now_ms,
             claim: None,
@@ -109,11 +127,11 @@ impl Edit {
                 _ => None,
             };
         };
-        if has_news(record, by.ours) {
+        if has_news(record, by.ownership) {
             return None;
         }
         match self {
-            Edit::Install => may_install(record, by.here.1, by.ours, by.state.phase).then_some(installed),
+            Edit::Install => may_install(record, by.here.name, by.ownership, by.protection.phase).then_some(installed),
             Edit::Claim { renewal, replaces } => {
                 let has_stood_still = renewal.is_none_or(|renewal| renewal == record.renewal);
                 if has_stood_still && record.claim == *replaces {
@@ -122,20 +140,20 @@ impl Edit {
                     None
                 }
             }
-            Edit::Withdraw(claim) => (record.claim.as_ref() == Some(claim)).then(|| withdrawn(record, by.ours)),
-            _ if !is_current(record, by.ours) || (record.claim.is_some() && !mutant!(ClaimOverwritten)) => None,
+            Edit::Withdraw(claim) => (record.claim.as_ref() == Some(claim)).then(|| withdrawn(record, by.ownership)),
+            _ if !is_current(record, by.ownership) || (record.claim.is_some() && !mutant!(ClaimOverwritten)) => None,
             Edit::Renew(renewal) => (record.renewal == *renewal).then_some(WitnessRecord {
                 protected: record.protected,
                 serial: record.serial,
                 ..installed
             }),
             Edit::Unprotect => Some(WitnessRecord {
-                serial: record.serial.max(by.state.serial),
+                serial: record.serial.max(by.protection.serial),
                 ..installed
             }),
             // INV-115: after an `Unprotect` with this serial, the tablets may be told to ignore the lag at any time.
             Edit::Protect => {
-                (record.serial < by.state.serial || mutant!(StaleProtectionStored)).then_some(WitnessRecord {
+                (record.serial < by.protection.serial || mutant!(StaleProtectionStored)).then_some(WitnessRecord {
                     protected: true,
                     ..installed
                 })
@@ -147,10 +165,13 @@ impl Edit {
 fn claimed(record: WitnessRecord, by: &Author<'_>) -> Option<WitnessRecord> {
     Some(WitnessRecord {
         claim: Some(Claim {
-            region: by.here.1.to_owned(),
-            serial: by.state.serial,
+            region: by.here.name.to_owned(),
+            serial: by.protection.serial,
         }),
-        claimed_epoch: by.ours.epoch_of_claim(by.here, record.claimed_epoch).ok()?,
+        claimed_epoch: by
+            .ownership
+            .epoch_of_claim((by.here.id, by.here.name), record.claimed_epoch)
+            .ok()?,
         ..record
     })
 }
@@ -172,24 +193,33 @@ pub(super) mod tests {
     use super::*;
     use tidemark_base::ReplicationMode::ActivePassive;
 
-    pub(crate) const EAST: (RegionId, &str) = (RegionId(1), "east");
-    pub(crate) const WEST: (RegionId, &str) = (RegionId(2), "west");
+    pub(in crate::witness) const EAST: Region<'_> = Region {
+        id: RegionId(1),
+        name: "east",
+    };
+    pub(in crate::witness) const WEST: Region<'_> = Region {
+        id: RegionId(2),
+        name: "west",
+    };
 
     pub(crate) fn owned_by_east() -> Ownership {
-        Ownership::default().next(EAST.0, ActivePassive, EAST, false).unwrap()
+        Ownership::default()
+            .next(EAST.id, ActivePassive, (EAST.id, EAST.name), false)
+            .unwrap()
     }
 
     /// The record after a change by a region whose catalog has `serial`.
-    pub(crate) fn edited(
+    pub(in crate::witness) fn edited(
         record: Option<&WitnessRecord>,
         edit: Edit,
-        (here, serial): ((RegionId, &str), u64),
+        here: Region<'_>,
+        serial: u64,
         ours: &Ownership,
     ) -> Option<WitnessRecord> {
         let by = Author {
             here,
-            ours,
-            state: &Protection {
+            ownership: ours,
+            protection: &Protection {
                 serial,
                 ..Protection::default()
             },
@@ -200,8 +230,8 @@ pub(super) mod tests {
     }
 
     pub(crate) fn protected(ours: &Ownership) -> WitnessRecord {
-        let installed = edited(None, Edit::Install, (EAST, 0), ours);
-        edited(installed.as_ref(), Edit::Protect, (EAST, 1), ours).unwrap()
+        let installed = edited(None, Edit::Install, EAST, 0, ours);
+        edited(installed.as_ref(), Edit::Protect, EAST, 1, ours).unwrap()
     }
 
     fn claim_of(record: &WitnessRecord) -> Edit {
@@ -216,18 +246,18 @@ pub(super) mod tests {
     fn a_claim_ends_the_owners_writes_and_leases() {
         let ours = owned_by_east();
         let record = protected(&ours);
-        let renewed = edited(Some(&record), Edit::Renew(record.renewal), (EAST, 1), &ours).unwrap();
+        let renewed = edited(Some(&record), Edit::Renew(record.renewal), EAST, 1, &ours).unwrap();
         assert!(renewed.protected && gives_lease(&renewed, &ours));
-        assert_eq!(edited(Some(&renewed), claim_of(&record), (WEST, 7), &ours), None);
+        assert_eq!(edited(Some(&renewed), claim_of(&record), WEST, 7, &ours), None);
 
-        let claimed = edited(Some(&record), claim_of(&record), (WEST, 7), &ours).unwrap();
+        let claimed = edited(Some(&record), claim_of(&record), WEST, 7, &ours).unwrap();
         assert!(!gives_lease(&claimed, &ours), "a claimed record gave a lease");
         for edit in [Edit::Install, Edit::Renew(claimed.renewal), Edit::Unprotect] {
-            let next = edited(Some(&claimed), edit, (EAST, 1), &ours);
+            let next = edited(Some(&claimed), edit, EAST, 1, &ours);
             assert_eq!(next, None, "the owner has overwritten a claim");
         }
         let withdraw = Edit::Withdraw(claimed.claim.clone().unwrap());
-        let withdrawn = edited(Some(&claimed), withdraw, (WEST, 8), &ours).unwrap();
+        let withdrawn = edited(Some(&claimed), withdraw, WEST, 8, &ours).unwrap();
         assert!(withdrawn.protected && gives_lease(&withdrawn, &ours));
     }
 
@@ -236,27 +266,27 @@ pub(super) mod tests {
     fn a_later_claim_outbids_a_promotion_that_the_witness_has_not_seen() {
         let ours = owned_by_east();
         let record = protected(&ours);
-        let of_west = edited(Some(&record), claim_of(&record), (WEST, 7), &ours).unwrap();
-        let promoted = ours.next(WEST.0, ActivePassive, WEST, true).unwrap();
+        let of_west = edited(Some(&record), claim_of(&record), WEST, 7, &ours).unwrap();
+        let promoted = ours.next(WEST.id, ActivePassive, (WEST.id, WEST.name), true).unwrap();
         assert_eq!(promoted.epoch, of_west.claimed_epoch);
         assert!(!gives_lease(&of_west, &promoted));
 
-        let of_east = edited(Some(&of_west), claim_of(&of_west), (EAST, 2), &ours).unwrap();
+        let of_east = edited(Some(&of_west), claim_of(&of_west), EAST, 2, &ours).unwrap();
         assert!(of_east.claimed_epoch > promoted.epoch);
-        assert_eq!(edited(Some(&of_east), Edit::Install, (WEST, 7), &promoted), None);
+        assert_eq!(edited(Some(&of_east), Edit::Install, WEST, 7, &promoted), None);
 
-        let installed = edited(Some(&of_west), Edit::Install, (WEST, 7), &promoted).unwrap();
+        let installed = edited(Some(&of_west), Edit::Install, WEST, 7, &promoted).unwrap();
         assert!(gives_lease(&installed, &promoted) && has_news(&installed, &ours));
-        assert_eq!(edited(Some(&installed), claim_of(&installed), (EAST, 2), &ours), None);
+        assert_eq!(edited(Some(&installed), claim_of(&installed), EAST, 2, &ours), None);
     }
 
     /// INV-115.
     #[test]
     fn protection_does_not_follow_its_own_end() {
         let ours = owned_by_east();
-        let ended = edited(Some(&protected(&ours)), Edit::Unprotect, (EAST, 1), &ours);
-        let delayed = edited(ended.as_ref(), Edit::Protect, (EAST, 1), &ours);
+        let ended = edited(Some(&protected(&ours)), Edit::Unprotect, EAST, 1, &ours);
+        let delayed = edited(ended.as_ref(), Edit::Protect, EAST, 1, &ours);
         assert_eq!(delayed, None, "protected after its end");
-        assert!(edited(ended.as_ref(), Edit::Protect, (EAST, 3), &ours).is_some_and(|record| record.protected));
+        assert!(edited(ended.as_ref(), Edit::Protect, EAST, 3, &ours).is_some_and(|record| record.protected));
     }
 }

@@ -53,6 +53,40 @@ pub type OpenWitness = Arc<dyn Fn(&str) -> std::result::Result<Arc<dyn WitnessSt
 
 pub(super) type Outcome<T> = std::result::Result<T, String>;
 
+/// How far a standby's copy has come. A region that has started from old disks finds a greater mark than its own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Mark {
+    /// The ownership epoch.
+    pub(super) epoch: u64,
+    /// The token of the link with the owner, which a resync raises.
+    pub(super) token: u64,
+    /// The latest durable watermark of the owner's writes.
+    pub(super) watermark_ms: u64,
+}
+
+/// The content of a standby's object: four numbers that are separated by spaces.
+struct StoredMark {
+    mark: Mark,
+    written_ms: u64,
+}
+
+impl StoredMark {
+    /// Missing numbers are 0.
+    fn parse(content: Option<&str>) -> StoredMark {
+        let mut words = content.unwrap_or_default().split_whitespace();
+        let mut next = || words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
+        let mark = Mark {
+            epoch: next(),
+            token: next(),
+            watermark_ms: next(),
+        };
+        StoredMark {
+            mark,
+            written_ms: next(),
+        }
+    }
+}
+
 /// The open stores, by URL.
 pub(crate) struct Stores {
     open: OpenWitness,
@@ -122,27 +156,29 @@ impl Stores {
     pub(super) async fn raise_mark(
         &self,
         witness: &Witness,
-        of: (&str, &str),
-        mark: [u64; 3],
+        folder: &str,
+        standby: &str,
+        mark: Mark,
         now_ms: u64,
-    ) -> Outcome<[u64; 3]> {
-        let mut earlier = [0; 3];
+    ) -> Outcome<Mark> {
+        let mut earlier = Mark::default();
         let change = |content: Option<&str>| {
-            let [stored @ .., _] = mark_of(content);
-            earlier = stored;
-            let [epoch, token, watermark] = stored.max(mark);
-            Ok(Some(format!("{epoch} {token} {watermark} {now_ms}")))
+            earlier = StoredMark::parse(content).mark;
+            let next = earlier.max(mark);
+            Ok(Some(format!(
+                "{} {} {} {now_ms}",
+                next.epoch, next.token, next.watermark_ms
+            )))
         };
-        self.change(witness, &mark_name(of), change).await?;
+        self.change(witness, &mark_name(folder, standby), change).await?;
         Ok(earlier)
     }
 
     /// When a standby has last written its mark, in milliseconds since the Unix epoch; 0 if it never has.
-    pub(super) async fn marked_ms(&self, witness: &Witness, of: (&str, &str)) -> Outcome<u64> {
-        let name = &mark_name(of);
+    pub(super) async fn marked_ms(&self, witness: &Witness, folder: &str, standby: &str) -> Outcome<u64> {
+        let name = &mark_name(folder, standby);
         let found = hedged(|| self.get(witness, name)).await?;
-        let [.., at_ms] = mark_of(found.as_ref().map(|object| &object.content[..]));
-        Ok(at_ms)
+        Ok(StoredMark::parse(found.as_ref().map(|object| &object.content[..])).written_ms)
     }
 
     async fn change(
@@ -192,14 +228,8 @@ fn record_name(folder: &str) -> String {
     format!("{folder}/owner")
 }
 
-fn mark_name((folder, region): (&str, &str)) -> String {
-    format!("{folder}/standby-{region}")
-}
-
-/// Missing numbers are 0.
-fn mark_of(content: Option<&str>) -> [u64; 4] {
-    let mut words = content.unwrap_or_default().split_whitespace();
-    [(); 4].map(|()| words.next().and_then(|word| word.parse().ok()).unwrap_or(0))
+fn mark_name(folder: &str, standby: &str) -> String {
+    format!("{folder}/standby-{standby}")
 }
 
 fn record_of(content: &str) -> Outcome<WitnessRecord> {
@@ -345,9 +375,19 @@ mod tests {
         let record = Some(protected(&owned_by_east()));
         stores.change_record(&witness, "h", |_| record.clone()).await.unwrap();
         assert_eq!(stores.record(&witness, "h").await, Ok(record));
-        for (mark, earlier) in [([1, 2, 9], [0; 3]), ([1, 2, 3], [1, 2, 9]), ([2, 0, 0], [1, 2, 9])] {
-            assert_eq!(stores.raise_mark(&witness, ("h", "west"), mark, 1).await, Ok(earlier));
-        }
+        let raise = async |epoch, watermark_ms| {
+            let mark = Mark {
+                epoch,
+                token: 2,
+                watermark_ms,
+            };
+            let earlier = stores.raise_mark(&witness, "h", "west", mark, 1).await;
+            earlier.unwrap().watermark_ms
+        };
+        assert_eq!(raise(1, 9).await, 0);
+        assert_eq!(raise(1, 3).await, 9);
+        assert_eq!(raise(2, 1).await, 9);
+        assert_eq!(raise(2, 1).await, 1);
 
         fake.0.lock().clear();
         assert!(stores.record(&witness, "h").await.is_err());

@@ -1,9 +1,9 @@
 //! [`Tracked`]: what a node remembers of one table, within one epoch and one witness. Times are monotonic.
 
 use super::DOUBT_AFTER;
-use super::decide::{Inputs, PeerState, SILENCE_MAX, Sighting, Step, gives_way};
-use super::lease::{Held, Reading};
-use super::record::{gives_lease, shows_rollback};
+use super::decide::{Fenced, Inputs, PeerState, SILENCE_MAX, Sighting, Step, gives_way};
+use super::lease::{Fence, Held, Reading};
+use super::record::{Region, gives_lease, shows_rollback};
 use super::store::{Outcome, folder_of};
 use futures::future::AbortHandle;
 use std::time::Duration;
@@ -17,6 +17,11 @@ const MARK_INTERVAL: Duration = Duration::from_secs(20);
 const MARK_RETRY: Duration = Duration::from_secs(1);
 /// How long a lag must last to count. A new leader overestimates it at first.
 const LAG_GRACE: Duration = Duration::from_millis(400);
+/// A shorter loss of contact may be an election.
+const CUT_OFF_MIN: Duration = Duration::from_secs(10);
+/// Writes count as a steady stream if they go on for `STREAM_MIN`, without a gap of `STREAM_GAP_MAX`.
+const STREAM_MIN: Duration = Duration::from_secs(10);
+const STREAM_GAP_MAX: Duration = Duration::from_secs(5);
 /// After slowness has moved a table, it does not move it again for this long.
 const SWING_PAUSE_MS: u64 = 3_600_000;
 /// A longer error of a witness is cut.
@@ -35,7 +40,8 @@ pub(super) struct Key {
 impl Key {
     /// `None` if this region has no part in the table's automatic failover.
     pub(super) fn of(view: &CatalogView, table: &TableRecord) -> Option<Key> {
-        let (ours, witness) = (table.owner()?, table.witness_in_force()?);
+        let ours = table.owner()?;
+        let witness = table.witness_in_force()?;
         let peer = witness
             .partner(&ours.owner_name)
             .and(witness.partner(&view.region_name))?;
@@ -49,13 +55,81 @@ impl Key {
     }
 }
 
-/// A step in progress, which is cancelled when this is dropped.
-pub(super) struct Running(pub(super) Step, pub(super) AbortHandle);
+/// A step that runs, or that has just ended and may not be repeated yet. Dropping it cancels the step.
+pub(super) struct Running {
+    pub(super) step: Step,
+    pub(super) task: AbortHandle,
+}
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.1.abort();
+        self.task.abort();
     }
+}
+
+/// What a node knows about a table at one moment, apart from its polls and its reads of the witness.
+pub(super) struct Local<'a> {
+    pub(super) view: &'a CatalogView,
+    pub(super) table: &'a TableRecord,
+    pub(super) ownership: &'a Ownership,
+    /// See [`TableRecord::protection_now`].
+    pub(super) protection: Protection,
+    pub(super) impairment: Option<&'a Impairment>,
+    /// This node leads the catalog.
+    pub(super) is_leader: bool,
+    /// The monotonic time.
+    pub(super) now: Duration,
+    /// The wall clock.
+    pub(super) now_ms: u64,
+}
+
+impl Local<'_> {
+    /// What rules out automatic failover in this region.
+    fn obstacle(&self) -> Option<String> {
+        let of_record = self.table.failover_obstacle((self.view.region, &self.view.region_name));
+        // A slow standby is better than a lost owner. `gives_way` keeps it from replacing an owner that is only slow.
+        let impairment = self
+            .impairment
+            .filter(|impairment| matches!(impairment, Impairment::Down(_)));
+        if of_record.is_some() || self.ownership.owner == self.view.region {
+            return of_record;
+        }
+        let unfit = self.view.check_can_own(self.table, impairment).err()?;
+        Some(unfit.message().to_owned())
+    }
+
+    /// True if slowness has recently moved the table to the region that owns it now.
+    fn has_swung(&self) -> bool {
+        let last = self.ownership.reports.last();
+        let last = last.filter(|last| last.slow && last.to == self.ownership.owner_name);
+        last.is_some_and(|last| self.now_ms.saturating_sub(last.at_ms) < SWING_PAUSE_MS)
+    }
+}
+
+/// The state of this node's replicas of one table.
+#[derive(Default)]
+pub(super) struct Replicas {
+    /// The lag of a tablet that this node leads is close to `max-rpo`.
+    pub(super) nears_limit: bool,
+    /// Why a tablet that this node leads refuses restricted writes.
+    pub(super) fence: Option<Fence>,
+    /// The revision of the table, if a replica with that revision bounds the lag at a former `max-rpo`.
+    pub(super) outdated_bound_at: Option<u64>,
+    /// A count that grows with every write that they apply, from a client or from a peer.
+    pub(super) writes: u64,
+}
+
+/// A period in which the samples have shown writes without a gap of [`STREAM_GAP_MAX`].
+#[derive(Clone, Copy)]
+pub(super) struct WriteStream {
+    first: Duration,
+    last: Duration,
+}
+
+/// The latest response of the other region.
+struct Response {
+    peer: PeerState,
+    requested_at: Duration,
 }
 
 /// The latest read of the record.
@@ -91,12 +165,20 @@ impl Errors {
 }
 
 pub(super) struct Tracked {
+    /// Distinguishes this value from the earlier ones of the same table.
+    pub(super) number: u64,
     pub(super) key: Key,
-    /// The latest response of the peer, and when it was requested.
-    response: Option<(PeerState, Duration)>,
+    response: Option<Response>,
     /// When the latest good response was requested, or when the tracking began.
     pub(super) good_at: Duration,
-    pub(super) lagging_since: Option<Duration>,
+    /// When the standby last granted a lease without suspecting the owner, or when the tracking began.
+    trusted_at: Duration,
+    /// The latest sample of this node's replicas.
+    replicas: Option<Replicas>,
+    lagging_since: Option<Duration>,
+    fenced_since: Option<Duration>,
+    /// It outlasts the epoch, so that a new owner notices if no client follows the table.
+    pub(super) latest_writes: Option<WriteStream>,
     serial: u64,
     phase_since: Duration,
     seen: Option<Seen>,
@@ -108,22 +190,21 @@ pub(super) struct Tracked {
     write_errors: Errors,
     has_kept_writes: Option<bool>,
     mark_due: Duration,
-    /// The step that [`Inputs::step`] has chosen, and the one that stores [`Inputs::cause`].
-    pub(super) running: [Option<Running>; 2],
-}
-
-fn has_swung(ours: &Ownership, now_ms: u64) -> bool {
-    let last = ours.reports.last();
-    last.is_some_and(|last| last.slow && now_ms.saturating_sub(last.at_ms) < SWING_PAUSE_MS)
+    pub(super) running: Vec<Running>,
 }
 
 impl Tracked {
-    pub(super) fn new(key: Key, serial: u64, now: Duration) -> Tracked {
+    pub(super) fn new(number: u64, key: Key, serial: u64, now: Duration) -> Tracked {
         Tracked {
+            number,
             key,
             response: None,
             good_at: now,
+            trusted_at: now,
+            replicas: None,
             lagging_since: None,
+            fenced_since: None,
+            latest_writes: None,
             serial,
             phase_since: now,
             seen: None,
@@ -134,7 +215,7 @@ impl Tracked {
             write_errors: Errors::default(),
             has_kept_writes: None,
             mark_due: now,
-            running: [None, None],
+            running: Vec::new(),
         }
     }
 
@@ -143,120 +224,138 @@ impl Tracked {
         if table.protection.serial != self.serial {
             self.serial = table.protection.serial;
             self.phase_since = now;
-            let (phase, cause) = (table.phase(), &table.protection.cause);
-            tracing::info!(table = table.name, ?phase, cause, "automatic failover");
+            let cause = &table.protection.cause;
+            tracing::info!(table = table.name, phase = ?table.phase(), cause, "automatic failover");
         }
     }
 
-    /// Returns true if the response is a lease. `own` is this region's impairment.
-    pub(super) fn on_response(
-        &mut self,
-        peer: PeerState,
-        sent: Duration,
-        (ours, own): (&Ownership, Option<&Impairment>),
-        now_ms: u64,
-    ) -> bool {
+    pub(super) fn on_sample(&mut self, replicas: Replicas, now: Duration) {
+        self.lagging_since = replicas.nears_limit.then(|| self.lagging_since.unwrap_or(now));
+        self.fenced_since = replicas.fence.map(|_| self.fenced_since.unwrap_or(now));
+        let earlier = self.replicas.as_ref().map_or(replicas.writes, |earlier| earlier.writes);
+        if replicas.writes > earlier {
+            let ongoing = self.latest_writes.filter(|stream| now < stream.last + STREAM_GAP_MAX);
+            let first = ongoing.map_or(now, |stream| stream.first);
+            self.latest_writes = Some(WriteStream { first, last: now });
+        } else if replicas.writes < earlier {
+            // A replica has left this node, and the stream may have gone with it.
+            self.latest_writes = None;
+        }
+        self.replicas = Some(replicas);
+    }
+
+    /// Records a response of the other region. Returns true if it is a lease.
+    pub(super) fn on_response(&mut self, peer: PeerState, requested_at: Duration, local: &Local<'_>) -> bool {
         let is_good = if self.key.is_owner {
             peer.grants()
         } else {
             // An owner that has lost the table, for example with its disks, responds but does not agree.
             peer.agrees
-                && peer.state.phase != Phase::Yielded
-                && !gives_way(peer.impairment.as_ref(), own, has_swung(ours, now_ms))
+                && peer.protection.phase != Phase::Yielded
+                && !gives_way(peer.impairment.as_ref(), local.impairment, local.has_swung())
         };
         if is_good {
-            self.good_at = self.good_at.max(sent);
+            self.good_at = self.good_at.max(requested_at);
             if let Some(seen) = &mut self.seen {
                 seen.renewed_in_silence = false;
             }
         }
-        self.response = Some((peer, sent));
+        if is_good && peer.protection.phase == Phase::Idle {
+            self.trusted_at = self.trusted_at.max(requested_at);
+        }
+        self.response = Some(Response { peer, requested_at });
         is_good && self.key.is_owner
     }
 
-    /// Returns true if a read is to be sent now. A table has one at a time, so that responses arrive in order.
-    pub(super) fn begin_read(&mut self, phase: Phase, is_leader: bool, has_time: bool, now: Duration) -> bool {
-        let is_granted = self.response.as_ref().is_some_and(|(peer, _)| peer.grants());
-        let is_in_doubt = !is_granted || now.saturating_sub(self.good_at) >= DOUBT_AFTER;
-        let record = self.seen.as_ref().and_then(|seen| seen.record.as_ref());
-        let (is_needed, is_urgent) = if self.key.is_owner {
-            let is_suspected = self
-                .response
-                .as_ref()
-                .is_some_and(|(peer, _)| peer.state.phase != Phase::Idle);
-            let is_needed = is_in_doubt || self.lags(now) || (is_leader && is_suspected);
-            (is_needed, is_needed && !(has_time && phase == Phase::Idle))
-        } else {
-            (false, is_in_doubt && record.is_some_and(|record| record.protected))
+    /// Returns true if a read is to be sent now. A table has one read at a time, so that responses arrive in order.
+    pub(super) fn begin_read(&mut self, has_long_lease: bool, local: &Local<'_>) -> bool {
+        let Some(interval) = self.read_interval(has_long_lease, local) else {
+            return false;
         };
-        let interval = if is_urgent || phase.is_claiming() {
-            READ_INTERVAL_SHORT
-        } else {
-            READ_INTERVAL_LONG
-        };
-        let is_due = !self.is_reading && (is_leader || is_needed) && self.read_at.is_none_or(|at| now >= at + interval);
-        if is_due {
-            self.is_reading = true;
-            self.read_at = Some(now);
+        if self.is_reading || self.read_at.is_some_and(|at| local.now < at + interval) {
+            return false;
         }
-        is_due
+        self.is_reading = true;
+        self.read_at = Some(local.now);
+        true
+    }
+
+    /// How often this node reads the record now; `None` if it has no use for the record.
+    fn read_interval(&self, has_long_lease: bool, local: &Local<'_>) -> Option<Duration> {
+        let phase = local.protection.phase;
+        let peer = self.response.as_ref().map(|response| &response.peer);
+        let is_in_doubt = !peer.is_some_and(PeerState::grants) || local.now.saturating_sub(self.good_at) >= DOUBT_AFTER;
+        let is_suspected = local.is_leader && peer.is_some_and(|peer| peer.protection.phase != Phase::Idle);
+        let owner_needs_record = self.key.is_owner && (is_in_doubt || is_suspected || self.lags(local.now));
+        if !local.is_leader && !owner_needs_record {
+            return None;
+        }
+        let is_urgent = if self.key.is_owner {
+            owner_needs_record && !(has_long_lease && phase == Phase::Idle)
+        } else {
+            is_in_doubt && self.record().is_some_and(|record| record.protected)
+        };
+        if is_urgent || phase.is_claiming() {
+            Some(READ_INTERVAL_SHORT)
+        } else {
+            Some(READ_INTERVAL_LONG)
+        }
     }
 
     /// Records a read, and updates the leases that an owner holds from the witness.
     pub(super) fn on_read(
         &mut self,
         result: Outcome<Option<WitnessRecord>>,
-        (sent, now): (Reading, Duration),
-        (ours, serial): (&Ownership, u64),
+        sent: Reading,
+        local: &Local<'_>,
         held: &mut Held,
     ) {
         self.is_reading = false;
         if self.read_errors.message.is_some() {
-            self.unreadable_at = Some(now);
+            self.unreadable_at = Some(local.now);
         }
         self.read_errors.record(result.as_ref().err().cloned());
         let Ok(record) = result else { return };
-        let mut next = Seen {
+        let before_renewal = self.remember(record, sent, local.now);
+        let ours = local.ownership;
+        // A former witness gives no lease, because the standby may already look for the owner in the new witness.
+        let is_in_use = self.key.is_owner && ours.witness.as_ref() == Some(&self.key.witness);
+        let is_lease = |record: &&WitnessRecord| {
+            is_in_use && gives_lease(record, ours) && !shows_rollback(record, ours.owner, ours, local.protection.serial)
+        };
+        let lease = self.record().filter(is_lease);
+        held.read = lease.map(|_| sent);
+        held.renewed = match lease {
+            Some(record) if !record.protected => before_renewal.or(held.renewed),
+            _ => None,
+        };
+    }
+
+    /// Replaces the latest read. If the owner has renewed the record since the previous read, returns when that read
+    /// was sent. INV-113: the renewal was written after that time, and a claim waits from its own first read of the
+    /// renewal.
+    fn remember(&mut self, record: Option<WitnessRecord>, sent: Reading, now: Duration) -> Option<Reading> {
+        let last = self.seen.take();
+        let next = self.seen.insert(Seen {
             record,
             sent,
             renewal_since: now,
             claim_since: now,
             renewed_in_silence: false,
-        };
-        // INV-113: the renewal was written after this was sent, and a claim waits from its first read of the renewal.
-        let mut before_renewal = None;
-        if let Some(last) = self.seen.take() {
-            let (old, new) = (last.record.as_ref(), next.record.as_ref());
-            if old.map(|record| &record.claim) == new.map(|record| &record.claim) {
-                next.claim_since = last.claim_since;
-            }
-            next.renewed_in_silence = last.renewed_in_silence;
-            if old.map(|record| record.renewal) == new.map(|record| record.renewal) {
-                next.renewal_since = last.renewal_since;
-            } else {
-                before_renewal = Some(last.sent);
-                next.renewed_in_silence |= last.sent.monotonic >= self.good_at + DOUBT_AFTER;
-            }
+        });
+        let last = last?;
+        let old = last.record.as_ref();
+        let new = next.record.as_ref();
+        if old.map(|record| &record.claim) == new.map(|record| &record.claim) {
+            next.claim_since = last.claim_since;
         }
-        // A former witness gives no lease, because the standby may already look for the owner in the new one.
-        let is_in_use = self.key.is_owner && ours.witness.as_ref() == Some(&self.key.witness);
-        match next.record.as_ref().filter(|record| {
-            is_in_use && gives_lease(record, ours) && !shows_rollback(record, ours.owner, ours, serial)
-        }) {
-            Some(record) => {
-                held.read = Some(sent);
-                held.renewed = if record.protected {
-                    None
-                } else {
-                    before_renewal.or(held.renewed)
-                };
-            }
-            None => {
-                held.read = None;
-                held.renewed = None;
-            }
+        next.renewed_in_silence = last.renewed_in_silence;
+        if old.map(|record| record.renewal) == new.map(|record| record.renewal) {
+            next.renewal_since = last.renewal_since;
+            return None;
         }
-        self.seen = Some(next);
+        next.renewed_in_silence |= last.sent.monotonic >= self.good_at + DOUBT_AFTER;
+        Some(last.sent)
     }
 
     /// Records the end of a write of the witness.
@@ -282,56 +381,65 @@ impl Tracked {
     }
 
     fn lags(&self, now: Duration) -> bool {
-        self.lagging_since.is_some_and(|since| now >= since + LAG_GRACE)
+        self.lag_age(now).is_some()
+    }
+
+    fn lag_age(&self, now: Duration) -> Option<Duration> {
+        now.checked_sub(self.lagging_since? + LAG_GRACE)
+    }
+
+    fn fenced(&self, now: Duration) -> Option<Fenced> {
+        Some(Fenced {
+            fence: self.replicas.as_ref()?.fence?,
+            age: now.saturating_sub(self.fenced_since?),
+        })
     }
 
     /// The peer's latest response, if it is recent.
     pub(super) fn peer(&self, now: Duration) -> Option<&PeerState> {
-        let (state, sent) = self.response.as_ref()?;
-        (now.saturating_sub(*sent) < SILENCE_MAX).then_some(state)
+        let response = self.response.as_ref()?;
+        (now.saturating_sub(response.requested_at) < SILENCE_MAX).then_some(&response.peer)
     }
 
     pub(super) fn record(&self) -> Option<&WitnessRecord> {
         self.seen.as_ref()?.record.as_ref()
     }
 
-    /// `now` is on the monotonic and on the wall clock.
-    pub(super) fn inputs<'a>(
-        &'a self,
-        (view, table): (&'a CatalogView, &'a TableRecord),
-        (state, impairment): (&'a Protection, Option<&'a Impairment>),
-        is_leader: bool,
-        (now, now_ms): (Duration, u64),
-    ) -> Option<Inputs<'a>> {
-        let (ours, here) = (table.owner()?, (view.region, &view.region_name[..]));
-        let since = |at: Duration| now.saturating_sub(at);
-        Some(Inputs {
-            here,
+    /// Turns the times that this node has recorded into the ages that the decisions need.
+    pub(super) fn inputs<'a>(&'a self, local: &'a Local<'a>) -> Inputs<'a> {
+        let since = |at: Duration| local.now.saturating_sub(at);
+        let outdated_bound_at = self.replicas.as_ref().and_then(|replicas| replicas.outdated_bound_at);
+        let steady = self
+            .latest_writes
+            .filter(|stream| stream.last >= stream.first + STREAM_MIN);
+        let witness_error = self.read_errors.message.as_ref().or(self.write_errors.message.as_ref());
+        Inputs {
+            here: Region::of(local.view),
             peer_name: &self.key.peer,
-            is_leader,
-            ours,
-            state,
+            is_leader: local.is_leader,
+            ownership: local.ownership,
+            protection: &local.protection,
             phase_age: since(self.phase_since),
-            obstacle: table.failover_obstacle(here),
-            impairment,
-            has_swung: has_swung(ours, now_ms),
-            lags: self.lags(now),
-            peer: self.peer(now),
+            obstacle: local.obstacle(),
+            impairment: local.impairment,
+            has_swung: local.has_swung(),
+            lag_age: self.lag_age(local.now),
+            has_outdated_bound: outdated_bound_at == Some(local.table.revision),
+            fenced: self.fenced(local.now),
+            stream_ended_for: steady.map(|stream| since(stream.last)),
+            peer: self.peer(local.now),
             silence: since(self.good_at),
+            cut_off_for: Some(since(self.trusted_at)).filter(|time| *time >= CUT_OFF_MIN),
             sighting: self.seen.as_ref().map(|seen| Sighting {
                 record: seen.record.as_ref(),
-                still: since(seen.renewal_since),
+                renewal_age: since(seen.renewal_since),
                 claim_age: since(seen.claim_since),
                 renewed_in_silence: seen.renewed_in_silence,
             }),
-            witness_error: self
-                .read_errors
-                .message
-                .as_deref()
-                .or(self.write_errors.message.as_deref()),
+            witness_error: witness_error.map(String::as_str),
             readable_for: self.unreadable_at.map_or(Duration::MAX, since),
             has_kept_writes: self.has_kept_writes,
-            is_mark_due: now >= self.mark_due,
-        })
+            is_mark_due: local.now >= self.mark_due,
+        }
     }
 }

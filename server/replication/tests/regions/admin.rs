@@ -368,10 +368,14 @@ async fn a_leaderless_tablet_is_reported_as_blocked() {
     let well = east.status("t").await;
     assert!(well.lag_exact && well.lag_ms == 0);
     east.tablets("t")[1].stop().await;
-    let lost = east
-        .until_status("t", "blocked", |link| !link.lag_exact && link.lag_ms > 300)
+    let electing = east
+        .until_status("t", "unreported", |link| !link.lag_exact && link.lag_ms > 300)
         .await;
-    assert_eq!(lost.state(), StreamState::Blocked);
+    assert_eq!(electing.state(), StreamState::Connecting);
+    let lost = east
+        .until_status("t", "blocked", |link| link.state() == StreamState::Blocked)
+        .await;
+    assert!(!lost.lag_exact && lost.lag_ms >= 10_000, "{lost:#?}");
     assert!(lost.cause.contains("leads the tablet"), "{lost:#?}");
     assert_eq!(lost.streams.len(), 2);
     east.stop().await;

@@ -8,6 +8,7 @@ mod convergence;
 mod copy;
 mod identity;
 mod links;
+mod outages;
 mod ownership;
 mod receiving;
 mod recovery;

@@ -1,8 +1,8 @@
 //! What a region reports about its own ability to take over: the reply to [`crate::PeerCall::DrStatus`].
 
+use crate::dr::Owners;
 use crate::status::report::{LinkStatus, StreamState};
 use std::collections::BTreeSet;
-use tidemark_base::CopyUse;
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::replication::{LinkFacts, Outage, TableFacts};
 
@@ -24,11 +24,16 @@ pub(crate) struct Observation {
 }
 
 /// `observed` is `None` if the region's nodes did not report in time.
-pub(crate) fn table_facts(view: &CatalogView, table: &TableRecord, observed: Option<&Observation>) -> TableFacts {
+pub(crate) fn table_facts(
+    owners: &Owners,
+    view: &CatalogView,
+    table: &TableRecord,
+    observed: Option<&Observation>,
+) -> TableFacts {
     let (here, name) = (&view.region_name, &table.name);
     let unhealthy = |problem: String| format!("{problem}; run in {here}: tidemark cluster health");
     let (mut problems, mut links, mut outage) = (Vec::new(), Vec::new(), None);
-    if let Err(error) = table.check((view.region, here), CopyUse::Promote) {
+    if let Err(error) = owners.check_can_own(view, table) {
         problems.push(format!("{}; {}", error.message(), error.next_action()));
     }
     match observed {

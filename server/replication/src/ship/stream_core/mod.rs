@@ -20,7 +20,7 @@ mod lag;
 use crate::protocol::{Ship, Shipped};
 use crate::settings::{ReplicationSettings, SHIP_BYTES_MIN};
 use crate::ship::window::{Advance, Message, Window};
-use crate::status::cause::{Backoff, Cause};
+use crate::status::cause::{Backoff, Cause, ELECTION_GRACE};
 use crate::status::lag::OldestWrite;
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,6 +140,8 @@ pub struct StreamCore {
     schema_known: bool,
     failures: u32,
     cause: Option<Cause>,
+    /// When the stream sent the first message that failed. The peer's next response clears it.
+    failing_since: Option<Duration>,
     /// Since its last response, the peer has not recognized the link. It may have lost the table.
     unlinked: bool,
     /// A failure that retrying cannot fix.
@@ -193,6 +195,7 @@ impl StreamCore {
             schema_known: false,
             failures: 0,
             cause: None,
+            failing_since: None,
             unlinked: false,
             halted: None,
             quarantine: start.quarantine,
@@ -397,6 +400,7 @@ impl StreamCore {
             return Advance::default();
         }
         self.failures = 0;
+        self.failing_since = None;
         self.peer_clock = Some((response.responded_at_ms, now));
         self.grow_after_fast_response(first_seq, now);
         self.update_quarantine(first_seq, response);
@@ -427,6 +431,12 @@ impl StreamCore {
 
     /// Handles a failed message, or one with an unknown outcome. It is retried at `retry_at`, which includes jitter.
     pub fn on_send_failed(&mut self, first_seq: u64, cause: Cause, retry_at: Duration) {
+        let sent_at = self.window.sent_at(first_seq).unwrap_or(retry_at);
+        let failing_since = *self.failing_since.get_or_insert(sent_at);
+        let cause = match cause {
+            Cause::PeerElecting(why) if retry_at >= failing_since + ELECTION_GRACE => Cause::PeerLeaderless(why),
+            other => other,
+        };
         let may_be_size_related = cause.may_be_size_related();
         self.unlinked |= matches!(cause, Cause::LinkMissing(_) | Cause::TableMismatch(_));
         self.cause = Some(cause);

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::protocol::{RegionIdentity, ShipCodec};
+use crate::ship::stream_view::StreamView;
 use crate::status::lag::earliest_ms;
+use crate::status::report::StreamState;
 use bytes::Bytes;
 use tidemark_base::{ErrorKind, Hlc, Reason, RegionId, RowRange, TableId, TabletId};
 use tidemark_runtime::ClockAnchor;
@@ -718,6 +720,36 @@ fn a_leader_change_at_the_peer_keeps_the_backoff_short() {
         Duration::from_secs(3),
         "an unreachable peer backs off exponentially"
     );
+}
+
+#[test]
+fn an_election_at_the_peer_blocks_the_stream_only_if_it_lasts() {
+    let state = |core: &StreamCore| {
+        let mut view = StreamView::new(("t".to_owned(), "west".to_owned()), core, 1, 1, secs(0));
+        view.has_response = true;
+        let report = view.report(NOW_MS, secs(0), Duration::ZERO, 10_000);
+        assert!(!report.action.contains("resync"), "{report:?}");
+        report.state()
+    };
+    for error in [
+        Error::new(ErrorKind::NotLeader, Reason::NotLeader, "m"),
+        Error::new(ErrorKind::Unavailable, Reason::NoLeader, "m"),
+    ] {
+        let mut core = core(Some(0));
+        feed(&mut core, 1, 1, secs(0));
+        read(&mut core, 1, 1, secs(0));
+        let electing = Cause::from_error(&error);
+        core.on_send_failed(1, electing.clone(), secs(1));
+        core.on_send_failed(1, electing.clone(), secs(9));
+        assert_eq!(state(&core), StreamState::Connecting);
+        core.on_send_failed(1, electing.clone(), secs(10));
+        assert_eq!(state(&core), StreamState::Blocked);
+
+        // The next election has its own grace period.
+        core.on_response(1, &applied(1), secs(12));
+        core.on_send_failed(2, electing, secs(30));
+        assert_eq!(state(&core), StreamState::Connecting);
+    }
 }
 
 #[test]

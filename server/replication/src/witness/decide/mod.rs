@@ -1,14 +1,21 @@
-//! Decides a table's next step in its owner and in its standby, and why it is not protected. Pure.
+//! Decides what a region does next for one table, and why the table is not protected. Pure.
+//!
+//! The driver fills in [`Inputs`] twenty times a second, and runs the [`Inputs::steps`]. `state` lists the states and
+//! transitions, and `owner` and `standby` have the conditions of each role. `stop` names the states that need an
+//! operator.
 
 mod owner;
 mod standby;
+mod state;
+mod stop;
 #[cfg(test)]
 mod tests;
 
-use super::record::{Edit, may_learn, shows_rollback};
+use super::lease::Fence;
+use super::record::{Edit, Region, may_learn, shows_rollback};
 use super::{LONG_WAIT, SHORT_WAIT};
+use state::State;
 use std::time::Duration;
-use tidemark_base::RegionId;
 use tidemark_catalog::{Claim, Impairment, Ownership, Phase, Protection, ProtectionChange, WitnessRecord};
 use tidemark_runtime::mutant;
 
@@ -21,16 +28,16 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(10);
 /// What the other region has said about a table in its latest response.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerState {
-    /// It has the table in the same epoch. Otherwise the other fields are empty.
+    /// The other region has the table in the same epoch. Otherwise the other fields are empty.
     pub(super) agrees: bool,
-    pub(super) state: Protection,
+    pub(super) protection: Protection,
     pub(super) impairment: Option<Impairment>,
 }
 
 impl PeerState {
     /// True if this response of a standby is a lease.
     pub(super) fn grants(&self) -> bool {
-        self.agrees && (!self.state.phase.is_claiming() || mutant!(GrantWhileClaiming))
+        self.agrees && (!self.protection.phase.is_claiming() || mutant!(GrantWhileClaiming))
     }
 }
 
@@ -46,16 +53,22 @@ pub(super) fn gives_way(owner: Option<&Impairment>, standby: Option<&Impairment>
     }
 }
 
+/// The cause that a standby stores if its only problem is that it does not hear the owner. The owner looks for this
+/// text in its polls. Version 0.2.0 has the same text, so it must not change.
+fn unheard(owner: &str) -> String {
+    format!("{owner} does not respond, or has no quorum")
+}
+
 /// What this node has last read in the witness.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sighting<'a> {
     /// `None` if the table has no record yet.
     pub(super) record: Option<&'a WitnessRecord>,
-    /// The time since the first response with this renewal.
-    pub(super) still: Duration,
-    /// The time since the first response with this claim.
+    /// The time since this node first read the record's current renewal.
+    pub(super) renewal_age: Duration,
+    /// The time since this node first read the record's current claim.
     pub(super) claim_age: Duration,
-    /// This node has seen the owner renew the record while that region was silent.
+    /// This node has seen the owner renew the record while the regions had no contact.
     pub(super) renewed_in_silence: bool,
 }
 
@@ -65,39 +78,62 @@ impl Sighting<'_> {
     }
 
     /// True if the region of the claim should have been promoted long ago.
-    fn is_abandoned(&self) -> bool {
+    fn is_claim_abandoned(&self) -> bool {
         let is_protected = self.record.is_some_and(|record| record.protected);
-        self.claim_age >= ABANDONED_AFTER + if is_protected { SHORT_WAIT } else { LONG_WAIT }
+        let wait = if is_protected { SHORT_WAIT } else { LONG_WAIT };
+        self.claim_age >= wait + ABANDONED_AFTER
     }
+}
+
+/// Why and for how long this node has refused restricted writes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Fenced {
+    pub(super) fence: Fence,
+    pub(super) age: Duration,
 }
 
 /// What a node knows about one table.
 #[derive(Clone, Debug)]
 pub(super) struct Inputs<'a> {
-    pub(super) here: (RegionId, &'a str),
+    /// This node's region.
+    pub(super) here: Region<'a>,
+    /// The name of the other region: the standby in an owner, and the owner in a standby.
     pub(super) peer_name: &'a str,
     /// This node leads the catalog. The other nodes of an owner only end the protection.
     pub(super) is_leader: bool,
-    pub(super) ours: &'a Ownership,
-    pub(super) state: &'a Protection,
+    /// The table's ownership in this region's catalog.
+    pub(super) ownership: &'a Ownership,
+    /// This region's phase in its catalog.
+    pub(super) protection: &'a Protection,
     /// How long this node has seen the table in its phase.
     pub(super) phase_age: Duration,
     /// See [`tidemark_catalog::TableRecord::failover_obstacle`].
     pub(super) obstacle: Option<String>,
+    /// Why this region cannot take the table's writes, or not in time.
     pub(super) impairment: Option<&'a Impairment>,
     /// See [`gives_way`].
     pub(super) has_swung: bool,
-    /// The lag of a tablet that this node leads is close to `max-rpo`, and the table does not throttle.
-    pub(super) lags: bool,
-    /// `None` if there is no recent response.
+    /// For how long the lag of a tablet that this node leads has been close to `max-rpo`; `None` if it is not, or if
+    /// the table throttles.
+    pub(super) lag_age: Option<Duration>,
+    /// A replica on this node has the table's latest schema, but bounds the lag at a former `max-rpo`.
+    pub(super) has_outdated_bound: bool,
+    /// Set while a tablet that this node leads refuses restricted writes.
+    pub(super) fenced: Option<Fenced>,
+    /// The time since the end of a steady stream of writes to this node's replicas, from either region. `None` if the
+    /// latest writes were only occasional.
+    pub(super) stream_ended_for: Option<Duration>,
+    /// The other region's latest response; `None` if there is no recent response.
     pub(super) peer: Option<&'a PeerState>,
     /// The time since the last response that granted a lease, or showed an owner that keeps the table.
     pub(super) silence: Duration,
+    /// In an owner: for how long the standby has been silent, or has suspected the owner. `None` while neither holds.
+    pub(super) cut_off_for: Option<Duration>,
     /// `None` until the witness has been read.
     pub(super) sighting: Option<Sighting<'a>>,
     /// Why the latest reads or writes of the witness have failed.
     pub(super) witness_error: Option<&'a str>,
-    /// The time since the witness could last not be read.
+    /// The time since the end of the witness's last outage.
     pub(super) readable_for: Duration,
     /// In a standby: whether it still has the writes that it had before its last start. `None` until that is known.
     pub(super) has_kept_writes: Option<bool>,
@@ -105,88 +141,159 @@ pub(super) struct Inputs<'a> {
     pub(super) is_mark_due: bool,
 }
 
-/// What to do.
+/// An action of the driver. Each ends in one conditional write, so it may be cancelled or repeated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
+    /// Changes this region's catalog.
     Commit(ProtectionChange),
+    /// Changes the record in the witness.
     Write(Edit),
-    /// Merges the ownership in the record.
+    /// Merges the record's ownership into this region's catalog.
     Learn,
-    /// Gives the schema to all tablets, waits until the standby has what they wrote before it, and takes this step.
-    Drain(Box<Step>),
+    /// Waits, and then takes the inner step.
+    After(Wait, Box<Step>),
+    /// Has the standby give up its right to take over through the present record, and then commits the change.
+    Release(ProtectionChange),
     /// Takes over, if the record still has this claim.
     Promote(Claim),
-    /// In the standby: compares its watermark with the one that it has left in the witness, and advances that.
+    /// In the standby: compares its watermark with the mark that it has left in the witness, and advances the mark.
     Mark,
 }
 
+impl Step {
+    fn after(self, wait: Wait) -> Step {
+        Step::After(wait, Box::new(self))
+    }
+}
+
+/// What an owner can wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// All tablets have the latest schema, and the standby has their earlier writes.
+    Drained,
+    /// All tablets have the latest schema, and their lag is well within `max-rpo`.
+    LowLag,
+    /// No client has written to the table for a while.
+    NoWrites,
+}
+
 impl Inputs<'_> {
-    fn is_owner(&self) -> bool {
-        self.ours.owner == self.here.0
+    /// The steps that should be running now. They are independent of each other.
+    pub(super) fn steps(&self) -> Vec<Step> {
+        let mut steps = Vec::from_iter(self.step());
+        steps.extend(self.release());
+        steps.extend(self.hand_over());
+        if let Some(cause) = self.cause()
+            && cause != self.protection.cause
+        {
+            steps.push(Step::Commit(ProtectionChange::Explain(cause)));
+        }
+        for step in &steps {
+            assert!(self.permits(step), "{:?} does not permit {step:?}", self.state());
+        }
+        steps
     }
 
-    fn record(&self) -> Option<&WitnessRecord> {
-        self.sighting?.record
-    }
-
-    fn enter(&self, phase: Phase, cause: impl Into<String>) -> Step {
-        Step::Commit(self.state.enter(phase, cause))
-    }
-
-    fn witness_problem(&self) -> Option<String> {
-        Some(format!(
-            "{} cannot use the witness: {}",
-            self.here.1, self.witness_error?
-        ))
-    }
-
-    /// A standby that responds checks the owner's streams itself, and a resync then repairs them.
-    fn is_rolled_back(&self) -> bool {
-        let shows = |record| shows_rollback(record, self.here.0, self.ours, self.state.serial);
-        self.record().is_some_and(shows) && !self.peer.is_some_and(PeerState::grants)
-    }
-
-    pub(super) fn step(&self) -> Option<Step> {
-        if self.is_rolled_back() && !self.state.phase.is_claiming() {
+    /// The step that advances the protocol through the witness.
+    fn step(&self) -> Option<Step> {
+        if self.is_rolled_back() && !self.state().is_claiming() {
             return None;
         }
         if !self.is_leader {
             return if self.is_owner() { self.unprotect() } else { None };
         }
-        if self
-            .record()
-            .is_some_and(|record| may_learn(record, self.here.0, self.ours))
-        {
+        let has_news = |record| may_learn(record, self.here.id, self.ownership);
+        if self.record().is_some_and(has_news) {
             Some(Step::Learn)
         } else if self.is_owner() {
-            self.in_owner()
+            self.owner_step()
         } else {
-            self.in_standby()
+            self.standby_step()
+        }
+    }
+
+    /// What the table of states in docs/design/ownership.md promises about the writes of each state.
+    fn permits(&self, step: &Step) -> bool {
+        let state = self.state();
+        match step {
+            Step::Write(Edit::Install | Edit::Renew(_) | Edit::Unprotect) => self.is_owner() && !state.is_claiming(),
+            Step::Write(Edit::Protect) => state == State::Bounded,
+            Step::Write(Edit::Claim { .. }) => state.is_claiming(),
+            Step::Promote(_) => state.is_claiming() && self.is_claim_stored(),
+            Step::Write(Edit::Withdraw(_)) | Step::Mark => matches!(state, State::Following | State::Suspecting),
+            Step::After(_, next) => self.is_owner() && self.permits(next),
+            Step::Release(_) => state == State::Bounded,
+            Step::Commit(_) | Step::Learn => true,
         }
     }
 
     /// Why the table is not protected, or an empty text if it is. `None` leaves the cause in the catalog as it is.
-    pub(super) fn cause(&self) -> Option<String> {
-        let is_known = self.sighting.is_some() || self.witness_error.is_some();
-        if !self.is_leader || !is_known || self.state.phase.is_claiming() {
-            None
-        } else if self.is_rolled_back() {
-            let (here, peer) = (self.here.1, self.peer_name);
-            Some(format!(
-                "the witness knows a later state of {here}, which may have started from old disks and takes no \
-                 writes; continue in {peer}, or accept the loss: tidemark dr failover --all --force"
-            ))
-        } else if self.is_owner() {
+    fn cause(&self) -> Option<String> {
+        if !self.is_leader || !self.has_asked_witness() || self.state().is_claiming() {
+            return None;
+        }
+        if self.is_rolled_back() {
+            return Some(format!(
+                "the witness knows a later state of {}, which may have started from old disks and takes no writes; \
+                 continue in {}, or accept the loss: tidemark dr failover --all --force",
+                self.here.name, self.peer_name
+            ));
+        }
+        if self.is_owner() {
             Some(self.owner_problem().unwrap_or_default())
         } else {
             self.standby_cause()
         }
     }
 
+    fn is_owner(&self) -> bool {
+        self.ownership.owner == self.here.id
+    }
+
+    fn state(&self) -> State {
+        if self.is_owner() {
+            State::of_owner(self.protection.phase)
+        } else {
+            State::of_standby(self.protection.phase)
+        }
+    }
+
+    /// The step that takes this region to `next`.
+    fn enter(&self, next: State, cause: impl Into<String>) -> Step {
+        Step::Commit(self.transition(next, cause))
+    }
+
+    fn transition(&self, next: State, cause: impl Into<String>) -> ProtectionChange {
+        let state = self.state();
+        assert!(state.may_become(next), "{state:?} has no transition to {next:?}");
+        self.protection.enter(next.phase(), cause)
+    }
+
+    fn record(&self) -> Option<&WitnessRecord> {
+        self.sighting?.record
+    }
+
+    /// False until a read of the witness has succeeded or has failed twice.
+    fn has_asked_witness(&self) -> bool {
+        self.sighting.is_some() || self.witness_error.is_some()
+    }
+
+    fn witness_problem(&self) -> Option<String> {
+        let error = self.witness_error?;
+        Some(format!("{} cannot use the witness: {error}", self.here.name))
+    }
+
+    /// True if the record shows that this owner has started from old disks. A standby that responds checks the owner's
+    /// streams itself, and a resync then repairs them.
+    fn is_rolled_back(&self) -> bool {
+        let shows = |record| shows_rollback(record, self.here.id, self.ownership, self.protection.serial);
+        self.record().is_some_and(shows) && !self.peer.is_some_and(PeerState::grants)
+    }
+
     fn own_claim(&self) -> Claim {
         Claim {
-            region: self.here.1.to_owned(),
-            serial: self.state.serial,
+            region: self.here.name.to_owned(),
+            serial: self.protection.serial,
         }
     }
 
@@ -197,29 +304,40 @@ impl Inputs<'_> {
 
     /// True unless another region is about to take over.
     fn may_replace_claim(&self, seen: Sighting<'_>) -> bool {
-        seen.claim().is_none_or(|claim| claim.region == self.here.1) || seen.is_abandoned()
+        seen.claim().is_none_or(|claim| claim.region == self.here.name) || seen.is_claim_abandoned()
     }
 
-    /// In [`Phase::Claiming`]: stores the claim, and promotes the region once no other can hold a lease (INV-113).
-    fn take_over(&self, manual: bool) -> Option<Step> {
+    /// Stores this region's claim, and promotes the region once no other region can hold a lease (INV-113).
+    fn take_over(&self) -> Option<Step> {
         let seen = self.sighting?;
         if !self.is_claim_stored() {
-            let claim = Edit::Claim {
-                renewal: if manual {
-                    None
-                } else {
-                    seen.record.map(|record| record.renewal)
-                },
-                replaces: seen.claim().cloned(),
-            };
-            return (manual || self.may_replace_claim(seen)).then_some(Step::Write(claim));
+            return self.store_claim(seen);
         }
         let record = seen.record?;
-        let short_have_ended = self.phase_age.min(seen.claim_age) >= SHORT_WAIT || mutant!(ClaimSkipsWait);
-        let long_have_ended = record.protected
-            || record.ownership.owner == self.here.0
-            || seen.still >= LONG_WAIT
+        // The standby's last grant preceded its phase, and the owner's last read of the record preceded the claim.
+        let short_leases_have_ended = self.phase_age.min(seen.claim_age) >= SHORT_WAIT || mutant!(ClaimSkipsWait);
+        let long_leases_have_ended = record.protected
+            || record.ownership.owner == self.here.id
+            || seen.renewal_age >= LONG_WAIT
             || mutant!(LongLeaseNotAwaited);
-        (short_have_ended && long_have_ended).then(|| Step::Promote(self.own_claim()))
+        if short_leases_have_ended && long_leases_have_ended {
+            Some(Step::Promote(self.own_claim()))
+        } else {
+            None
+        }
+    }
+
+    /// An operator's claim wins against a renewal and against another claim. An automatic claim loses against both.
+    fn store_claim(&self, seen: Sighting<'_>) -> Option<Step> {
+        let is_manual = self.protection.phase == Phase::Claiming { manual: true };
+        let renewal = if is_manual {
+            None
+        } else if self.may_replace_claim(seen) {
+            seen.record.map(|record| record.renewal)
+        } else {
+            return None;
+        };
+        let replaces = seen.claim().cloned();
+        Some(Step::Write(Edit::Claim { renewal, replaces }))
     }
 }

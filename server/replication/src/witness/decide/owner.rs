@@ -1,20 +1,22 @@
 //! The decisions of the owner.
 //!
 //! INV-115: the record is protected only while every tablet stops at `max-rpo`. Protection therefore begins in the
-//! tablets and ends in the witness:
+//! tablets, and ends in the witness or in the standby:
 //!
 //! ```text
-//! begin   the standby catches up ──> Bounded ──> it catches up again ──> Protect
-//! end     Unprotect ──> Idle
+//! begin   the lag is low ──> Bounded ──> the lag is still low ──> Protect
+//! end     Unprotect ──> Unbounded
+//!         the standby stores a later witness version than the record has ──> Unbounded
 //! ```
 
-use super::{Inputs, SILENCE_MAX, Sighting, Step, gives_way};
+use super::{Inputs, PeerState, SILENCE_MAX, Sighting, State, Step, Wait, gives_way, unheard};
 use crate::witness::DOUBT_AFTER;
 use crate::witness::record::{Edit, gives_lease, is_current, may_install};
 use std::time::Duration;
 use tidemark_catalog::{Impairment, Phase, ProtectionChange, WitnessRecord};
+use tidemark_runtime::mutant;
 
-/// An owner that yields for a drill lets the standby win for this long.
+/// An owner that yields lets the standby win for this long.
 const YIELD_MAX: Duration = Duration::from_secs(20);
 /// How long a renewal may stand while the standby could take over. With the time of the requests, it stays within
 /// Google Cloud Storage's limit of one write of an object per second.
@@ -23,134 +25,221 @@ const RENEW_UNPROTECTED: Duration = Duration::from_secs(3);
 /// While the regions hear each other, a renewal only shows that the witness takes writes.
 const RENEW_IN_CONTACT: Duration = Duration::from_secs(20);
 
+/// The witness has this long to end the protection, before the owner also asks the standby to end it.
+const RELEASE_AFTER: Duration = Duration::from_secs(1);
+
 const CATCHING_UP: &str = "the standby is catching up";
+const YIELDING: &str = "the owner is handing the table over";
 
 impl Inputs<'_> {
-    /// Why the table is not protected.
-    pub(super) fn owner_problem(&self) -> Option<String> {
-        let (here, peer) = (self.here.1, self.peer_name);
-        let of_standby = match self.peer {
-            None if self.silence >= SILENCE_MAX => Some(format!("{peer} does not respond")),
-            None => None,
-            Some(_) if !self.is_standby_informed() => {
-                Some(format!("{peer} has not learned of the current owner and witness"))
-            }
-            Some(theirs) => Some(theirs.state.cause.clone()).filter(|cause| !cause.is_empty()),
-        };
-        let of_record = match self.record() {
-            Some(WitnessRecord { claim: Some(claim), .. }) => Some(format!("{} claims the table", claim.region)),
-            Some(record) if record.protected && is_current(record, self.ours) => None,
-            _ => Some(format!("{peer} has not caught up with {here} yet")),
-        };
-        if let Some(problem) = self.witness_problem()
-            && self.silence >= SILENCE_MAX
-            && self.state.phase != Phase::Forced
-        {
-            return Some(format!(
-                "{here} gets no lease, so its writes stop; restore {peer} or the witness, or keep {peer} down and run \
-                 in {here}: tidemark dr failover --all --force ({problem})"
-            ));
+    /// The next step of the catalog's leader.
+    pub(super) fn owner_step(&self) -> Option<Step> {
+        let state = self.state();
+        if state == State::Reclaiming {
+            // The claim is never withdrawn: it may have replaced the claim of a standby that was promoted since.
+            return self.take_over();
         }
-        let of_drill = matches!(self.state.phase, Phase::Yielding | Phase::Yielded);
-        self.obstacle
-            .clone()
-            .or(self.impairment.map(|impairment| impairment.cause().to_owned()))
-            .or(self.witness_problem())
-            .or(of_drill.then(|| "a drill is in progress".to_owned()))
-            .or(of_standby)
-            .or(of_record)
-    }
-
-    fn is_standby_informed(&self) -> bool {
-        self.peer
-            .is_some_and(|peer| peer.agrees && peer.state.witness_version == self.ours.witness_version)
-    }
-
-    /// True if the standby knows the current witness and does not claim the table.
-    fn is_standby_ready(&self) -> bool {
-        self.is_standby_informed() && self.peer.is_some_and(|peer| peer.grants())
-    }
-
-    /// For the catalog's leader.
-    pub(super) fn in_owner(&self) -> Option<Step> {
-        let phase = self.state.phase;
-        let is_installed = self.record().is_some_and(|record| gives_lease(record, self.ours));
-        if let Phase::Claiming { manual } = phase {
-            // It is never withdrawn: it may have replaced the claim of a standby that was promoted since.
-            return self.take_over(manual);
+        let installed = self.installed_record();
+        let can_get_lease = installed.is_some() || self.is_standby_ready();
+        if self.protection.retiring.is_some() && can_get_lease {
+            return Some(Step::Commit(ProtectionChange::Retire(self.ownership.witness_version)));
         }
-        if self.state.retiring.is_some() && (is_installed || self.is_standby_ready()) {
-            return Some(Step::Commit(ProtectionChange::Retire(self.ours.witness_version)));
+        if state == State::Forced && can_get_lease {
+            return Some(self.enter(State::Unbounded, CATCHING_UP));
         }
-        if phase == Phase::Forced && (is_installed || self.is_standby_ready()) {
-            return Some(self.enter(Phase::Idle, CATCHING_UP));
-        }
-        if matches!(phase, Phase::Yielding | Phase::Yielded) && self.phase_age >= YIELD_MAX {
-            return Some(self.enter(Phase::Bounded, "the standby has not taken over in a drill"));
+        if state.is_yielding() && self.phase_age >= YIELD_MAX {
+            return Some(self.enter(State::Bounded, "the standby has not taken over"));
         }
         let seen = self.sighting?;
-        match seen.record {
-            Some(record) if is_installed => self.unprotect().or(self.renew(seen, record)).or(self.protect(record)),
-            Some(record) if !may_install(record, self.here.1, self.ours, phase) => {
-                let is_down = matches!(self.impairment, Some(Impairment::Down(_)));
-                let claiming = Phase::Claiming { manual: false };
-                (self.may_replace_claim(seen) && !is_down)
-                    .then(|| self.enter(claiming, "an abandoned claim in the witness is being replaced"))
-            }
-            _ => Some(Step::Write(Edit::Install)),
+        match installed {
+            Some(record) => self
+                .unprotect()
+                .or_else(|| self.renew(seen, record))
+                .or_else(|| self.protect(record)),
+            None => self.install(seen),
         }
+    }
+
+    /// The record, if it names this owner and has no claim.
+    fn installed_record(&self) -> Option<&WitnessRecord> {
+        self.record().filter(|record| gives_lease(record, self.ownership))
+    }
+
+    /// True if the standby has this epoch and this witness.
+    fn is_standby_informed(&self) -> bool {
+        self.peer
+            .is_some_and(|peer| peer.agrees && peer.protection.witness_version == self.ownership.witness_version)
+    }
+
+    /// True if, in addition, the standby does not claim the table.
+    fn is_standby_ready(&self) -> bool {
+        self.is_standby_informed() && self.peer.is_some_and(PeerState::grants)
+    }
+
+    /// Stores this owner in the record. If a claim is in the way, the owner waits until that claim is abandoned.
+    fn install(&self, seen: Sighting<'_>) -> Option<Step> {
+        let is_free = |record| may_install(record, self.here.name, self.ownership, self.protection.phase);
+        if seen.record.is_none_or(is_free) {
+            return Some(Step::Write(Edit::Install));
+        }
+        let is_down = matches!(self.impairment, Some(Impairment::Down(_)));
+        if is_down || !self.may_replace_claim(seen) || mutant!(AbandonedClaimKept) {
+            return None;
+        }
+        Some(self.enter(State::Reclaiming, "an abandoned claim in the witness is being replaced"))
     }
 
     /// Ends the protection if the tablets would otherwise stop, or if the standby must not take over.
     pub(super) fn unprotect(&self) -> Option<Step> {
-        let record = self.record().filter(|record| gives_lease(record, self.ours))?;
-        let phase = self.state.phase;
-        if phase.is_claiming() || phase == Phase::Forced || !(self.is_leader || self.lags) {
+        let record = self.installed_record()?;
+        let state = self.state();
+        let lags = self.lag_age.is_some();
+        if matches!(state, State::Reclaiming | State::Forced) || !(self.is_leader || lags) {
             return None;
         }
-        if !record.protected && phase == Phase::Idle {
+        if !record.protected && state == State::Unbounded {
             return None;
         }
-        if !record.protected && record.serial >= self.state.serial {
-            return Some(self.enter(Phase::Idle, self.owner_problem().unwrap_or_default()));
+        // `Edit::Protect` needs a later serial than the record's, so this phase can no longer protect the table.
+        if !record.protected && record.serial >= self.protection.serial {
+            return Some(self.enter(State::Unbounded, self.owner_problem().unwrap_or_default()));
         }
-        let cannot_finish = !record.protected && self.silence >= SILENCE_MAX;
-        // Only a catalog from old disks is idle while the record is protected; an old view has an earlier serial.
-        let is_mismatch = phase == Phase::Idle && self.is_leader;
-        (self.lags || self.obstacle.is_some() || cannot_finish || is_mismatch).then_some(Step::Write(Edit::Unprotect))
+        // Only a catalog from old disks is unbounded while the record is protected; an old view has an earlier serial.
+        let is_mismatch = state == State::Unbounded && self.is_leader;
+        if lags || self.obstacle.is_some() || is_mismatch {
+            Some(Step::Write(Edit::Unprotect))
+        } else {
+            None
+        }
     }
 
-    /// An owner that gives way lets the record stand still. Its nodes still get short leases by reading it.
-    fn renew(&self, seen: Sighting<'_>, record: &WitnessRecord) -> Option<Step> {
-        let of_standby = self.peer.and_then(|peer| peer.impairment.as_ref());
-        if self.state.phase == Phase::Yielded || gives_way(self.impairment, of_standby, self.has_swung) {
+    /// Ends the protection without the witness, which may be down. Any node does this for its own tablets.
+    ///
+    /// The step also brings a changed `max-rpo` to the tablets, even if the standby does not respond. A tablet gets a
+    /// schema only when the table's revision rises. A new witness version raises the revision, and `table alter` does
+    /// not. That command cannot change, because replicas of 0.2.0 apply it too.
+    pub(super) fn release(&self) -> Option<Step> {
+        if self.state() != State::Bounded {
             return None;
         }
-        let is_trusted = self.silence < DOUBT_AFTER && self.peer.is_none_or(|peer| peer.state.phase == Phase::Idle);
-        let interval = if is_trusted {
+        let is_overdue = self.lag_age.is_some_and(|age| age >= RELEASE_AFTER);
+        // Another cause makes another step, which replaces a step that is still waiting for the standby.
+        let cause = if self.has_outdated_bound {
+            "max-rpo has changed"
+        } else if is_overdue && self.peer.is_some_and(PeerState::grants) {
+            CATCHING_UP
+        } else {
+            return None;
+        };
+        Some(Step::Release(self.transition(State::Unbounded, cause)))
+    }
+
+    /// Yields a protected table if the standby cannot connect to this region and no client writes, as happens behind a
+    /// load balancer that has failed. A region that only the standby cannot reach keeps the tables that are written.
+    pub(super) fn hand_over(&self) -> Option<Step> {
+        let is_protected = self.installed_record().is_some_and(|record| record.protected);
+        // A standby that cannot take over reports its own problem instead. Yielding would then only stop the writes.
+        let is_unheard = |peer: &PeerState| peer.protection.cause == unheard(self.here.name);
+        let is_unreachable = self.is_suspected() && self.peer.is_some_and(is_unheard);
+        if !self.is_leader || self.state() != State::Bounded || !is_protected || !is_unreachable {
+            return None;
+        }
+        if mutant!(UnreachableOwnerKeepsTable) {
+            return None;
+        }
+        Some(self.enter(State::Yielding, YIELDING).after(Wait::NoWrites))
+    }
+
+    /// True if the standby responds, and says that it does not hear a healthy owner.
+    pub(super) fn is_suspected(&self) -> bool {
+        self.peer.is_some_and(|peer| peer.protection.phase != Phase::Idle)
+    }
+
+    /// A slow owner does not give way to a standby that it cannot reach: the clients may not reach that standby either.
+    fn gives_way_to_standby(&self) -> bool {
+        match self.peer {
+            Some(peer) => gives_way(self.impairment, peer.impairment.as_ref(), self.has_swung),
+            None => matches!(self.impairment, Some(Impairment::Down(_))),
+        }
+    }
+
+    /// An owner that gives way lets the record stand still. Its nodes still get short leases by reading the record.
+    fn renew(&self, seen: Sighting<'_>, record: &WitnessRecord) -> Option<Step> {
+        if self.state() == State::Yielded || self.gives_way_to_standby() {
+            return None;
+        }
+        let interval = if self.silence < DOUBT_AFTER && !self.is_suspected() {
             RENEW_IN_CONTACT
         } else if record.protected {
             RENEW_PROTECTED
         } else {
             RENEW_UNPROTECTED
         };
-        (seen.still >= interval).then_some(Step::Write(Edit::Renew(record.renewal)))
+        (seen.renewal_age >= interval).then_some(Step::Write(Edit::Renew(record.renewal)))
     }
 
+    /// The steps that wait for the standby's writes: towards a protected record, and towards `Yielded`.
     fn protect(&self, record: &WitnessRecord) -> Option<Step> {
-        let next = match self.state.phase {
-            Phase::Yielding => self.enter(Phase::Yielded, "a drill is in progress"),
-            _ if record.protected || self.obstacle.is_some() || !self.is_standby_ready() => return None,
-            Phase::Idle => Step::Commit(ProtectionChange::Enter {
-                epoch: self.state.epoch,
-                serial: self.state.serial,
-                above: record.serial,
-                phase: Phase::Bounded,
-                cause: CATCHING_UP.to_owned(),
-            }),
-            Phase::Bounded => Step::Write(Edit::Protect),
-            _ => return None,
+        let may_protect = !record.protected && self.obstacle.is_none() && self.is_standby_ready();
+        match self.state() {
+            State::Yielding => Some(self.enter(State::Yielded, YIELDING).after(Wait::Drained)),
+            State::Unbounded if may_protect => Some(self.bound(record).after(Wait::LowLag)),
+            State::Bounded if may_protect => Some(Step::Write(Edit::Protect).after(Wait::LowLag)),
+            _ => None,
+        }
+    }
+
+    /// Enters `Bounded` with a later serial than the record's, which `Edit::Protect` needs.
+    fn bound(&self, record: &WitnessRecord) -> Step {
+        let mut change = self.transition(State::Bounded, CATCHING_UP);
+        if let ProtectionChange::Enter { above, .. } = &mut change {
+            *above = record.serial;
+        }
+        Step::Commit(change)
+    }
+
+    /// Why the table is not protected; the most serious reason comes first.
+    pub(super) fn owner_problem(&self) -> Option<String> {
+        if let Some(problem) = self.witness_problem()
+            && self.silence >= SILENCE_MAX
+            && self.state() != State::Forced
+        {
+            let here = self.here.name;
+            let peer = self.peer_name;
+            // The standby may have taken over, so this must not advise a forced failover.
+            return Some(format!(
+                "{here} gets no lease, so its writes stop, and {peer} may have taken over; restore {peer} or the \
+                 witness, and see in {peer}: tidemark dr status ({problem})"
+            ));
+        }
+        self.obstacle
+            .clone()
+            .or_else(|| self.impairment.map(|impairment| impairment.cause().to_owned()))
+            .or_else(|| self.witness_problem())
+            .or_else(|| self.state().is_yielding().then(|| YIELDING.to_owned()))
+            .or_else(|| self.problem_of_standby())
+            .or_else(|| self.problem_of_record())
+    }
+
+    fn problem_of_standby(&self) -> Option<String> {
+        let standby = self.peer_name;
+        let Some(peer) = self.peer else {
+            return (self.silence >= SILENCE_MAX).then(|| format!("{standby} does not respond"));
         };
-        Some(Step::Drain(Box::new(next)))
+        if !self.is_standby_informed() {
+            return Some(format!("{standby} has not learned of the current owner and witness"));
+        }
+        Some(peer.protection.cause.clone()).filter(|cause| !cause.is_empty())
+    }
+
+    fn problem_of_record(&self) -> Option<String> {
+        match self.record() {
+            Some(WitnessRecord { claim: Some(claim), .. }) => Some(format!("{} claims the table", claim.region)),
+            Some(record) if record.protected && is_current(record, self.ownership) => None,
+            _ => Some(format!(
+                "{} is not well within max-rpo of {} yet",
+                self.peer_name, self.here.name
+            )),
+        }
     }
 }

@@ -1,118 +1,125 @@
 //! The decisions of the standby's catalog leader.
 
-use super::{Inputs, SILENCE_MAX, Step};
+use super::{Inputs, SILENCE_MAX, State, Step, unheard};
 use crate::witness::record::{Edit, is_current};
 use std::time::Duration;
-use tidemark_catalog::{Impairment, Phase};
+use tidemark_catalog::{Phase, WitnessRecord};
 use tidemark_runtime::mutant;
 
-/// An owner that does not know that it is suspected has this long to learn it, and to renew the record.
+/// An owner that does not know that it is suspected has this long to learn of the suspicion, and to renew the record.
 const SUSPICION_MIN: Duration = Duration::from_secs(2);
-/// How long the record must stand still.
-const STILL_MIN: Duration = Duration::from_millis(2_500);
-/// The same for an owner that has renewed it without the link. It may be electing a leader, and a failover would lose
-/// the writes since the link failed.
-const STILL_MIN_CUT_OFF: Duration = Duration::from_secs(5);
+/// How long the record must stand still before the standby claims the table.
+const RENEWAL_AGE_MIN: Duration = Duration::from_millis(2_500);
+/// The same for an owner that has renewed the record without the link. That owner may be electing a leader, and a
+/// failover would lose the writes since the link failed.
+const RENEWAL_AGE_MIN_CUT_OFF: Duration = Duration::from_secs(5);
+/// After an outage of the witness, the owner has this long to notice that the witness is back.
+const READABLE_MIN: Duration = Duration::from_secs(5);
 /// An operator's claim ends after this long if it is not in the witness, so that the owner gets leases again.
 const MANUAL_CLAIM_MAX: Duration = Duration::from_secs(15);
 
 impl Inputs<'_> {
-    /// Why this region would not take over by itself.
-    fn standby_problem(&self) -> Option<String> {
-        let (here, owner) = (self.here.1, self.peer_name);
-        let is_protected = self
-            .record()
-            .is_some_and(|record| is_current(record, self.ours) && (record.protected || mutant!(UnprotectedClaimed)));
-        let of_record = if !is_protected {
-            Some(format!(
-                "the witness does not confirm that {here} is within max-rpo of {owner}"
-            ))
-        } else if self.has_kept_writes == Some(false) {
-            Some(format!(
-                "{here} lacks writes that it once had, as after a start from old disks; \
-                 if {owner} is lost, accept that with: tidemark dr failover --all"
-            ))
-        } else {
-            None
-        };
-        let of_health = match self.impairment {
-            Some(Impairment::Down(cause)) => Some(cause.clone()),
-            _ => None,
-        };
-        self.obstacle
-            .clone()
-            .or(of_health)
-            .or(self.witness_problem())
-            .or(of_record)
-    }
-
-    pub(super) fn standby_cause(&self) -> Option<String> {
-        match self.standby_problem() {
-            Some(problem) => Some(problem),
-            None if self.state.phase == Phase::Suspecting => Some(self.suspicion()),
-            None => self.has_kept_writes.map(|_| String::new()),
-        }
-    }
-
-    /// What this region holds against the owner.
-    fn suspicion(&self) -> String {
-        match self.peer {
-            Some(peer) if peer.state.phase == Phase::Yielded => "a drill".to_owned(),
-            Some(peer) if !peer.agrees => format!("{} does not have the table in this epoch", self.peer_name),
-            _ => match self.peer.and_then(|peer| peer.impairment.as_ref()) {
-                Some(impairment) => impairment.cause().to_owned(),
-                None => format!("{} does not respond, or has no quorum", self.peer_name),
-            },
+    pub(super) fn standby_step(&self) -> Option<Step> {
+        let is_silent = self.silence >= SILENCE_MAX;
+        match self.state() {
+            State::Following if is_silent => Some(self.enter(State::Suspecting, self.suspicion())),
+            State::Suspecting if !is_silent && self.peer.is_some() => {
+                Some(self.enter(State::Following, self.standby_problem().unwrap_or_default()))
+            }
+            State::Suspecting if self.phase_age >= SUSPICION_MIN && self.may_claim() => {
+                Some(self.enter(State::Claiming, self.suspicion()))
+            }
+            // After a restart or an election the waits start again, because this node has not watched the owner itself.
+            State::Claiming if !self.may_claim() => Some(self.enter(State::Suspecting, self.protection.cause.clone())),
+            State::FailingOver if self.is_failover_stuck() => {
+                Some(self.enter(State::Following, "a failover has not reached the witness"))
+            }
+            State::Claiming | State::FailingOver => self.take_over(),
+            _ => self.withdraw().or(self.is_mark_due.then_some(Step::Mark)),
         }
     }
 
     /// INV-115: true if the owner shows no progress, and the loss is within the limit.
     fn may_claim(&self) -> bool {
         let Some(seen) = self.sighting else { return false };
-        let still_min = if seen.renewed_in_silence {
-            STILL_MIN_CUT_OFF
+        let renewal_age_min = if seen.renewed_in_silence {
+            RENEWAL_AGE_MIN_CUT_OFF
         } else {
-            STILL_MIN
+            RENEWAL_AGE_MIN
         };
         self.silence >= SILENCE_MAX
-            && seen.still >= still_min
-            // After an outage of the witness, the owner needs time to notice its end.
-            && self.readable_for >= STILL_MIN_CUT_OFF
+            && seen.renewal_age >= renewal_age_min
+            && self.readable_for >= READABLE_MIN
             && self.has_kept_writes == Some(true)
             && self.standby_problem().is_none()
             && self.may_replace_claim(seen)
     }
 
-    pub(super) fn in_standby(&self) -> Option<Step> {
-        let mark = self.is_mark_due.then_some(Step::Mark);
-        let is_known = self.sighting.is_some() || self.witness_error.is_some();
-        match self.state.phase {
-            Phase::Claiming { manual: true } => {
-                let is_stuck = is_known && (self.witness_error.is_some() || !self.is_claim_stored());
-                if is_stuck && self.phase_age >= MANUAL_CLAIM_MAX {
-                    return Some(self.enter(Phase::Idle, "a failover has not reached the witness"));
-                }
-                self.take_over(true)
-            }
-            // After a restart or an election this starts again, because the node has not watched the owner itself.
-            Phase::Claiming { manual: false } if !self.may_claim() => {
-                Some(self.enter(Phase::Suspecting, self.state.cause.clone()))
-            }
-            Phase::Claiming { manual: false } => self.take_over(false),
-            Phase::Suspecting if self.phase_age >= SUSPICION_MIN && self.may_claim() => {
-                Some(self.enter(Phase::Claiming { manual: false }, self.suspicion()))
-            }
-            Phase::Suspecting if self.silence >= SILENCE_MAX || self.peer.is_none() => self.withdraw().or(mark),
-            Phase::Idle if self.silence < SILENCE_MAX => self.withdraw().or(mark),
-            Phase::Idle => Some(self.enter(Phase::Suspecting, self.suspicion())),
-            _ => Some(self.enter(Phase::Idle, self.standby_problem().unwrap_or_default())),
-        }
+    fn is_failover_stuck(&self) -> bool {
+        let is_confirmed = self.witness_error.is_none() && self.is_claim_stored();
+        self.has_asked_witness() && !is_confirmed && self.phase_age >= MANUAL_CLAIM_MAX
     }
 
-    /// Removes a claim that can no longer promote this region. One with a later serial is newer than this node's view.
+    /// Removes a claim that can no longer promote this region. A claim with a later serial is newer than this node's
+    /// view, and stays.
     fn withdraw(&self) -> Option<Step> {
         let claim = self.record()?.claim.as_ref()?;
-        let has_ended = claim.region == self.here.1 && claim.serial <= self.state.serial;
+        let has_ended = claim.region == self.here.name && claim.serial <= self.protection.serial;
         has_ended.then(|| Step::Write(Edit::Withdraw(claim.clone())))
+    }
+
+    /// See [`Inputs::cause`].
+    pub(super) fn standby_cause(&self) -> Option<String> {
+        if let Some(problem) = self.standby_problem() {
+            return Some(problem);
+        }
+        if self.state() == State::Suspecting {
+            return Some(self.suspicion());
+        }
+        // The table counts as protected only after the first mark.
+        self.has_kept_writes.map(|_| String::new())
+    }
+
+    /// Why this region would not take over by itself.
+    pub(super) fn standby_problem(&self) -> Option<String> {
+        if let Some(obstacle) = &self.obstacle {
+            return Some(obstacle.clone());
+        }
+        if let Some(problem) = self.witness_problem() {
+            return Some(problem);
+        }
+        let here = self.here.name;
+        let owner = self.peer_name;
+        let is_protected = |record: &WitnessRecord| {
+            is_current(record, self.ownership) && (record.protected || mutant!(UnprotectedClaimed))
+        };
+        if !self.record().is_some_and(is_protected) {
+            return Some(format!(
+                "the witness does not confirm that {here} is within max-rpo of {owner}"
+            ));
+        }
+        if self.has_kept_writes == Some(false) {
+            return Some(format!(
+                "{here} lacks writes that it once had, as after a start from old disks; \
+                 if {owner} is lost, accept that with: tidemark dr failover --all"
+            ));
+        }
+        None
+    }
+
+    /// Why this region suspects the owner.
+    fn suspicion(&self) -> String {
+        let owner = self.peer_name;
+        match self.peer {
+            Some(peer) if peer.protection.phase == Phase::Yielded && self.ownership.failback.drill => {
+                "a drill".to_owned()
+            }
+            Some(peer) if peer.protection.phase == Phase::Yielded => format!("{owner} has handed the table over"),
+            Some(peer) if !peer.agrees => format!("{owner} does not have the table in this epoch"),
+            _ => match self.peer.and_then(|peer| peer.impairment.as_ref()) {
+                Some(impairment) => impairment.cause().to_owned(),
+                None => unheard(owner),
+            },
+        }
     }
 }

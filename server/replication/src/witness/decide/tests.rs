@@ -25,11 +25,11 @@ impl Table {
         Table { ours, state, record }
     }
 
-    fn edit(&mut self, edit: Edit, by: (RegionId, &str)) {
-        self.record = edited(Some(&self.record), edit, (by, self.state.serial), &self.ours).unwrap();
+    fn edit(&mut self, edit: Edit, by: Region<'_>) {
+        self.record = edited(Some(&self.record), edit, by, self.state.serial, &self.ours).unwrap();
     }
 
-    fn claim(&mut self, by: (RegionId, &str)) {
+    fn claim(&mut self, by: Region<'_>) {
         let replaces = self.record.claim.clone();
         self.edit(
             Edit::Claim {
@@ -41,27 +41,31 @@ impl Table {
     }
 
     /// The inputs of a region that has long heard nothing of the other, and has long seen the same record.
-    fn alone_in(&self, here: (RegionId, &'static str)) -> Inputs<'_> {
+    fn alone_in(&self, here: Region<'static>) -> Inputs<'_> {
         self.seen_in(here, LONG_AGO, LONG_AGO)
     }
 
-    fn seen_in(&self, here: (RegionId, &'static str), still: Duration, claim_age: Duration) -> Inputs<'_> {
+    fn seen_in(&self, here: Region<'static>, renewal_age: Duration, claim_age: Duration) -> Inputs<'_> {
         Inputs {
             here,
-            peer_name: if here == EAST { WEST.1 } else { EAST.1 },
+            peer_name: if here == EAST { WEST.name } else { EAST.name },
             is_leader: true,
-            ours: &self.ours,
-            state: &self.state,
+            ownership: &self.ours,
+            protection: &self.state,
             phase_age: LONG_AGO,
             obstacle: None,
             impairment: None,
             has_swung: false,
-            lags: false,
+            lag_age: None,
+            has_outdated_bound: false,
+            fenced: None,
+            stream_ended_for: None,
+            cut_off_for: None,
             peer: None,
             silence: LONG_AGO,
             sighting: Some(Sighting {
                 record: Some(&self.record),
-                still,
+                renewal_age,
                 claim_age,
                 renewed_in_silence: false,
             }),
@@ -76,7 +80,7 @@ impl Table {
 fn peer(phase: Phase) -> PeerState {
     PeerState {
         agrees: true,
-        state: Protection {
+        protection: Protection {
             phase,
             ..Protection::default()
         },
@@ -134,7 +138,7 @@ fn a_claim_waits_for_every_lease() {
 #[test]
 fn a_standby_claims_only_what_it_may_take_over() {
     let mut table = Table::protected(Phase::Suspecting);
-    let (down, slow) = (Impairment::Down("down".into()), Impairment::Slow("slow".into()));
+    let slow = Impairment::Slow("slow".into());
     let claims = |change: &dyn Fn(&mut Inputs<'_>)| {
         let mut inputs = table.alone_in(WEST);
         change(&mut inputs);
@@ -147,13 +151,11 @@ fn a_standby_claims_only_what_it_may_take_over() {
     assert!(!claims(&|inputs| inputs.obstacle = Some("incomplete".into())));
     assert!(!claims(&|inputs| inputs.witness_error = Some("timed out")));
     assert_eq!(next_phase(&table.seen_in(WEST, Duration::ZERO, LONG_AGO)), None);
-    for (impairment, phase) in [(&down, None), (&slow, Some(CLAIMING))] {
-        let inputs = Inputs {
-            impairment: Some(impairment),
-            ..table.alone_in(WEST)
-        };
-        assert_eq!(next_phase(&inputs), phase);
-    }
+    let slow_standby = Inputs {
+        impairment: Some(&slow),
+        ..table.alone_in(WEST)
+    };
+    assert_eq!(next_phase(&slow_standby), Some(CLAIMING));
 
     table.edit(Edit::Unprotect, EAST);
     let inputs = table.alone_in(WEST);
@@ -196,7 +198,7 @@ fn protection_ends_in_the_witness_and_begins_in_the_tablets() {
     let lagging = |table: &Table| {
         let inputs = Inputs {
             is_leader: false,
-            lags: true,
+            lag_age: Some(Duration::ZERO),
             ..table.alone_in(EAST)
         };
         (inputs.step(), next_phase(&inputs))
@@ -206,7 +208,7 @@ fn protection_ends_in_the_witness_and_begins_in_the_tablets() {
     assert_eq!(lagging(&table).1, Some(Phase::Idle));
 
     let drained = |table: &Table| match in_contact(table.seen_in(EAST, Duration::ZERO, LONG_AGO), &standby).step() {
-        Some(Step::Drain(next)) => *next,
+        Some(Step::After(Wait::LowLag, next)) => *next,
         other => panic!("{other:?}"),
     };
     table.state.phase = Phase::Idle;
@@ -246,7 +248,10 @@ fn an_owner_from_old_disks_neither_renews_nor_learns_its_later_epoch() {
     table.record.serial = 3;
     assert_eq!(table.alone_in(EAST).step(), None);
     table.record.serial = 0;
-    table.record.ownership = table.ours.next(EAST.0, table.ours.mode, EAST, true).unwrap();
+    table.record.ownership = table
+        .ours
+        .next(EAST.id, table.ours.mode, (EAST.id, EAST.name), true)
+        .unwrap();
     assert_eq!(table.alone_in(EAST).step(), None);
     assert!(table.alone_in(EAST).cause().unwrap().contains("old disks"));
     assert_eq!(table.alone_in(WEST).step(), Some(Step::Learn));

@@ -21,6 +21,7 @@ use tidemark_catalog::{
 };
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
+use tidemark_proto::replication::task::Step;
 use tidemark_replication::{
     FamilyQuery, LinkStatus, NodeReport, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable,
     ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
@@ -122,6 +123,8 @@ pub struct Wire {
     pub drop_every_nth_response: AtomicU64,
     /// Delays messages by up to this many milliseconds, which reorders them.
     pub delay_ms_max: AtomicU64,
+    /// Delays every request by this many milliseconds.
+    pub latency_ms: AtomicU64,
     /// Holds messages in flight while set.
     pub hold: AtomicBool,
     /// These calls fail.
@@ -142,9 +145,18 @@ pub struct Wire {
     pub entry_batch_delay_ms: AtomicU64,
     /// Calls of verifications so far.
     pub verify_calls: AtomicU64,
+    /// Drops the fields of scans and their results that 0.2.0 does not know.
+    pub has_old_scans: AtomicBool,
 }
 
 impl Wire {
+    async fn travel(&self) {
+        let latency_ms = self.latency_ms.load(Ordering::Relaxed);
+        if latency_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(latency_ms)).await;
+        }
+    }
+
     pub fn refuse(&self, calls: Option<Calls>) {
         *self.refused.lock() = calls;
     }
@@ -223,6 +235,7 @@ impl TestLink {
 #[async_trait]
 impl PeerLink for TestLink {
     async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
+        self.wire.travel().await;
         if self.wire.refuse_identify.load(Ordering::Relaxed) {
             return Err(unreachable());
         }
@@ -237,9 +250,14 @@ impl PeerLink for TestLink {
         self.reach()?.on_release_table(request).await
     }
 
-    async fn call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
-        if matches!(call, PeerCall::Verify(_)) {
+    async fn call(&self, from: RegionIdentity, mut call: PeerCall) -> Result<PeerReply> {
+        self.wire.travel().await;
+        let has_old_scans = self.wire.has_old_scans.load(Ordering::Relaxed);
+        if let PeerCall::Verify(request) = &mut call {
             self.wire.verify_calls.fetch_add(1, Ordering::Relaxed);
+            if let Some(Step::Digest(scan) | Step::List(scan)) = &mut request.task.step {
+                scan.timestamps.take_if(|_| has_old_scans);
+            }
         }
         let refused = *self.wire.refused.lock();
         if refused.is_some_and(|is_refused| is_refused(&call)) {
@@ -250,7 +268,10 @@ impl PeerLink for TestLink {
         if is_cut {
             self.wire.refuse(Some(ROUND_STATUS));
         }
-        let response = self.reach()?.on_call(from, call).await;
+        let mut response = self.reach()?.on_call(from, call).await;
+        if let Ok(PeerReply::Scanned(scanned)) = &mut response {
+            scanned.stored_bytes.take_if(|_| has_old_scans);
+        }
         if is_cut { Err(unreachable()) } else { response }
     }
 
@@ -280,6 +301,7 @@ impl PeerLink for TestLink {
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {
+        self.wire.travel().await;
         let delay_ms_max = self.wire.delay_ms_max.load(Ordering::Relaxed);
         if delay_ms_max > 0 {
             let delay_ms = self.wires.rng_source.range(0..delay_ms_max);
@@ -323,6 +345,7 @@ pub struct Region {
     pub clock: Arc<SkewedClock>,
     pub metrics: Metrics,
     rng_source: RngSource,
+    settings: ReplicationSettings,
     host: Host,
     tasks: Tasks,
     _dir: tempfile::TempDir,
@@ -331,6 +354,23 @@ pub struct Region {
 /// The defaults, which tolerate a busy machine.
 fn consensus() -> ConsensusSettings {
     ConsensusSettings::default()
+}
+
+async fn open_host(dir: &std::path::Path, rng_source: &RngSource) -> Host {
+    let network = MemoryNetwork::new();
+    let options = HostOptions {
+        node: NODE,
+        log: MemoryLog::new(),
+        snapshot_dir: dir.join("snapshots"),
+        transport: network.transport(NODE),
+        settings: consensus(),
+        rng_source: rng_source.fork(),
+        metrics: tidemark_runtime::Metrics::new(),
+        clock: TokioClock::shared(),
+    };
+    let host = Host::open(options).await.unwrap();
+    network.attach(NODE, host.clone());
+    host
 }
 
 pub fn replication() -> ReplicationSettings {
@@ -368,20 +408,7 @@ impl Region {
         let rng_source = wires.rng_source.fork();
         let clock = Arc::new(SkewedClock::default());
         let shared: SharedClock = clock.clone();
-        let network = MemoryNetwork::new();
-        let host = Host::open(HostOptions {
-            node: NODE,
-            log: MemoryLog::new(),
-            snapshot_dir: dir.path().join("snapshots"),
-            transport: network.transport(NODE),
-            settings: consensus(),
-            rng_source: rng_source.fork(),
-            metrics: tidemark_runtime::Metrics::new(),
-            clock: TokioClock::shared(),
-        })
-        .await
-        .unwrap();
-        network.attach(NODE, host.clone());
+        let host = open_host(dir.path(), &rng_source).await;
         let catalog = Catalog::start(CatalogOptions {
             host: host.clone(),
             dir: dir.path().join("catalog"),
@@ -409,6 +436,7 @@ impl Region {
                 shared.clone(),
                 tasks.clone(),
                 tablets,
+                Duration::from_millis(settings.reconcile_interval_ms),
             ),
         );
         let replicas = local.clone();
@@ -434,7 +462,7 @@ impl Region {
             rng_source: rng_source.fork(),
             tasks: tasks.clone(),
             metrics: metrics.clone(),
-            settings,
+            settings: settings.clone(),
         });
         wires.regions.write().insert(name.to_owned(), replicator.clone());
         let region = Region {
@@ -446,6 +474,7 @@ impl Region {
             clock,
             metrics,
             rng_source,
+            settings,
             host,
             tasks,
             _dir: dir,
@@ -539,7 +568,7 @@ impl Region {
         self.replicator.alter_table(alter).await.map(|_| ())
     }
 
-    fn alteration(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilyChange>, drop: &[&str]) -> Command {
+    pub fn alteration(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilyChange>, drop: &[&str]) -> Command {
         Command::AlterTable {
             request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
@@ -732,7 +761,7 @@ impl Region {
             rng_source: self.rng_source.fork(),
             tasks: self.tasks.clone(),
             metrics: Metrics::new(),
-            settings: replication(),
+            settings: self.settings.clone(),
         });
         wires.regions.write().insert(self.name.clone(), self.replicator.clone());
     }
@@ -757,6 +786,7 @@ async fn run_tablets(
     clock: SharedClock,
     tasks: Tasks,
     settings: TabletSettings,
+    interval: Duration,
 ) {
     let factory = Arc::new(MemoryFactory::new());
     loop {
@@ -798,7 +828,7 @@ async fn run_tablets(
         for tablet in local.local() {
             tablet.maintain().await;
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(interval).await;
     }
 }
 

@@ -22,6 +22,7 @@ pub(super) fn open(wires: &Arc<Wires>, region: &str) -> OpenWitness {
 #[async_trait]
 impl WitnessStore for Connection {
     async fn get(&self, name: &str) -> Result<Option<WitnessObject>, String> {
+        self.wire.travel().await;
         if self.wire.partitioned.load(Ordering::Relaxed) {
             return Err("partitioned".to_owned());
         }
