@@ -9,6 +9,7 @@ use crate::{health, probe};
 use futures::future::OptionFuture;
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, Command, NodeLiveness, NodeRecord, NodeState, RequestId};
+use tidemark_control::budgets::{self, RegionBudget};
 use tidemark_control::health::{Groups, describe_operation};
 use tidemark_control::{Observations, Pong};
 use tidemark_proto::v1::{self, cluster_server::Cluster};
@@ -68,6 +69,14 @@ pub(crate) fn status(
         catalog_leader: groups.catalog.leader.map_or(0, |node| node.0),
         load: None,
         backups: None,
+        budgets: budgets::of_region(observed).into_iter().map(budget).collect(),
+    }
+}
+
+fn budget(found: RegionBudget<'_>) -> v1::OutageBudget {
+    v1::OutageBudget {
+        node: found.node.0,
+        ..tidemark_services::convert::wire_budget(found.budget)
     }
 }
 

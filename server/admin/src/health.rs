@@ -119,9 +119,7 @@ pub(crate) fn link_health(link: LinkStatus) -> LinkHealth {
         _ if link.broken => (LinkCondition::Broken, "it needs a resync".to_owned()),
         StreamState::Blocked => (LinkCondition::Blocked, "it is blocked".to_owned()),
         StreamState::Paused => (LinkCondition::Paused, "it is paused".to_owned()),
-        StreamState::Connecting | StreamState::Unspecified => {
-            (LinkCondition::Unknown, "the peer has not responded".to_owned())
-        }
+        StreamState::Connecting | StreamState::Unspecified => (LinkCondition::Unknown, "it is connecting".to_owned()),
         StreamState::Lagging => {
             let summary = format!("the lag is {} s", link.lag_ms / 1_000);
             (LinkCondition::Lagging, summary)

@@ -14,6 +14,7 @@
 //! | [`cluster`] | `Cluster`, with `health`, `nodes` and `recover` |
 //! | `access` | `Access`, with `who_am_i` |
 //! | [`console`] | The data of the web console, from the same handlers |
+//! | [`sample`] | The sample fleet of `tidemarkd --dev --sample` |
 
 mod access;
 pub mod cluster;
@@ -28,6 +29,7 @@ mod probe;
 mod recover;
 mod replication;
 mod review;
+pub mod sample;
 mod scrub;
 mod split;
 pub mod tables;

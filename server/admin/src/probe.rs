@@ -98,7 +98,11 @@ fn own_report(context: &ServiceContext, tables: &[String], may_see: &dyn Fn(&str
     let names: BTreeSet<&String> = tables.iter().collect();
     let tables = names.into_iter().filter_map(|name| {
         if may_see(name) {
-            view.table(name).map(|table| table_probe(&view, table, is_writable))
+            let table = view.table(name)?;
+            Some(v1::TableProbe {
+                freshness: context.replicator.freshness(&view, table),
+                ..table_probe(&view, table, is_writable)
+            })
         } else {
             Some(v1::TableProbe {
                 name: name.clone(),
@@ -146,6 +150,7 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         history: table.history.clone(),
         members: table.members().cloned().collect(),
         known: table.known_regions().cloned().collect(),
+        freshness: None,
     }
 }
 

@@ -71,7 +71,11 @@ impl TablesService {
         })
     }
 
-    async fn create(&self, call: &Call, request: v1::CreateTableRequest) -> std::result::Result<v1::Table, Failure> {
+    pub(crate) async fn create(
+        &self,
+        call: &Call,
+        request: v1::CreateTableRequest,
+    ) -> std::result::Result<v1::Table, Failure> {
         check_name("table", &request.name)?;
         if request.split_at.len() >= limits::TABLETS_AT_CREATE_MAX {
             let message = format!("{} split keys would create too many tablets", request.split_at.len());

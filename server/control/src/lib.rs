@@ -16,6 +16,7 @@
 //! | [`health`] | the region's problems, and the loop that exports and logs them |
 //! | [`recovery`] | unsafe recovery of the groups that have lost their majority for good |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
+//! | [`budgets`] | how long a node, a peer or a reader may be away; the disk's limit on the change logs |
 //! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
 //! | `scrub` | verifies files and compares replicas, in the background and on request |
 //! | `erase` | erases deleted rows from the replicas and the log of this node |
@@ -23,6 +24,7 @@
 //! | `split` | requests splits by size and load, and carries out reserved ones |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 
+pub mod budgets;
 mod clock_step;
 mod clock_trust;
 mod controller;
@@ -48,7 +50,7 @@ pub use erase::{EraseProgress, EraseStage, Eraser, Erasure};
 pub use liveness::Liveness;
 pub use mover::Mover;
 pub use planner::PlannerSettings;
-pub use region::{LeadingGroup, NodeHealth, NodeObservation, Observations, Pong, RegionState};
+pub use region::{ExpiringCredential, LeadingGroup, NodeHealth, NodeObservation, Observations, Pong, RegionState};
 pub use registry::{TabletDeps, TabletRegistry};
 pub use scrub::{ScrubCall, ScrubReply, ScrubSettings, ScrubTransport, Scrubber};
 pub use split::{SplitSettings, Splitter};

@@ -1,10 +1,12 @@
 //! What this node knows of the running region: each node's latest response to a ping.
 
+use crate::budgets::NodeBudgets;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, TabletId};
+use tidemark_catalog::access::Validity;
 use tidemark_runtime::ClockState;
 
 /// A tablet's Raft group that a node reports itself as leading.
@@ -89,12 +91,35 @@ pub struct NodeHealth {
     pub lacks_space_for: Vec<GroupId>,
     /// Why it cannot reload its JWT keys; empty if it can.
     pub jwt_keys_error: String,
+    /// The credentials that it has seen in use, and that expire soon or have expired.
+    pub expiring_credentials: Vec<ExpiringCredential>,
+    /// The newest credentials that it has seen, by a hash of their holder. They replace those that other nodes saw.
+    pub newest_credentials: BTreeMap<u64, Validity>,
     /// Its disk has been too slow to commit in time, and has not recovered yet.
     pub disk_slow: bool,
     /// The linked peer regions that have responded to it recently.
     pub reached_peers: BTreeSet<String>,
     /// Those that it has failed to reach while other nodes did, until it has recovered.
     pub lost_peers: BTreeSet<String>,
+    /// Its most urgent outage budgets.
+    pub budgets: NodeBudgets,
+    /// The tables with a witness whose writes have stopped, as far as it sees.
+    pub stopped_writes: Vec<tidemark_catalog::WriteStop>,
+}
+
+/// A credential that is in use, and expires soon or has expired.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExpiringCredential {
+    /// Its holder, such as `token:ingest`.
+    pub principal: String,
+    /// When it expires, in milliseconds since the Unix epoch.
+    pub expires_ms: u64,
+    /// When the node last saw it.
+    pub used_ms: u64,
+    /// The text of the problem.
+    pub message: String,
+    /// The operator's next step.
+    pub action: String,
 }
 
 /// One node as this node sees it.

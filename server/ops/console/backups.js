@@ -8,10 +8,10 @@ import { duration } from './format.js';
 const AGE_MAX_MS = 20_000;
 const LEVELS = { recent: 'ok', overdue: 'danger', lost: 'danger', never: 'danger' };
 
-function row({ table: name, state, age_ms, backup, location, region, unknown_regions }, isCurrent) {
+function row({ table: name, state, age_ms, backup, location, region, unknown_regions }, levels) {
   const silent = unknown_regions.length > 0 && h('p.note', {}, `No answer from ${unknown_regions.join(', ')}`);
   return [
-    tableLink(name), [badge((isCurrent && LEVELS[state]) || 'unknown', state), silent],
+    tableLink(name), [badge(levels[state] ?? 'unknown', state), silent],
     age_ms === null ? muted('none known') : duration(age_ms), region, h('code', {}, backup), h('code', {}, location),
   ];
 }
@@ -24,7 +24,8 @@ export function backupViews(link) {
   function draw() {
     const isCurrent = survey && !isOverviewStale && !error && Date.now() - survey.measuredAt <= AGE_MAX_MS;
     fill(top, answer('Am I backed up?', isCurrent && survey, link));
-    const rows = survey?.tables.map((one) => row(one, isCurrent)) ?? [];
+    const levels = survey?.level === 'excused' ? { ...LEVELS, never: 'excused' } : LEVELS;
+    const rows = survey?.tables.map((one) => row(one, isCurrent ? levels : {})) ?? [];
     fill(list, error && error.status !== 0 && failure(error), rows.length
       ? table(['Table', 'State', '>Age of its data', 'Taken in', 'Backup', 'Location'], rows)
       : empty(survey ? 'No table is known.' : 'Loading…'));

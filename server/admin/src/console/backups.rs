@@ -46,6 +46,15 @@ pub(crate) async fn survey(context: &ServiceContext) -> v1::RegionBackups {
     summarize(tables.collect().await, is_stale)
 }
 
+/// Turns the alarm into a note if its only cause is that some tables have never been backed up.
+pub(super) fn excuse_missing_backups(answer: &mut v1::RegionBackups) {
+    let is_normal = |table: &v1::TableBackup| table.state == "never" || table.state == "recent";
+    if answer.level == Level::Danger.name() && answer.tables.iter().all(is_normal) {
+        answer.level = Level::Excused.name().to_owned();
+        answer.summary.push_str(super::NORMAL_IN_DEVELOPMENT);
+    }
+}
+
 async fn collect(context: &ServiceContext, table: &TableRecord, is_stale: bool, deadline: Duration) -> Evidence {
     let (mut evidence, here) = (Evidence::default(), &context.identity.region_name);
     let own = table.last_backup().map(|backup| (here.clone(), backup.clone()));

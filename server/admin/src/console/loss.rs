@@ -28,6 +28,8 @@ pub(super) enum Loss {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Ok,
+    /// A risk that is normal for a development node.
+    Excused,
     Warning,
     Unknown,
     Danger,
@@ -37,6 +39,7 @@ impl Level {
     pub(super) fn name(self) -> &'static str {
         match self {
             Level::Ok => "ok",
+            Level::Excused => "excused",
             Level::Warning => "warning",
             Level::Unknown => "unknown",
             Level::Danger => "danger",
@@ -75,6 +78,22 @@ pub(super) struct Summary {
     pub(super) sentence: String,
     /// The worst first.
     pub(super) tables: Vec<TableLoss>,
+}
+
+impl Summary {
+    /// Turns the alarms for tables without a peer into notes. The summary still says that those tables would be lost.
+    pub(super) fn excuse_unreplicated_tables(&mut self) {
+        for table in &mut self.tables {
+            if table.loss == Loss::Everything {
+                table.level = Level::Excused;
+            }
+        }
+        self.tables.sort_by_key(|table| std::cmp::Reverse(table.level));
+        self.level = self.tables.first().map_or(Level::Ok, |worst| worst.level);
+        if self.level == Level::Excused {
+            self.sentence.push_str(super::NORMAL_IN_DEVELOPMENT);
+        }
+    }
 }
 
 /// Finds the status of a table's link with a peer.
@@ -284,6 +303,18 @@ pub(super) mod tests {
         let summary = summarize("east", &tables, &links, false);
         let order: Vec<&str> = summary.tables.iter().map(|loss| loss.table.as_str()).collect();
         assert_eq!(order, ["d", "c", "b", "a"]);
+    }
+
+    #[test]
+    fn a_development_node_is_excused_a_missing_link_but_not_a_blocked_one() {
+        let tables = [table("a", &[]), table("b", &["west"])];
+        for (state, level) in [(Streaming, Level::Excused), (Blocked, Level::Danger)] {
+            let mut summary = summarize("east", &tables, &[link("b", "west", state, 0)], false);
+            summary.excuse_unreplicated_tables();
+            assert_eq!(summary.level, level);
+            assert!(summary.sentence.contains("all of table a"), "{summary:?}");
+            assert_eq!(summary.sentence.contains("is normal"), level == Level::Excused);
+        }
     }
 
     #[test]

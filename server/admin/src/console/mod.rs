@@ -44,6 +44,9 @@ const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(2);
 /// Reads of cells that run at once for all consoles; further ones wait.
 const READS_MAX: usize = 2;
 
+/// Follows an answer that would be an alarm in production.
+const NORMAL_IN_DEVELOPMENT: &str = " That is normal for a development node.";
+
 /// Answers the console's queries. It does no work while no console is open. Clones share all state.
 #[derive(Clone)]
 pub struct Console {
@@ -53,6 +56,7 @@ pub struct Console {
     dr: regions::Cached,
     backups: regions::Cached,
     reads: Arc<Semaphore>,
+    is_for_development: bool,
 }
 
 impl Console {
@@ -65,7 +69,15 @@ impl Console {
             dr: Arc::default(),
             backups: Arc::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),
+            is_for_development: false,
         }
+    }
+
+    /// Shows a table without a peer or without a backup as a note instead of an alarm. Everything that has been set up
+    /// and then fails, such as a link, is still an alarm.
+    pub fn for_development(mut self) -> Console {
+        self.is_for_development = true;
+        self
     }
 
     /// The state of the region's links for the health monitor, without a call to their peers; none if it cannot be
@@ -119,7 +131,7 @@ impl Console {
         // In a task, so that callers who disconnect cannot make the survey start over and over.
         let console = self.clone();
         let survey = tokio::spawn(async move {
-            let snapshot = Arc::new(snapshot::take(&console.context).await);
+            let snapshot = Arc::new(snapshot::take(&console).await);
             console.history.lock().record(snapshot.taken_at, &snapshot.links);
             *latest = Some(snapshot.clone());
             snapshot

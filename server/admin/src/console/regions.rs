@@ -28,7 +28,14 @@ impl Console {
     /// The last backup of each table.
     pub async fn backups(&self) -> Result<Value> {
         let context = self.context.clone();
-        let survey = async move { Ok(json!(backups::survey(&context).await)) };
+        let is_for_development = self.is_for_development;
+        let survey = async move {
+            let mut answer = backups::survey(&context).await;
+            if is_for_development {
+                backups::excuse_missing_backups(&mut answer);
+            }
+            Ok(json!(answer))
+        };
         self.cached(&self.backups, survey).await
     }
 

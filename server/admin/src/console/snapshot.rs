@@ -1,5 +1,6 @@
 //! Surveys the region once, as `cluster health`, `replication status` and `node list` do, and encodes the result.
 
+use super::Console;
 use super::activity::Reports;
 use super::loss::{self, Level, TableLinks};
 use super::text::escape;
@@ -10,7 +11,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, LinkRecord, TableRecord};
 use tidemark_proto::v1;
-use tidemark_services::context::ServiceContext;
 use tidemark_services::convert;
 
 /// The deadline of the health check, which waits half of it for the links.
@@ -28,7 +28,8 @@ pub(super) struct Snapshot {
     pub(super) tables: Value,
 }
 
-pub(super) async fn take(context: &ServiceContext) -> Snapshot {
+pub(super) async fn take(console: &Console) -> Snapshot {
+    let context = &console.context;
     let started = context.clock.monotonic();
     let (survey, listed, activity) = tokio::join!(
         health::survey(context, HEALTH_TIMEOUT),
@@ -40,7 +41,10 @@ pub(super) async fn take(context: &ServiceContext) -> Snapshot {
     let links = survey.links.into_iter().map(|link| with_clock_status(context, link));
     let links: Vec<_> = links.map(|link| loss::aged(link, waited)).collect();
     let tables: Vec<TableLinks> = view.tables.values().map(table_links).collect();
-    let summary = loss::summarize(&status.region, &tables, &links, listed.stale);
+    let mut summary = loss::summarize(&status.region, &tables, &links, listed.stale);
+    if console.is_for_development && !listed.stale {
+        summary.excuse_unreplicated_tables();
+    }
     let losses = summary.tables.iter().map(|table| {
         let peers = view
             .table(&table.table)

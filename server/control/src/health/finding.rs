@@ -37,6 +37,8 @@ kinds! {
     CatalogQuorumLost = "CATALOG_QUORUM_LOST",
     /// No majority of a tablet's replicas can vote.
     TabletQuorumLost = "TABLET_QUORUM_LOST",
+    /// A table with a witness takes no restricted writes until a failure ends or an operator acts.
+    WritesStopped = "WRITES_STOPPED",
     /// The catalog has a quorum, but no leader.
     CatalogLeaderless = "CATALOG_LEADERLESS",
     /// A tablet has a quorum, but no leader.
@@ -85,10 +87,14 @@ kinds! {
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.
     CertificateAtRisk = "CERTIFICATE_AT_RISK",
+    /// A credential of a client or for a witness is in use, and expires soon or has expired.
+    CredentialExpiring = "CREDENTIAL_EXPIRING",
     /// A node cannot reload its JWT keys. It keeps the old ones, and could not restart.
     JwtKeysUnusable = "JWT_KEYS_UNUSABLE",
     /// A node has as many replicas as its memory and its file descriptors allow, so its tablets cannot split.
     NodeFull = "NODE_FULL",
+    /// A node's disk or memory covers a shorter outage than a setting asks for.
+    BudgetShort = "BUDGET_SHORT",
     /// Replicas share a zone although the region has another.
     ZoneShared = "ZONE_SHARED",
     /// A leaving node's replicas have no place to go.

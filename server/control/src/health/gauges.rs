@@ -1,6 +1,6 @@
 //! Exports an assessment as metrics. What the node does not know has no series, so that it cannot read as healthy.
 
-use super::{Health, Inputs, Kind, LinkCondition, LinkHealth};
+use super::{Health, Inputs, Kind, LinkCondition, LinkHealth, credentials};
 use std::collections::BTreeMap;
 use tidemark_catalog::{NodeLiveness, NodeRecord};
 use tidemark_runtime::{GaugeFamily, Metrics};
@@ -14,6 +14,7 @@ pub(super) struct Gauges {
     damaged: GaugeFamily,
     operations: GaugeFamily,
     clock_offset: GaugeFamily,
+    credential_expiry: GaugeFamily,
     link_state: GaugeFamily,
     rpo: GaugeFamily,
     max_rpo: GaugeFamily,
@@ -58,6 +59,12 @@ impl Gauges {
                 "tidemark_clock_offset_seconds",
                 "How far this node's clock is ahead of the region's median, beyond the error of the measurement",
             ),
+            credential_expiry: metrics.gauge(
+                "tidemark_credential_expiry_timestamp_seconds",
+                "When a credential that is in use expires; present only while `cluster health` reports it, for at most \
+                 16 principals of the region",
+                &["principal"],
+            ),
             link_state: metrics.gauge(
                 "tidemark_replication_link_state",
                 "1 for the link's state over all tablets, and 0 for the others: healthy, syncing, degraded, lagging, \
@@ -100,6 +107,9 @@ impl Gauges {
             self.problems.with(&[kind.name()]).set(count(*kind) as f64);
         }
         self.set_links(inputs);
+        let expiring = credentials::expiring(inputs).into_iter();
+        self.credential_expiry
+            .replace(expiring.map(|one| ([one.principal.as_str()], one.expires_ms as f64 / 1e3)));
         let is_current = count(Kind::ViewStale) == 0;
         self.set_protection(inputs, is_current && count(Kind::CatalogQuorumLost) == 0);
         let known = |count: usize| is_current.then_some(count as f64);

@@ -2,7 +2,8 @@
 
 use super::{Region, SECOND};
 use crate::health::gauges::Gauges;
-use crate::health::{LinkCondition, assess};
+use crate::health::{EXPIRING_CREDENTIALS_MAX, LinkCondition, assess};
+use crate::region::ExpiringCredential;
 use tidemark_runtime::Metrics;
 
 /// Exports each assessment to the same registry, and returns a scrape.
@@ -33,6 +34,34 @@ fn a_link_without_a_report_is_unknown_and_a_removed_one_has_no_series() {
     assert!(!text.contains("tidemark_replication_rpo_seconds"), "{text}");
     region.view.tables.values_mut().for_each(|table| table.links.clear());
     assert!(!export(&region).contains("west"));
+}
+
+#[test]
+fn each_expiring_principal_has_one_problem_and_one_series_up_to_a_limit() {
+    let export = exporter();
+    let mut region = Region::of("abc", 1);
+    let credential = |principal: &str, expires_ms, used_ms| ExpiringCredential {
+        principal: principal.to_owned(),
+        expires_ms,
+        used_ms,
+        message: format!("used at {used_ms}"),
+        action: "tidemark token revoke".to_owned(),
+    };
+    region.pong(1).health.expiring_credentials = vec![credential("cert:a", 5_000, 1)];
+    region.pong(2).health.expiring_credentials = vec![credential("cert:a", 5_000, 2)];
+    region.pong(3).health.expiring_credentials = vec![credential("cert:a", 9_000, 3)];
+    let problems = region.assess().problems;
+    assert!(
+        problems.len() == 1 && problems[0].message == "used at 2",
+        "{problems:?}"
+    );
+    assert!(export(&region).contains("{principal=\"cert:a\"} 5"));
+
+    let earlier = (0..EXPIRING_CREDENTIALS_MAX).map(|number| credential(&format!("token:{number}"), 1_000, 0));
+    region.pong(3).health.expiring_credentials = earlier.collect();
+    let text = export(&region);
+    assert_eq!(text.matches("{principal=").count(), EXPIRING_CREDENTIALS_MAX);
+    assert!(!text.contains("cert:a"), "{text}");
 }
 
 #[test]

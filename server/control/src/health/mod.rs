@@ -7,13 +7,15 @@
 //! |---|---|
 //! | `finding` | the kinds of problems and operations |
 //! | `groups` | the leader and the healthy replicas of each Raft group |
-//! | `nodes`, `certificates`, `replicas`, `operations`, `links` | the checks |
+//! | `nodes`, `certificates`, `credentials`, `replicas`, `operations`, `links`, `budgets` | the checks |
 //! | `protection` | the tables that would not fail over by themselves, and those that should now |
 //! | `serving` | whether a node reaches enough of the region to be ready |
 //! | `monitor`, `gauges`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
 
 mod alerts;
+mod budgets;
 mod certificates;
+mod credentials;
 mod finding;
 mod gauges;
 mod groups;
@@ -27,6 +29,7 @@ mod serving;
 #[cfg(test)]
 mod tests;
 
+pub use credentials::EXPIRING_CREDENTIALS_MAX;
 pub use finding::{Finding, Kind};
 pub use groups::{GroupHealth, Groups};
 pub use links::{LinkCondition, LinkHealth};
@@ -85,10 +88,13 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(replicas::check(inputs, &groups));
     findings.extend(operations::check(inputs, &groups));
     findings.extend(links::check(inputs));
+    findings.extend(budgets::check(inputs));
     findings.extend(protection::check(inputs.view));
+    findings.extend(protection::check_writes(inputs.observed));
     findings.extend(check_restores(inputs.view));
     findings.extend(check_rollups(inputs.view));
     findings.extend(certificates::check(inputs));
+    findings.extend(credentials::check(inputs));
     certificates::correct_advice(&mut findings);
     findings.sort_by_key(|finding| finding.kind);
     let (problems, operations) = findings.into_iter().partition(|finding| finding.kind.is_problem());

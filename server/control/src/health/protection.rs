@@ -1,11 +1,11 @@
-//! Health and automatic failover: which tables are not protected, and which the region cannot write (R27).
+//! Health and automatic failover: which tables are not protected, and which take no writes (R27).
 
 use super::{Finding, GroupHealth, Groups, Kind, OBSERVATIONS_AGE_MAX};
 use crate::region::Observations;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{NodeId, TableId};
-use tidemark_catalog::{CatalogView, Impairment};
+use tidemark_catalog::{CatalogView, Impairment, WriteStop};
 
 pub(super) fn check(view: &CatalogView) -> Option<Finding> {
     let here = (view.region, &view.region_name[..]);
@@ -22,18 +22,27 @@ pub(super) fn check(view: &CatalogView) -> Option<Finding> {
     Some(Finding::new(Kind::LinkUnprotected, "witness", message).action("tidemark dr status"))
 }
 
-/// The tables with a witness of which some tablet cannot take writes, or not in time. An election, a move, or a lost or
+/// One finding for each table that some node reports.
+pub(super) fn check_writes(observed: &Observations) -> Vec<Finding> {
+    let pongs = observed.nodes.values().filter_map(|seen| seen.pong.as_ref());
+    let stops = pongs.flat_map(|pong| &pong.health.stopped_writes);
+    let by_table: BTreeMap<&String, &WriteStop> = stops.map(|stop| (&stop.table, stop)).collect();
+    let describe = |stop: &WriteStop| {
+        let WriteStop { table, cause, action } = stop;
+        let message = format!("writes to table {table} have stopped: {cause}");
+        Finding::new(Kind::WritesStopped, format!("table {table}"), message).action(action)
+    };
+    by_table.into_values().map(describe).collect()
+}
+
+/// The replicated tables of which some tablet cannot take writes, or not in time. An election, a move, or a lost or
 /// slow minority is no reason, and neither is a lack of observations.
 pub fn unwritable_tables(
     view: &CatalogView,
     observed: &Observations,
     observed_ago: Duration,
 ) -> BTreeMap<TableId, Impairment> {
-    let mut tables = view
-        .tables
-        .values()
-        .filter(|table| table.witness().is_some())
-        .peekable();
+    let mut tables = view.tables.values().filter(|table| table.owner().is_some()).peekable();
     if tables.peek().is_none() || observed.nodes.is_empty() || observed_ago > OBSERVATIONS_AGE_MAX {
         return BTreeMap::new();
     }

@@ -306,6 +306,22 @@ fn a_bad_certificate_is_not_taken_for_lost_nodes() {
 }
 
 #[test]
+fn a_short_budget_is_reported_once_with_the_node_that_has_the_least() {
+    let mut region = Region::of("abc", 1);
+    for (node, hours) in [(1, 24), (2, 5), (3, 9)] {
+        region.pong(node).health.budgets.outages = vec![crate::budgets::OutageBudget {
+            absentee: crate::budgets::Absentee::Reader,
+            table: "t".to_owned(),
+            time: Duration::from_secs(hours * 3_600),
+            wanted: Some(Duration::from_secs(24 * 3_600)),
+            is_short: hours < 24,
+        }];
+    }
+    assert_eq!(region.kinds(), [Kind::BudgetShort]);
+    region.assert_says(Kind::BudgetShort, &["n2 can keep", "5.0 hours instead of 24.0 hours"]);
+}
+
+#[test]
 fn a_partition_between_running_nodes_is_reported() {
     let mut region = Region::of("abc", 1);
     region.pong(1).health.unreachable = ids([3]);

@@ -259,9 +259,10 @@ impl<'a> Round<'a> {
         let (_, led) = self.leaders.get(&tablet.id)?;
         let is_unable = |node: &NodeId| {
             let is_full = self.observed.pong(*node).is_some_and(|pong| pong.disk_low);
-            is_full
-                || self.space.has_rejected(tablet, *node)
-                || !self.view.nodes.get(node).is_some_and(NodeRecord::is_available)
+            // A node that is merely down may be restarting, and then continues with the snapshot where it has stopped.
+            let is_gone = self.liveness(*node) == NodeLiveness::Dead
+                || !self.view.nodes.get(node).is_some_and(NodeRecord::is_active);
+            is_full || is_gone || self.space.has_rejected(tablet, *node)
         };
         let is_stuck = target.iter().any(|node| !led.voters.contains(node) && is_unable(node));
         // More voters mean a joint configuration, which the leader finishes first.

@@ -299,12 +299,17 @@ fn a_drain_is_rejected_without_a_quorum() {
 }
 
 #[test]
-fn a_move_to_a_node_that_falls_silent_is_undone() {
+fn a_move_waits_for_a_node_that_is_down_and_is_undone_when_the_node_is_dead() {
     let mut region = Region::of("abc", 2);
     region.join("a");
     region.plan();
     assert_eq!(region.replicas()[3], 1);
     region.silent.insert(NodeId(4), MINUTE);
+    region.plan();
+    let moves = region.view().tablets.clone();
+    region.plan();
+    assert_eq!(region.view().tablets, moves);
+    region.silent.insert(NodeId(4), 10 * MINUTE);
     region.plan();
     region.plan();
     assert_eq!(

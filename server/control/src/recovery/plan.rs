@@ -5,9 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{CatalogView, Operation, Origin, TabletRecord, TabletRecovery};
-
-/// How far a forced term exceeds the survivors'. Other nodes may have heard of later terms from the lost replicas.
-const TERM_GAP: u64 = 1_000;
+use tidemark_consensus::FORCED_TERM_GAP;
 
 /// Each surviving node's replicas.
 pub(super) type Reports = BTreeMap<NodeId, BTreeMap<GroupId, ReplicaReport>>;
@@ -83,7 +81,7 @@ impl<'a> Survivors<'a> {
         Forced {
             group: self.group,
             node,
-            term: term + TERM_GAP,
+            term: term + FORCED_TERM_GAP,
             // A founder that was down starts its log by itself, with the membership alone.
             is_empty: self
                 .best()
