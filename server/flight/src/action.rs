@@ -95,7 +95,7 @@ impl NewFamily {
 
 /// The response to `ListActions`.
 pub(crate) fn types() -> [ActionType; 2] {
-    let status = "Whether this region has a complete copy of a table and takes its writes: {\"table\": NAME}";
+    let status = "Whether this region has a complete, current copy of a table and takes its writes: {\"table\": NAME}";
     let create = "Creates a table: {\"table\": NAME, \"families\": [{\"name\": NAME, \"type\": \"float64\"}]}";
     [(STATUS, status), (CREATE_TABLE, create)].map(|(name, description)| ActionType {
         r#type: name.to_owned(),
@@ -140,6 +140,8 @@ pub(crate) fn parse(action: &Action) -> Result<Parsed> {
 pub(crate) async fn status(context: &ServiceContext, name: &str) -> std::result::Result<arrow_flight::Result, Failure> {
     let report = |TableView { view, .. }: &TableView| {
         let table = view.table_or_error(name)?;
+        let freshness = context.replicator.freshness(view, table).unwrap_or_default();
+        let lags: BTreeMap<&String, u64> = freshness.lags.iter().map(|lag| (&lag.peer, lag.lag_ms)).collect();
         let status = json!({
             "cluster": context.identity.cluster,
             "region": context.identity.region_name,
@@ -150,6 +152,11 @@ pub(crate) async fn status(context: &ServiceContext, name: &str) -> std::result:
             "writable": writable::check(context, name, WriteKind::Plain).is_ok(),
             "epoch": table.owner().map_or(0, |ownership| ownership.epoch),
             "owner": table.owner().map(|ownership| &ownership.owner_name),
+            "recovering": freshness.recovering,
+            "behind": freshness.behind,
+            "unheard": freshness.unheard,
+            "lag_ms": lags,
+            "max_rpo_ms": table.rpo_limit_ms(),
         });
         Ok(arrow_flight::Result::new(status.to_string()))
     };

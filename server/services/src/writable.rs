@@ -19,14 +19,14 @@ pub fn check(context: &ServiceContext, table: &str, kind: WriteKind) -> Result<(
     let replicas = view
         .tablets_of(record.id)
         .filter_map(|tablet| context.tablets.get(tablet.id));
-    let mut schemas = replicas
-        .filter(|tablet| tablet.is_leader())
-        .map(|tablet| tablet.schema());
-    if schemas.all(|schema| schema.is_some_and(|schema| schema.allows(kind))) {
-        Ok(())
-    } else {
-        refuse(Reason::WritesFenced, "the tablets do not take these writes yet")
+    for tablet in replicas.filter(|tablet| tablet.is_leader()) {
+        if !tablet.schema().is_some_and(|schema| schema.allows(kind)) {
+            return refuse(Reason::WritesFenced, "the tablets do not take these writes yet");
+        }
+        // A tablet also stops at the `max-rpo` of a protected table.
+        let _admitted = context.replicator.check_tablet_writer(&tablet, kind)?;
     }
+    Ok(())
 }
 
 fn check_role(table: &TableRecord, view: &CatalogView, kind: WriteKind) -> Result<()> {

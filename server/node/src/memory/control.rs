@@ -2,32 +2,37 @@
 //!
 //! ```text
 //! every 200 ms   flush the largest memtables; turn storage's backlog into a write rate (INV-74);
-//!                give the block cache what the process has left of `node.memory`
+//!                give the caches what the process has left of `node.memory` (INV-161)
 //! every second   measure compaction and sealing debt
+//! every 10 s     return the allocators' free pages to the kernel, if the process has grown
 //! ```
 //! Each backlog maps to a *pressure* from 0 to 1, and the highest sets the rate. A backlog grows until the rate has
 //! fallen to what storage sustains and then stays level, below the point at which RocksDB would stop all writes.
 
+use super::caches::CacheSizes;
 use super::{MemoryBudget, machine};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_control::TabletRegistry;
+use tidemark_engine::row_cache::EVICTION_GROUPS;
 use tidemark_engine::{RocksShared, RocksStats};
 use tidemark_runtime::{CancellationToken, Gauge, Metrics, TotalFamily, next_tick, spawn_blocking};
 use tidemark_services::Admission;
-use tidemark_tablet::EngineFactory;
+use tidemark_tablet::{EngineFactory, Tablet};
 
 const INTERVAL: Duration = Duration::from_millis(200);
 const ROUNDS_PER_SECOND: u64 = 5;
+const ROUNDS_PER_RELEASE: u64 = 10 * ROUNDS_PER_SECOND;
+/// Free pages are returned once the process has grown by this fraction of `node.memory`. Returning them stalls other
+/// allocations briefly, so a process that stays level is left alone.
+const RELEASE_GROWTH_DIVISOR: u64 = 64;
 /// Level-0 files of one column family. RocksDB delays the tablet's writes from 20, and stops them at 36.
 const LEVEL0_FILES: Range<u64> = 10..22;
 /// Bytes that the node's compactions have yet to rewrite.
 const PENDING_COMPACTION_BYTES: Range<u64> = 16 << 30..64 << 30;
 /// Bytes of series writes that are overdue for sealing.
 const SEALING_BACKLOG_BYTES: Range<u64> = 1 << 30..16 << 30;
-/// A smaller memtable budget fills within a round even if flushes keep up.
-const MEMTABLE_BYTES_MIN: u64 = 32 << 20;
 /// The write rate at the least pressure, which is more than a core applies.
 const BYTES_PER_SECOND_AND_CORE: f64 = (32 << 20) as f64;
 /// Full pressure divides that rate by this.
@@ -93,8 +98,12 @@ impl MemoryControl {
         };
         let cores = crate::env::cores();
         let (mut pressure, mut debt, mut measured_at_bytes) = (0.0_f64, 0.0, 0);
-        let mut block_cache = self.budget.block_cache;
+        let mut caches = CacheSizes::full(&self.budget);
+        let mut least_bytes = 0;
         for round in 0_u64.. {
+            if round.is_multiple_of(ROUNDS_PER_RELEASE) && machine::can_release_pages() {
+                least_bytes = self.release_if_grown(least_bytes).await;
+            }
             let unflushed = self.registry.relieve_memory().await;
             if round.is_multiple_of(ROUNDS_PER_SECOND) {
                 // Only writes and flushes add debt, and both change the memtables. An idle node measures nothing.
@@ -105,8 +114,8 @@ impl MemoryControl {
                     debt = stats.ok().flatten().map_or(0.0, |stats| debt_pressure(&stats));
                 }
             }
-            block_cache = self.resize_block_cache(&rocks, block_cache).await;
-            let measured = flush_pressure(unflushed, self.budget.memtables).max(debt);
+            caches = self.resize_caches(&rocks, caches).await;
+            let measured = ramp(unflushed, self.budget.throttled_memtables()).max(debt);
             pressure = measured.max(pressure - RELIEF_MAX);
             self.admission.set_write_rate(write_rate(pressure, cores));
             self.gauges.pressure.set(pressure);
@@ -119,50 +128,59 @@ impl MemoryControl {
         }
     }
 
-    /// Makes the block cache absorb what no budget counts, such as each replica's own state. Returns its new capacity.
-    async fn resize_block_cache(&self, rocks: &Arc<RocksShared>, capacity: u64) -> u64 {
-        let (budget, rocks) = (self.budget, rocks.clone());
-        let is_over = machine::resident_bytes().is_some_and(|resident| resident > resident_target(&budget));
-        if !is_over && capacity == budget.block_cache {
-            return capacity;
+    /// glibc keeps free pages for ever, so the process would creep up to its limit over the hours. Takes and returns
+    /// the least size of the process since the last release.
+    async fn release_if_grown(&self, least_bytes: u64) -> u64 {
+        let bytes = machine::anonymous_bytes().unwrap_or(0);
+        if bytes <= least_bytes + self.budget.total / RELEASE_GROWTH_DIVISOR {
+            return bytes.min(least_bytes);
         }
+        let releasing = spawn_blocking(|| {
+            machine::release_free_pages();
+            machine::anonymous_bytes()
+        });
+        releasing.await.ok().flatten().unwrap_or(bytes)
+    }
+
+    /// Makes the caches give way to everything else, and returns their new capacities.
+    async fn resize_caches(&self, rocks: &Arc<RocksShared>, capacities: CacheSizes) -> CacheSizes {
+        let budget = self.budget;
+        let is_over = machine::anonymous_bytes().is_some_and(|bytes| bytes > CacheSizes::process_target(&budget));
+        if !is_over && capacities == CacheSizes::full(&budget) {
+            return capacities;
+        }
+        let rocks = rocks.clone();
+        let tablets = self.registry.all();
         let resizing = spawn_blocking(move || {
             if is_over {
                 machine::release_free_pages();
             }
-            let resident = machine::resident_bytes().unwrap_or(0);
-            let capacity = block_cache_capacity(&budget, capacity, resident);
-            rocks.set_block_cache_capacity(capacity as usize);
-            capacity
+            let used = CacheSizes {
+                block: rocks.block_cache_bytes(),
+                row: rocks.row_cache_bytes(),
+            };
+            let resized = capacities.resized(&budget, used, machine::anonymous_bytes().unwrap_or(0));
+            rocks.set_block_cache_capacity(resized.block as usize);
+            rocks.set_row_cache_capacity(resized.row);
+            for _ in 0..EVICTION_GROUPS {
+                if rocks.row_cache_bytes() > resized.row {
+                    tablets.iter().for_each(Tablet::evict_row_cache);
+                }
+            }
+            if is_over {
+                machine::release_free_pages();
+            }
+            resized
         });
-        let capacity = resizing.await.unwrap_or(capacity);
-        self.gauges.block_cache.set(capacity as f64);
-        capacity
+        let resized = resizing.await.unwrap_or(capacities);
+        self.gauges.block_cache.set(resized.block as f64);
+        resized
     }
-}
-
-/// The resident size to aim for. It leaves room for the growth between two rounds.
-fn resident_target(budget: &MemoryBudget) -> u64 {
-    budget.total - (budget.total / 8).min(256 << 20)
-}
-
-/// Shrinks by the whole excess, and grows by a quarter of the room, because the cache fills only later.
-fn block_cache_capacity(budget: &MemoryBudget, capacity: u64, resident: u64) -> u64 {
-    let (excess, room) = (
-        resident.saturating_sub(resident_target(budget)),
-        resident_target(budget).saturating_sub(resident),
-    );
-    (capacity.saturating_sub(excess) + room / 4).clamp(budget.block_cache / 4, budget.block_cache)
 }
 
 /// The position of `value` in `range`, from 0 to 1.
 fn ramp(value: u64, range: Range<u64>) -> f64 {
     (value.saturating_sub(range.start) as f64 / (range.end - range.start) as f64).min(1.0)
-}
-
-fn flush_pressure(unflushed_bytes: u64, budget_bytes: u64) -> f64 {
-    let budget = budget_bytes.max(MEMTABLE_BYTES_MIN);
-    ramp(unflushed_bytes, budget..budget + budget / 2)
 }
 
 fn debt_pressure(stats: &RocksStats) -> f64 {
@@ -211,25 +229,19 @@ mod tests {
     /// INV-74.
     #[test]
     fn memtables_level_off_when_writers_outpace_flushes() {
-        const BUDGET: u64 = 128 << 20;
+        let budget = MemoryBudget {
+            memtables: 128 << 20,
+            ..MemoryBudget::of(&RawSettings::default()).unwrap()
+        };
+        let throttled = budget.throttled_memtables();
         for flush_rate in [1 << 20, 8 << 20, 40 << 20] {
             let (mut unflushed, mut rate) = (0, 0);
             for _ in 0..500 {
-                rate = write_rate(flush_pressure(unflushed, BUDGET), 2).unwrap_or(64 << 20);
+                rate = write_rate(ramp(unflushed, throttled.clone()), 2).unwrap_or(64 << 20);
                 unflushed = (unflushed + rate / ROUNDS_PER_SECOND).saturating_sub(flush_rate / ROUNDS_PER_SECOND);
-                assert!(unflushed < BUDGET / 2 * 3);
+                assert!(unflushed < throttled.end);
             }
             assert!(rate.abs_diff(flush_rate) < flush_rate / 10, "{rate} for {flush_rate}");
         }
-    }
-
-    #[test]
-    fn the_block_cache_absorbs_an_excess_and_grows_back() {
-        let budget = MemoryBudget::of(&RawSettings::default()).unwrap();
-        let (full, total) = (budget.block_cache, resident_target(&budget));
-        assert_eq!(block_cache_capacity(&budget, full, total / 2), full);
-        assert_eq!(block_cache_capacity(&budget, full, total + 1_000), full - 1_000);
-        assert_eq!(block_cache_capacity(&budget, full, total * 2), full / 4);
-        assert_eq!(block_cache_capacity(&budget, full / 2, total - 1_000), full / 2 + 250);
     }
 }

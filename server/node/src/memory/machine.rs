@@ -45,14 +45,19 @@ fn available_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     Some(least)
 }
 
-/// The resident size of this process. Only Linux reports it.
-pub(super) fn resident_bytes() -> Option<u64> {
-    Some(named_value(&read(Path::new("/proc/self/status"))?, "VmRSS:")? as u64 * 1024)
+/// The resident memory of this process, without the pages of files, which the kernel can drop. Only Linux reports it.
+pub(super) fn anonymous_bytes() -> Option<u64> {
+    Some(named_value(&read(Path::new("/proc/self/status"))?, "RssAnon:")? as u64 * 1024)
 }
 
 /// Sets the function that returns the allocators' free pages to the kernel. The binary chooses the allocators.
 pub fn set_page_releaser(release: fn()) {
     PAGE_RELEASER.get_or_init(|| release);
+}
+
+/// False in the simulation, whose runs must not depend on the size of the process.
+pub(super) fn can_release_pages() -> bool {
+    PAGE_RELEASER.get().is_some()
 }
 
 pub(super) fn release_free_pages() {

@@ -13,7 +13,7 @@ impl AutoSize {
     /// The server derives the size.
     pub const AUTO: AutoSize = AutoSize(None);
 
-    pub(super) fn bytes(self) -> Option<u64> {
+    pub(crate) fn bytes(self) -> Option<u64> {
         self.0.map(|size| size.as_u64())
     }
 }

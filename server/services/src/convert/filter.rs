@@ -1,7 +1,7 @@
 //! Converts and validates read filters: resolves family names, checks limits and test-compiles regular expressions
 //! before a read starts on any tablet.
 
-use super::time::checked_range;
+use super::time::read_timestamps;
 use super::value::check_value_filter;
 use super::{at_most, family_not_found};
 use crate::data::history::last_hlc_before;
@@ -10,7 +10,7 @@ use prost::Message;
 use tidemark_base::range::checked_end;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::value::Number;
-use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
+use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::check_pattern;
 
@@ -59,11 +59,11 @@ fn convert(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Re
     if filter.latest == Some(0) || filter.cells_per_row == Some(0) {
         return Err(invalid("a limit of zero matches nothing").action("specify at least 1, or omit the limit"));
     }
-    let timestamps = checked_range(filter.timestamps)?;
+    let timestamps = read_timestamps(filter.timestamps)?;
     let filter = ReadFilter {
         families: (!families.is_empty()).then_some(families),
         qualifier,
-        timestamps: TimestampRange::for_read(timestamps.start, timestamps.end)?,
+        timestamps,
         latest: filter.latest,
         value: value(filter.value.as_ref())?,
         row_regex: (!filter.row_regex.is_empty()).then(|| filter.row_regex.clone()),
@@ -261,7 +261,7 @@ mod tests {
                 start: "a".into(),
                 end: Some("b".into()),
             },
-            timestamps: TimestampRange { from: 1, to: i64::MAX },
+            timestamps: tidemark_base::TimestampRange { from: 1, to: i64::MAX },
             latest: Some(3),
             value: ValueFilter::Compare(CompareOp::Less, "x".into()),
             row_regex: Some("d.*".into()),

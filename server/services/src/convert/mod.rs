@@ -20,11 +20,12 @@ mod value;
 
 pub use filter::{filter, read_filter};
 pub use mutation::{RowShape, cells_hash, check_range_deletes, encode_row, mutations, rmw_rule};
+pub use pong::wire_budget;
 pub use table::{
     family_changes, family_spec, family_specs, max_future_micros, node, peer, peer_record, precision, region_id, table,
     wire_family,
 };
-pub use time::is_plausible_time;
+pub use time::{is_plausible_time, read_timestamps};
 pub use value::{wire_cell, wire_written_cell};
 
 use bytes::Bytes;

@@ -1,8 +1,13 @@
 //! Converts the parts of a ping response between their wire and their internal form.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_control::{LeadingGroup, NodeHealth};
-use tidemark_proto::internal as wire;
+use tidemark_catalog::WriteStop;
+use tidemark_catalog::access::Validity;
+use tidemark_control::budgets::{Absentee, NodeBudgets, OutageBudget};
+use tidemark_control::{ExpiringCredential, LeadingGroup, NodeHealth};
+use tidemark_proto::{internal as wire, v1};
 
 pub(crate) fn wire_leading(leading: LeadingGroup) -> wire::LeadingGroup {
     wire::LeadingGroup {
@@ -46,9 +51,14 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         disk_spare_bytes: health.disk_spare_bytes,
         lacks_space_for: health.lacks_space_for.iter().map(|group| group.0).collect(),
         jwt_keys_error: health.jwt_keys_error,
+        expiring_credentials: health.expiring_credentials.into_iter().map(wire_expiring).collect(),
+        newest_credentials: wire_newest(health.newest_credentials),
         disk_slow: health.disk_slow,
         reached_peers: health.reached_peers.into_iter().collect(),
         lost_peers: health.lost_peers.into_iter().collect(),
+        budgets: health.budgets.outages.iter().map(wire_budget).collect(),
+        stopped_writes: health.stopped_writes.into_iter().map(wire_write_stop).collect(),
+        changes_age_ms_max: health.budgets.changes_age_max.map(|age| age.as_millis() as u64),
         tls_errors: tls_errors
             .map(|(node, error)| wire::TlsError { node: node.0, error })
             .collect(),
@@ -74,11 +84,88 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
         disk_spare_bytes: health.disk_spare_bytes,
         lacks_space_for: health.lacks_space_for.into_iter().map(GroupId).collect(),
         jwt_keys_error: health.jwt_keys_error,
+        expiring_credentials: health.expiring_credentials.into_iter().map(expiring).collect(),
+        newest_credentials: health.newest_credentials.into_iter().map(newest).collect(),
         disk_slow: health.disk_slow,
         reached_peers: health.reached_peers.into_iter().collect(),
         lost_peers: health.lost_peers.into_iter().collect(),
+        stopped_writes: health.stopped_writes.into_iter().map(write_stop).collect(),
+        budgets: NodeBudgets {
+            outages: health.budgets.into_iter().filter_map(budget).collect(),
+            changes_age_max: health.changes_age_ms_max.map(Duration::from_millis),
+        },
         tls_errors: tls_errors.map(|one| (NodeId(one.node), one.error)).collect(),
     }
+}
+
+fn wire_write_stop(stop: WriteStop) -> wire::WriteStop {
+    let WriteStop { table, cause, action } = stop;
+    wire::WriteStop { table, cause, action }
+}
+
+fn write_stop(stop: wire::WriteStop) -> WriteStop {
+    let wire::WriteStop { table, cause, action } = stop;
+    WriteStop { table, cause, action }
+}
+
+/// Converts a budget. The caller sets the node.
+pub fn wire_budget(budget: &OutageBudget) -> v1::OutageBudget {
+    v1::OutageBudget {
+        absent: budget.absentee.name().to_owned(),
+        table: budget.table.clone(),
+        seconds: budget.time.as_secs(),
+        wanted_seconds: budget.wanted.map(|wanted| wanted.as_secs()),
+        short: budget.is_short,
+        node: 0,
+    }
+}
+
+/// Returns `None` for a kind of budget that a later release has added.
+fn budget(budget: v1::OutageBudget) -> Option<OutageBudget> {
+    Some(OutageBudget {
+        absentee: Absentee::named(&budget.absent)?,
+        table: budget.table,
+        time: Duration::from_secs(budget.seconds),
+        wanted: budget.wanted_seconds.map(Duration::from_secs),
+        is_short: budget.short,
+    })
+}
+
+fn wire_expiring(credential: ExpiringCredential) -> wire::ExpiringCredential {
+    wire::ExpiringCredential {
+        principal: credential.principal,
+        expires_ms: credential.expires_ms,
+        used_ms: credential.used_ms,
+        message: credential.message,
+        action: credential.action,
+    }
+}
+
+fn expiring(credential: wire::ExpiringCredential) -> ExpiringCredential {
+    ExpiringCredential {
+        principal: credential.principal,
+        expires_ms: credential.expires_ms,
+        used_ms: credential.used_ms,
+        message: credential.message,
+        action: credential.action,
+    }
+}
+
+fn wire_newest(newest: BTreeMap<u64, Validity>) -> Vec<wire::NewestCredential> {
+    let credentials = newest.into_iter().map(|(holder, validity)| wire::NewestCredential {
+        holder,
+        issued_ms: validity.issued_ms,
+        expires_ms: validity.expires_ms,
+    });
+    credentials.collect()
+}
+
+fn newest(credential: wire::NewestCredential) -> (u64, Validity) {
+    let validity = Validity {
+        issued_ms: credential.issued_ms,
+        expires_ms: credential.expires_ms,
+    };
+    (credential.holder, validity)
 }
 
 fn wire_nodes(nodes: &[NodeId]) -> Vec<u64> {

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 use tidemark_base::batch::SERVER_TIMESTAMP;
-use tidemark_base::{Error, Reason, Result};
+use tidemark_base::{Error, Reason, Result, TimestampRange};
 use tidemark_proto::v1;
 
 /// The years 1980 to 2199. A current time in seconds, milliseconds or nanoseconds is outside them.
@@ -27,6 +27,12 @@ pub(super) fn checked_range(range: Option<v1::TimestampRange>) -> Result<v1::Tim
     let message = format!("an integer time is in microseconds, and {bound} is not in the years 1980 to 2199");
     Err(Error::invalid(Reason::RequestInvalid, message)
         .action("convert seconds, milliseconds or nanoseconds, or confirm the unit with the range's field any_year"))
+}
+
+/// The timestamps that a read selects.
+pub fn read_timestamps(range: Option<v1::TimestampRange>) -> Result<TimestampRange> {
+    let range = checked_range(range)?;
+    TimestampRange::for_read(range.start, range.end)
 }
 
 #[cfg(test)]

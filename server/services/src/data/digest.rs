@@ -77,7 +77,7 @@ async fn digest_part(query: &Query, request: &v1::DigestRequest, part: Part) -> 
         let mut sum = RangeDigest::default();
         for range in ranges {
             let start = |slot| replica.digest(range.clone(), query.now_micros, (permit.clone(), slot));
-            sum.add(query.decode(start).await?);
+            sum.add(query.decode(&replica, start).await?);
         }
         Ok(sum)
     };

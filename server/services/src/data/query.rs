@@ -206,14 +206,21 @@ impl Query {
             return Ok(out);
         }
         let start = |slot| replica.aggregate(spec.clone(), now_micros, new(), (permit.clone(), slot));
-        self.decode(start).await
+        self.decode(&replica, start).await
     }
 
     /// Runs a read of a local replica within the node's memory for decoding (INV-131). It may be started twice.
-    pub(super) async fn decode<T, F: Future<Output = Result<T>>>(&self, start: impl Fn(Slot) -> F) -> Result<T> {
+    pub(super) async fn decode<T, F: Future<Output = Result<T>>>(
+        &self,
+        replica: &Tablet,
+        start: impl Fn(Slot) -> F,
+    ) -> Result<T> {
+        if !replica.reads_need_memory() {
+            return Box::pin(start(Slot::default())).await;
+        }
         let decoding = &self.context.admission.decoding;
         // Boxed to keep the future of an inline read small.
-        Box::pin(decoding.run(&self.table.schema, &self.call.principal, start)).await
+        Box::pin(decoding.run(&self.call.principal, start)).await
     }
 
     /// Starts `work` and returns its messages, with one from `keepalive` twice a second.

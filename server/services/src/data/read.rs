@@ -16,6 +16,7 @@ use crate::data::history::prepare_read;
 use crate::data::partition::RowMap;
 use crate::rpc::admission::Permit;
 use crate::rpc::call::Call;
+use crate::rpc::decoding::Slot;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use tidemark_base::{
     limits,
 };
 use tidemark_proto::v1;
-use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, decodes_blocks, spawn_latest_read, spawn_scan};
+use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_latest_read, spawn_scan};
 
 /// Number of tablets that one request reads concurrently.
 const TABLET_CONCURRENCY: usize = 16;
@@ -282,13 +283,18 @@ impl<'a> Part<'a> {
     /// Reads on a blocking thread, within the node's memory for decoding (INV-131).
     async fn read_blocking(&self, read: LocalRead, permit: Permit) -> Result<PartResult> {
         let decoding = &self.context.admission.decoding;
-        let (schema, principal) = (&self.table.schema, &self.call.principal);
+        let principal = &self.call.principal;
+        let needs_memory = read.replica.reads_need_memory();
         if read.is_latest() {
-            let slot = decoding.latest(schema, principal).await?;
+            let slot = if needs_memory {
+                decoding.latest(principal).await?
+            } else {
+                Slot::default()
+            };
             return spawn_latest_read((permit, slot), move |should_continue| read.collect(should_continue)).await;
         }
         // Only a read that may restart has to keep its permit outside the thread.
-        if !decodes_blocks(schema) {
+        if !needs_memory {
             return spawn_scan(permit, move |should_continue| read.collect(should_continue)).await;
         }
         let (read, permit) = (Arc::new(read), Arc::new(permit));
@@ -298,7 +304,7 @@ impl<'a> Part<'a> {
                 read.collect(should_continue)
             })
         };
-        decoding.run(schema, principal, start).await
+        decoding.run(principal, start).await
     }
 }
 

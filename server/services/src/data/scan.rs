@@ -8,7 +8,7 @@
 //! keepalive:  a segment that produces nothing for 500 ms sends an empty message with the last resume token
 //! ```
 //! Each tablet is read from its own snapshot. The stream ends early if the client disconnects, if the client does not
-//! read for a minute (or for a second, while other scans of series wait), or on the first error. The error is always
+//! read for a minute (or for a second, while other scans wait for memory), or on the first error. The error is always
 //! delivered as the last message, however late the client reads it, and the client can resume with the last token
 //! (ADR 27).
 
@@ -31,7 +31,7 @@ use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, TabletId
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::blocking::{BlockingSender, blocking_channel};
-use tidemark_tablet::{Access, Tablet, decodes_blocks};
+use tidemark_tablet::{Access, Tablet};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -294,9 +294,18 @@ impl Scan {
                 None => Ok(()),
             };
         }
-        let (decoding, principal) = (&self.query.context.admission.decoding, &self.query.call.principal);
-        let slot = decoding.scan(&self.query.table.schema, principal).await?;
-        out.is_decoding = decodes_blocks(&self.query.table.schema);
+        let mut slot = None;
+        if tablet.reads_need_memory() {
+            slot = Some(
+                self.query
+                    .context
+                    .admission
+                    .decoding
+                    .scan(&self.query.call.principal)
+                    .await?,
+            );
+            out.is_decoding = true;
+        }
         let (sender, receiver) = blocking_channel(2);
         let row_continues = read.spec.resume_after.is_some();
         let reader = Reader {

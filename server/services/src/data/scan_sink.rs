@@ -3,7 +3,7 @@
 //! A scan's buffers count messages, and a message holds at least one cell. A scan that meets large cells therefore
 //! needs one of a few further slots until the end of its tablet (INV-66).
 
-use crate::rpc::admission::{Admission, Permit};
+use crate::rpc::admission::{Admission, LARGE_MESSAGE_BYTES, Permit};
 use crate::rpc::call::STALL_TIMEOUT;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -18,8 +18,6 @@ pub(super) const MESSAGES_BUFFERED: usize = 4;
 const MESSAGE_BYTES: usize = 256 << 10;
 /// An empty message is sent after this long without a message.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// A larger message has a cell of over 1 MiB.
-const LARGE_BYTES: usize = 3 << 19;
 
 pub(super) type Message = std::result::Result<v1::ScanResponse, Status>;
 
@@ -30,7 +28,7 @@ pub(super) struct ClientSink {
     pub(super) token: Bytes,
     /// The last message ended inside a row.
     pub(super) row_continues: bool,
-    /// The scan holds one of the few slots for reading series, which an unread stream must not keep from others.
+    /// The scan holds one of the few slots for decoding, which an unread stream must not keep from others.
     pub(super) is_decoding: bool,
     admission: Arc<Admission>,
     principal: Bytes,
@@ -63,7 +61,7 @@ impl ClientSink {
 
     pub(super) async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
         let bytes = prost::Message::encoded_len(&message);
-        if bytes > LARGE_BYTES && self.slot.is_none() {
+        if bytes > LARGE_MESSAGE_BYTES && self.slot.is_none() {
             self.slot = Some(self.admission.large_scan(&self.principal).await?);
         }
         self.row_continues = message.row_continues;
@@ -119,8 +117,6 @@ pub(super) async fn relay(
 mod tests {
     use super::*;
     use crate::rpc::admission::tests::admission;
-    use tidemark_base::schema::Layout;
-    use tidemark_base::{FamilySettings, RegionId, TableSchema};
 
     #[tokio::test(start_paused = true)]
     async fn a_keepalive_preserves_the_scan_position() {
@@ -151,12 +147,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unread_scan_of_series_ends_when_another_waits_for_its_slot() {
         let (admission, (out, _unread)) = (Arc::new(admission(1, false)), mpsc::channel(1));
-        let mut schema = TableSchema::new(RegionId(1));
-        schema.families = vec![FamilySettings::new("m", 0)];
-        schema.families[0].layout = Layout::Series { block_micros: 1 };
         let principal = Bytes::new();
         let mut slots = Vec::new();
-        while let Ok(slot) = admission.decoding.scan(&schema, &principal).await {
+        while let Ok(slot) = admission.decoding.scan(&principal).await {
             slots.push(slot);
         }
         let mut sink = ClientSink::new(out, Bytes::new(), admission.clone(), principal.clone());
@@ -169,7 +162,7 @@ mod tests {
         };
         let other = async {
             tokio::time::sleep(STALL_TIMEOUT / 2).await;
-            admission.decoding.scan(&schema, &principal).await.is_ok()
+            admission.decoding.scan(&principal).await.is_ok()
         };
         assert_eq!(tokio::join!(unread, other), (Reason::ClientStalled, true));
     }
@@ -181,7 +174,7 @@ mod tests {
         let [mut first, mut second] =
             [0; 2].map(|_| ClientSink::new(out.clone(), Bytes::new(), slots.clone(), Bytes::new()));
         let large = v1::ScanResponse {
-            packed: vec![0; LARGE_BYTES].into(),
+            packed: vec![0; LARGE_MESSAGE_BYTES].into(),
             ..v1::ScanResponse::default()
         };
         first.send(large.clone()).await.unwrap();

@@ -19,6 +19,11 @@ use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 /// A quarter of the streams that a connection between nodes allows.
 const CHANGE_WAITS_MAX: usize = 1 << 14;
 
+/// A larger message of a stream has a cell of over 1 MiB, and needs one of the slots for large cells.
+pub(crate) const LARGE_MESSAGE_BYTES: usize = 3 << 19;
+/// The memory of such a slot: four copies of the largest cell. The read's slot for decoding covers two more.
+const LARGE_SLOT_BYTES: usize = 32 << 20;
+
 /// How long a point read waits for a permit.
 const READ_WAIT: Duration = Duration::from_millis(500);
 /// How long a scan waits for a permit, and a large read for its memory.
@@ -48,20 +53,19 @@ pub trait DiskGuard: Send + Sync {
 }
 
 /// The sizes of a node's limits.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Limits {
     /// Writes in flight.
     pub write_bytes: usize,
-    /// The results of large point reads.
-    pub result_bytes: usize,
-    /// The groups of aggregates, and the pages of Flight scans.
-    pub group_bytes: usize,
-    /// The blocks of series that running reads hold.
+    /// The results of large point reads, the groups of aggregates, and the pages of Flight scans. The engine reserves
+    /// the memory for tombstones here too.
+    pub results: ByteBudget,
+    /// The blocks of series and the large cells that running reads hold.
     pub decoding_bytes: usize,
     /// Concurrent scans.
     pub scans: usize,
-    /// Those of them that send cells of over 1 MiB.
-    pub large_scans: usize,
+    /// The cells of over 1 MiB that wait for the clients of streams.
+    pub large_cell_bytes: usize,
     /// Concurrent point reads. Each may hold one of tokio's 512 blocking threads.
     pub reads: usize,
     /// The threads that handle large requests.
@@ -72,11 +76,10 @@ impl Default for Limits {
     fn default() -> Limits {
         Limits {
             write_bytes: 64 << 20,
-            result_bytes: 256 << 20,
-            group_bytes: 512 << 20,
+            results: ByteBudget::new(1 << 30),
             decoding_bytes: 2 << 30,
             scans: 256,
-            large_scans: 16,
+            large_cell_bytes: 16 * LARGE_SLOT_BYTES,
             reads: 128,
             threads: 2,
         }
@@ -89,8 +92,6 @@ pub struct Admission {
     pub(crate) change_waits: Semaphore,
     limits: Limits,
     write_bytes: ByteBudget,
-    result_bytes: ByteBudget,
-    group_bytes: ByteBudget,
     throttle: parking_lot::Mutex<Throttle>,
     scans: Slots,
     large_scans: Slots,
@@ -128,19 +129,17 @@ impl Admission {
     /// Creates the limits.
     pub fn new(limits: Limits, guard: Arc<dyn DiskGuard>) -> Admission {
         Admission {
-            limits,
             change_waits: Semaphore::new(CHANGE_WAITS_MAX),
             write_bytes: ByteBudget::new(limits.write_bytes),
-            result_bytes: ByteBudget::new(limits.result_bytes),
-            group_bytes: ByteBudget::new(limits.group_bytes),
             throttle: parking_lot::Mutex::default(),
             scans: Slots::new(limits.scans),
-            large_scans: Slots::new(limits.large_scans),
+            large_scans: Slots::new(limits.large_cell_bytes / LARGE_SLOT_BYTES),
             reads: Slots::new(limits.reads),
             guard,
             decoding: Decoding::new(limits.decoding_bytes),
             turns: Arc::new(Semaphore::new(limits.threads)),
             running: Arc::default(),
+            limits,
         }
     }
 
@@ -239,6 +238,16 @@ impl Admission {
             })
     }
 
+    /// Acquires one of the same slots for a page of a change stream, or fails with `BUSY` after `timeout`. It always
+    /// waits, because the slots may be held by other pages of that stream.
+    pub(crate) async fn large_page(&self, principal: &Bytes, timeout: Duration) -> Result<Permit> {
+        let taken = self.large_scans.take(principal, timeout, true).await;
+        taken.map_err(|_| {
+            busy("other streams hold this node's memory for cells of over 1 MiB".to_owned())
+                .action("repeat the request with the last token, or raise node.memory")
+        })
+    }
+
     /// Acquires a read permit, or fails with `BUSY` after a short wait.
     pub async fn read(&self, principal: &Bytes) -> Result<Permit> {
         self.reads.take(principal, READ_WAIT, true).await.map_err(|held| {
@@ -248,22 +257,26 @@ impl Admission {
         })
     }
 
-    /// Reserves the memory of a large read's result, or fails with `BUSY` after a wait. One that exceeds the budget
-    /// runs alone.
+    /// Reserves the memory of a large read's result, or fails with `BUSY` after a wait. A read takes at most three
+    /// quarters of the budget, so that the largest ones run alone but still find memory for their tombstones.
     pub(crate) async fn result(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
-        let limit = self.result_bytes.capacity();
-        let reserved = tokio::time::timeout(SCAN_WAIT, self.result_bytes.acquire(bytes.min(limit))).await;
+        let results = &self.limits.results;
+        let limit = results.capacity();
+        let reserved = tokio::time::timeout(SCAN_WAIT, results.acquire(bytes.min(limit / 4 * 3))).await;
         reserved.ok().and_then(std::result::Result::ok).ok_or_else(|| {
-            let message = format!("other large reads hold this node's {limit} bytes for results");
+            let message = format!("other reads hold this node's {limit} bytes for results");
             busy(message)
         })
     }
 
     /// Reserves up to `bytes` for the groups of an aggregate or the page of a scan, and leaves at least as much for
-    /// others. These never wait for memory: with less, they take more steps.
+    /// others. These never wait for memory: with less, they take more steps. A slow client can hold this memory for
+    /// long, so the last quarter of the budget is kept for point reads and tombstones.
     pub fn working_memory(&self, bytes: usize) -> Option<tidemark_runtime::Permit> {
-        let free = self.group_bytes.capacity() - self.group_bytes.used();
-        self.group_bytes.try_acquire(bytes.min(free / 2))
+        let results = &self.limits.results;
+        let free = results.capacity() - results.used();
+        let allowed = (free / 2).min(free.saturating_sub(results.capacity() / 4));
+        results.try_acquire(bytes.min(allowed))
     }
 
     /// Fails with `STORAGE_FULL` while disk space is low. Call it just before a write enters this node's own log.
@@ -349,7 +362,7 @@ pub(crate) mod tests {
         let limits = Limits {
             write_bytes,
             scans: 1,
-            large_scans: 1,
+            large_cell_bytes: LARGE_SLOT_BYTES,
             ..Limits::default()
         };
         Admission::new(limits, Arc::new(Disk(is_full)))
@@ -416,6 +429,20 @@ pub(crate) mod tests {
             "the permit goes to the waiting request"
         );
         assert!(again.await.is_ok());
+    }
+
+    /// INV-161.
+    #[tokio::test(start_paused = true)]
+    async fn streams_leave_memory_for_the_results_of_point_reads() {
+        let admission = admission(1, false);
+        let results = &admission.limits.results;
+        let streams: Vec<_> = (0..100).map(|_| admission.working_memory(usize::MAX)).collect();
+        assert_eq!(results.used(), results.capacity() / 4 * 3);
+        assert!(admission.result(results.capacity() / 4).await.is_ok());
+        drop(streams);
+        let _largest = admission.result(usize::MAX).await.unwrap();
+        assert!(results.try_acquire(results.capacity() / 4).is_some());
+        assert_eq!(admission.result(usize::MAX).await.unwrap_err().kind(), ErrorKind::Busy);
     }
 
     #[test]

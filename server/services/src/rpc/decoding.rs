@@ -1,4 +1,4 @@
-//! [`Decoding`]: the memory in which reads of series decode their blocks, as slots of [`READ_BYTES_MAX`] (INV-131).
+//! [`Decoding`]: the memory in which reads decode series or load large cells, as slots of [`READ_BYTES_MAX`] (INV-131).
 //!
 //! ```text
 //! latest   2/8   point reads of the latest values, so that they wait for nothing else
@@ -11,15 +11,16 @@
 //! until another read wants its slot. It is then cancelled, and restarts in a long slot. It cannot be suspended
 //! instead, because it would keep its memory.
 //!
-//! A read that runs inline takes no slot: it reads at most 256 KiB per row, and there is one per core at most.
+//! A read that runs inline takes no slot: it reads at most 256 KiB per row, and there is one per core at most. Neither
+//! does a read of a tablet that has only small cells; see `Tablet::reads_need_memory`.
 
 use crate::rpc::slots::{Permit, Slots};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableSchema};
-use tidemark_tablet::{READ_BYTES_MAX, decodes_blocks};
+use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_tablet::READ_BYTES_MAX;
 
 /// How long a read may keep a short slot that another one wants.
 const SHORT_TIME: Duration = Duration::from_millis(100);
@@ -42,7 +43,9 @@ pub(crate) struct Decoding {
 
 /// The slot of a running read, if it needs one. The read's thread must hold it, since it may outlive the request.
 #[derive(Default)]
-pub(crate) struct Slot(Option<Arc<Mutex<Permit>>>);
+pub(crate) struct Slot {
+    _permit: Option<Arc<Mutex<Permit>>>,
+}
 
 impl Decoding {
     /// Divides `bytes` into slots.
@@ -57,34 +60,27 @@ impl Decoding {
     }
 
     /// Waits for a slot for a read of the latest values.
-    pub(crate) async fn latest(&self, schema: &TableSchema, principal: &Bytes) -> Result<Slot> {
-        Slot::take(&self.latest, schema, principal, WAIT_MAX).await
+    pub(crate) async fn latest(&self, principal: &Bytes) -> Result<Slot> {
+        take(&self.latest, principal, WAIT_MAX).await.map(Slot::of)
     }
 
     /// Acquires a slot for a scan, or fails with `BUSY` after a wait.
-    pub(crate) async fn scan(&self, schema: &TableSchema, principal: &Bytes) -> Result<Slot> {
-        Slot::take(&self.scans, schema, principal, SCAN_WAIT).await
+    pub(crate) async fn scan(&self, principal: &Bytes) -> Result<Slot> {
+        take(&self.scans, principal, SCAN_WAIT).await.map(Slot::of)
     }
 
     /// Runs a read of unknown length. `start` may be called twice, and dropping its future must cancel the read.
-    pub(crate) async fn run<T, F>(
-        &self,
-        schema: &TableSchema,
-        principal: &Bytes,
-        start: impl Fn(Slot) -> F,
-    ) -> Result<T>
+    pub(crate) async fn run<T, F>(&self, principal: &Bytes, start: impl Fn(Slot) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        let slot = Slot::take(&self.short, schema, principal, WAIT_MAX).await?;
-        let Some(held) = slot.0.as_ref().map(Arc::downgrade) else {
-            return start(slot).await;
-        };
+        let permit = Arc::new(Mutex::new(take(&self.short, principal, WAIT_MAX).await?));
+        let held = Arc::downgrade(&permit);
         let mut promotion = std::pin::pin!(async {
             tokio::time::sleep(SHORT_TIME).await;
             take(&self.long, principal, WAIT_MAX).await
         });
-        let mut reading = Box::pin(start(slot));
+        let mut reading = Box::pin(start(Slot { _permit: Some(permit) }));
         tokio::select! {
             biased;
             result = &mut reading => return result,
@@ -121,20 +117,16 @@ async fn wanted_after(slots: &Slots, grace: Duration) {
 
 impl Slot {
     fn of(permit: Permit) -> Slot {
-        Slot(Some(Arc::new(Mutex::new(permit))))
-    }
-
-    async fn take(slots: &Slots, schema: &TableSchema, principal: &Bytes, timeout: Duration) -> Result<Slot> {
-        if !decodes_blocks(schema) {
-            return Ok(Slot::default());
+        Slot {
+            _permit: Some(Arc::new(Mutex::new(permit))),
         }
-        take(slots, principal, timeout).await.map(Slot::of)
     }
 }
 
 async fn take(slots: &Slots, principal: &Bytes, timeout: Duration) -> Result<Permit> {
     slots.take(principal, timeout, true).await.map_err(|held| {
-        let message = format!("the caller runs {held} reads of series, which is its share of this node's memory");
+        let message =
+            format!("the caller runs {held} reads of series or large cells, which is its share of this node's memory");
         Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
             .action("retry after the delay, with fewer concurrent requests, or raise node.memory")
             .retry_after(SHORT_TIME)

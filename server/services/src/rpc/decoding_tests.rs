@@ -3,29 +3,11 @@
 use super::*;
 use futures::future::{join, join_all};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use tidemark_base::schema::Layout;
-use tidemark_base::{FamilySettings, RegionId};
 use tokio::time::{Instant, sleep};
 
 static ADA: Bytes = Bytes::from_static(b"ada");
-/// The share of a node with 512 MiB.
 const BYTES: usize = 256 << 20;
 const MINUTE: Duration = Duration::from_secs(60);
-
-fn schema(layout: Layout) -> TableSchema {
-    let family = FamilySettings {
-        layout,
-        ..FamilySettings::new("m", 0)
-    };
-    TableSchema {
-        families: vec![family],
-        ..TableSchema::new(RegionId(1))
-    }
-}
-
-fn series() -> TableSchema {
-    schema(Layout::Series { block_micros: 1 })
-}
 
 /// Counts the reads that have started, and the most that ran at once.
 #[derive(Default)]
@@ -44,7 +26,7 @@ impl Reads {
             sleep(time).await;
             Ok(())
         };
-        decoding.run(&series(), &ADA, read).await.unwrap();
+        decoding.run(&ADA, read).await.unwrap();
     }
 }
 
@@ -55,7 +37,7 @@ async fn long_reads_fit_their_share_and_delay_no_short_one() {
     let long = join_all((0..40).map(|_| reads.run(&decoding, MINUTE)));
     let short = async {
         let began = Instant::now();
-        drop(decoding.latest(&series(), &ADA).await.unwrap());
+        drop(decoding.latest(&ADA).await.unwrap());
         assert_eq!(began.elapsed(), Duration::ZERO);
         sleep(MINUTE / 6).await;
         let began = Instant::now();
@@ -82,12 +64,11 @@ async fn a_read_is_not_restarted_while_no_other_wants_its_slot() {
 
 /// INV-131
 #[tokio::test(start_paused = true)]
-async fn only_scans_of_series_are_limited() {
+async fn scans_are_limited() {
     let decoding = Decoding::new(BYTES);
     let mut held = Vec::new();
-    while let Ok(slot) = decoding.scan(&series(), &ADA).await {
+    while let Ok(slot) = decoding.scan(&ADA).await {
         held.push(slot);
     }
     assert_eq!(held.len(), 5);
-    assert!(decoding.scan(&schema(Layout::Cells), &ADA).await.is_ok());
 }

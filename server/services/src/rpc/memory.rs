@@ -39,6 +39,8 @@ const HEADER_BYTES: usize = 128;
 /// An estimate of what queues behind a response stream that is not being read: a few messages like the last one.
 const BACKLOG_MESSAGES: usize = 8;
 const BACKLOG_BYTES_MIN: usize = 2 << 20;
+/// A stream of larger messages holds a slot for large cells, which accounts for its queue.
+const BACKLOG_BYTES_MAX: usize = BACKLOG_MESSAGES << 20;
 /// Retry delay for `NODE_BUSY`.
 const RETRY: Duration = Duration::from_millis(100);
 /// The one method whose large response can be discarded, because it has no effect and comes in one piece.
@@ -276,7 +278,7 @@ impl HttpBody for ResponseBody {
             return Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))));
         }
         if self.is_stream {
-            let bytes = BACKLOG_BYTES_MIN.max(BACKLOG_MESSAGES * data.len());
+            let bytes = (BACKLOG_MESSAGES * data.len()).clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX);
             self.backlog = Some(self.open.connection().charge(bytes));
         }
         Poll::Ready(Some(Ok(Frame::data(self.open.track(data)))))

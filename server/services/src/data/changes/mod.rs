@@ -6,6 +6,9 @@
 //! ```
 //! Any number of positions may wait, but only a few read at a time, which bounds the memory. A position advances only
 //! after its messages have been sent, so a checkpoint never covers more than the client has received.
+//!
+//! Each read is a task, so that it finishes and releases the node's memory for reading while the stream waits for its
+//! client. A page with a large cell holds one of the slots for those until it has been sent (INV-161).
 
 mod message;
 pub(super) mod page;
@@ -14,17 +17,20 @@ use crate::context::{ServiceContext, TableView};
 use crate::convert::row_range;
 use crate::data::history::last_hlc_before;
 use crate::data::query::{Query, Responses, Selection, Sink};
-use crate::rpc::call::{Call, DATA_TIMEOUT};
+use crate::rpc::admission::LARGE_MESSAGE_BYTES;
+use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT};
 use crate::rpc::errors::Failure;
 use futures::stream::{FuturesUnordered, StreamExt};
 use page::{Page, Step};
 use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, ErrorKind, Reason, Result, RowRange};
 use tidemark_catalog::TableRecord;
 use tidemark_proto::v1::{self, read_changes_request::Start};
 use tidemark_tablet::{ChangePosition, ChangeToken};
+use tokio::task::JoinSet;
 
 /// The method's name in metrics.
 pub const METHOD: &str = "Data.ReadChanges";
@@ -60,7 +66,7 @@ pub async fn read_changes(
     let positions = start_positions(&request, &query.table)?;
     let work = move |query, out| async move {
         let mut stream = Stream {
-            query: &query,
+            query: &Arc::new(query),
             out: &out,
             heals_gaps: request.heal_gaps,
             progress: BTreeMap::new(),
@@ -121,7 +127,7 @@ struct Progress {
 }
 
 struct Stream<'a> {
-    query: &'a Query,
+    query: &'a Arc<Query>,
     out: &'a Sink<v1::ReadChangesResponse>,
     heals_gaps: bool,
     /// By first row.
@@ -160,7 +166,8 @@ impl Stream<'_> {
     async fn follow(&mut self) -> std::result::Result<(), Failure> {
         let (query, was_readable) = (self.query, self.is_readable());
         let mut ready = VecDeque::from_iter(self.progress.values().map(|each| each.position.clone()));
-        let (mut reads, mut waits) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut reads = JoinSet::new();
+        let mut waits = FuturesUnordered::new();
         let mut checkpoints = tokio::time::interval(CHECKPOINT_INTERVAL);
         checkpoints.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         checkpoints.reset();
@@ -171,7 +178,7 @@ impl Stream<'_> {
             while reads.len() < READS_MAX
                 && let Some(position) = ready.pop_front()
             {
-                reads.push(run_step(query, position, read, Duration::ZERO));
+                reads.spawn(read_page(query.clone(), position, read));
             }
             let (before, page) = tokio::select! {
                 biased;
@@ -184,7 +191,9 @@ impl Stream<'_> {
                     continue;
                 }
                 Some(page) = waits.next() => page?,
-                Some(page) = reads.next() => page?,
+                Some(page) = reads.join_next() => {
+                    page.map_err(|error| Error::internal(format!("a read of changes failed: {error}")))??
+                }
             };
             let gap = self.send(&page).await?;
             ready.extend(self.advance(&before, &page));
@@ -211,6 +220,9 @@ impl Stream<'_> {
                 gap = gap.or(message.gaps.pop());
             }
             self.out.send(message).await?;
+        }
+        if page.large_slot.is_some() {
+            self.out.drain().await?;
         }
         Ok(gap)
     }
@@ -265,6 +277,29 @@ impl Stream<'_> {
         let table = view.tables.get(&self.query.table.id);
         table.is_none_or(|table| table.state(view.region).allows(CopyUse::Read))
     }
+}
+
+/// Reads a page, and reserves a slot for it if it has a large cell.
+async fn read_page(
+    query: Arc<Query>,
+    position: ChangePosition,
+    read: Step,
+) -> std::result::Result<(ChangePosition, Page), Failure> {
+    let (position, mut page) = run_step(&query, position, read, Duration::ZERO).await?;
+    if page.messages.iter().all(|message| message.len() <= LARGE_MESSAGE_BYTES) {
+        return Ok((position, page));
+    }
+    let admission = &query.context.admission;
+    if let Ok(slot) = admission.large_page(&query.call.principal, Duration::ZERO).await {
+        page.large_slot = Some(slot);
+        return Ok((position, page));
+    }
+    // Any number of streams may wait for a slot, so they must not keep their pages meanwhile.
+    drop(page);
+    let slot = admission.large_page(&query.call.principal, STALL_TIMEOUT).await?;
+    let (position, mut page) = run_step(&query, position, read, Duration::ZERO).await?;
+    page.large_slot = Some(slot);
+    Ok((position, page))
 }
 
 /// Runs one step after `delay`, and returns its page with the position that it started from.

@@ -3,7 +3,7 @@
 use super::{check_on, message, record_of};
 use crate::context::{ServiceContext, TableView};
 use crate::data::backup_page::table_with_id;
-use crate::rpc::admission::ScanPermit;
+use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader_of_row, forwarded_request};
@@ -35,6 +35,8 @@ pub(super) struct Page {
     pub(super) read_through_micros: i64,
     pub(super) complete_through_micros: i64,
     pub(super) has_more: bool,
+    /// The memory of a page that has a large cell.
+    pub(super) large_slot: Option<Permit>,
 }
 
 /// Runs a step for this node's stream.
@@ -69,6 +71,7 @@ pub(super) async fn run(
         read_through_micros: response.read_through_micros,
         complete_through_micros: response.complete_through_micros,
         has_more: response.has_more,
+        large_slot: None,
     })
 }
 
