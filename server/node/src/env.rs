@@ -77,18 +77,25 @@ impl LayerSettings {
     pub fn of(settings: &Settings) -> LayerSettings {
         let (raw, memory) = (&settings.raw, &settings.memory);
         let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let open_log_bytes = crate::open_files::log_segments_max().saturating_mul(raw.storage.log_segment.as_u64());
         LayerSettings {
             consensus: ConsensusSettings {
                 heartbeat_ms: ms(raw.consensus.heartbeat_interval),
                 election_timeout_min_ms: ms(raw.consensus.election_timeout_min),
                 election_timeout_max_ms: ms(raw.consensus.election_timeout_max),
                 quiesce_after_ms: ms(raw.consensus.quiesce_after),
-                retention_bytes_max: raw.consensus.log_retention.as_u64(),
+                retention_bytes_max: raw
+                    .consensus
+                    .log_retention
+                    .bytes()
+                    .unwrap_or(u64::MAX)
+                    .min(open_log_bytes),
                 retention_memory_bytes_max: memory.log_index,
                 snapshot_lag_entries: memory.log_tail_entries,
                 log_bytes_before_flush: memory.flush,
                 apply_bytes_max: memory.apply as usize,
                 snapshot_rate_bytes: raw.cluster.snapshot_rate.as_u64(),
+                snapshot_resume_ms: ms(raw.cluster.dead_node_timeout),
                 ..ConsensusSettings::default()
             },
             tablet: TabletSettings {
@@ -116,8 +123,9 @@ impl LayerSettings {
             },
             replication: ReplicationSettings {
                 backlog_budget_percent: raw.replication.backlog_budget_percent,
-                inflight_bytes_max: memory.replication as usize / 2,
+                inflight_bytes_max: memory.replication as usize,
                 receive_memory_bytes_max: memory.replication as usize,
+                copy_memory_bytes_max: memory.copies as usize,
                 ..ReplicationSettings::default()
             },
         }
@@ -222,17 +230,22 @@ impl Storage for SystemStorage {
 
     fn engines(&self, settings: &Settings, data: &DataDir, clock: &SharedClock) -> Result<Arc<dyn EngineFactory>> {
         let memory = &settings.memory;
-        let rocks = RocksSettings {
+        let mut rocks = RocksSettings {
             block_cache_bytes: memory.block_cache as usize,
             // A single tablet may use the whole memtable budget.
             memtables_bytes: memory.memtables as usize,
             memtable_bytes: memory.memtables as usize,
             row_cache_bytes: memory.row_cache,
-            tombstone_bytes: memory.tombstones as usize,
+            result_bytes: memory.results as usize,
             // At least two, so that one long compaction does not hold up those of all other tablets.
             background_threads: (cores() / 2).clamp(2, 32) as i32,
+            files_open_max: crate::open_files::per_tablet_max(memory.total),
             ..RocksSettings::default()
         };
+        // A test builds a tablet with as many files as a full one has.
+        if cfg!(debug_assertions) && std::env::var_os("TEST_SMALL_FILES").is_some() {
+            rocks.block_file_bytes = 4 << 10;
+        }
         let shared = RocksShared::new(rocks).map_err(|e| anyhow!("cannot set up storage: {e}"))?;
         let root = data.join("tablets");
         let factory =

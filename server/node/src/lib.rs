@@ -13,10 +13,11 @@
 //! | `saved_generation`, `saved_time` | the files that reveal a rollback of the directory, and a step of the clock |
 //! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
-//! | [`memory`] | dividing `node.memory`; flushes, write throttling and the block cache's size |
+//! | [`memory`] | dividing `node.memory`; flushes, write throttling and the sizes of the caches |
 //! | [`health`] | free disk space, readiness, metrics and the status page |
-//! | `certificates` | reloading the TLS files; expiry warnings |
+//! | `certificates`, `credentials` | reloading the TLS files; warnings of their expiry, and of that of clients' |
 //! | `admin_pages` | access control and the console's data for the admin listener |
+//! | `development` | the greeting and the sample fleet of `--dev` |
 //! | `listeners` | the limits of each port |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
@@ -25,6 +26,8 @@
 mod admin_pages;
 mod certificates;
 pub mod config;
+mod credentials;
+mod development;
 pub mod env;
 pub mod health;
 pub mod identity;

@@ -5,6 +5,7 @@ use crate::settings::{LimitsSection, Settings};
 use crate::shared_deps::SharedDeps;
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_listener::{Limits, Listener};
@@ -19,7 +20,6 @@ const ADMIN_FILES_DIVISOR: u64 = 32;
 const INFLUX_FILES_DIVISOR: u64 = 8;
 /// The admin listener serves a few scrapers, probes and browsers.
 const ADMIN_CONNECTIONS_MAX: usize = 512;
-const ADMIN_MEMORY_BYTES: usize = 128 << 20;
 /// Below this, the nodes of a small region would evict each other.
 const CONNECTIONS_MIN: usize = 64;
 
@@ -46,23 +46,27 @@ pub(crate) struct Sockets {
 }
 
 impl Sockets {
-    pub(crate) async fn bind(settings: &Settings, network: &dyn Network) -> Result<Sockets> {
+    /// Binds the ports, and records in `settings` the address that the line protocol listener has got.
+    pub(crate) async fn bind(settings: &mut Settings, network: &dyn Network) -> Result<Sockets> {
         let failed = |address| move || format!("cannot listen on {address}");
-        let (grpc, admin) = (settings.grpc, settings.admin);
-        Ok(Sockets {
-            grpc: network.listen(grpc).await.with_context(failed(grpc))?,
-            admin: network.listen_http(admin).await.with_context(failed(admin))?,
-            influx: match settings.influx {
-                Some(influx) => network.listen_http(influx).await.with_context(failed(influx))?,
-                None => None,
-            },
-        })
+        let grpc = network.listen(settings.grpc).await;
+        let grpc = grpc.with_context(failed(settings.grpc))?;
+        let admin = network.listen_http(settings.admin).await;
+        let admin = admin.with_context(failed(settings.admin))?;
+        let mut influx = None;
+        if let Some(address) = settings.influx {
+            let mut bound = network.listen_http(address).await;
+            // `--dev` has chosen this port, and must also start beside InfluxDB or another node.
+            if bound.is_err() && settings.is_default("influx.listen") {
+                bound = network.listen_http(SocketAddr::new(address.ip(), 0)).await;
+            }
+            influx = bound.with_context(failed(address))?;
+        }
+        if let Some(socket) = &influx {
+            settings.influx = Some(socket.local_addr()?);
+        }
+        Ok(Sockets { grpc, admin, influx })
     }
-}
-
-/// The part of the memory for connections that goes to line protocol instead of gRPC.
-pub(crate) fn influx_memory_bytes(settings: &Settings) -> usize {
-    settings.influx.map_or(0, |_| settings.memory.connections as usize / 4)
 }
 
 /// The limits and TLS settings of each port.
@@ -74,7 +78,7 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     pub(crate) fn new(settings: &Settings, shared: &SharedDeps) -> Result<Listeners> {
-        let (configured, influx_bytes) = (&settings.raw.limits, influx_memory_bytes(settings));
+        let configured = &settings.raw.limits;
         let listener = |name, protocol, connections_max: usize, divisor: u64, memory_bytes| -> Result<Listener> {
             let limits = Limits {
                 // Read each time, because an operator can change the limit of a running process.
@@ -95,7 +99,7 @@ impl Listeners {
                 Protocol::Http1,
                 configured.connections,
                 INFLUX_FILES_DIVISOR,
-                influx_bytes,
+                settings.memory.line_protocol as usize,
             )
         };
         Ok(Listeners {
@@ -105,14 +109,14 @@ impl Listeners {
                 Protocol::Http2,
                 configured.connections,
                 GRPC_FILES_DIVISOR,
-                settings.memory.connections as usize - influx_bytes,
+                settings.memory.connections as usize,
             )?,
             admin: listener(
                 "admin",
                 Protocol::Http1,
                 ADMIN_CONNECTIONS_MAX,
                 ADMIN_FILES_DIVISOR,
-                ADMIN_MEMORY_BYTES,
+                settings.memory.admin_pages as usize,
             )?,
         })
     }

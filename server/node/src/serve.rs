@@ -54,7 +54,7 @@ pub fn run(options: &Options, exit_now: fn() -> !) -> Result<()> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let settings = options.settings()?;
     logging::start(&settings)?;
-    open_files::raise_limit();
+    open_files::raise_limit(settings.purpose);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .worker_threads(crate::env::cores().max(2))
@@ -204,7 +204,7 @@ impl Node {
         };
         let listeners = Listeners::new(&settings, &shared)?;
         // Bind first, so that an address in use is reported before any layer starts.
-        let sockets = Sockets::bind(&settings, &*network).await?;
+        let sockets = Sockets::bind(&mut settings, &*network).await?;
         join::establish(&mut settings, &data, &shared.dialer).await?;
         log_start(&settings);
         let layers = Layers::build(&settings, &data, &shared).await?;

@@ -65,8 +65,8 @@ sections! {
         zone: String = "a".into(),
         /// Directory of this node's data. Created with mode 0700 if missing, and bound to this node permanently.
         data_dir: PathBuf = "tidemark-data".into(),
-        /// Memory of the process, which sizes all memtables, caches and buffers; at least 256 MiB. `auto` is half of
-        /// the machine's memory or of the cgroup's limit.
+        /// Limit for the anonymous memory of the process, which sizes all memtables, caches and buffers; at least
+        /// 256 MiB, and 2 GiB in production. `auto` is half of the machine's memory or of the cgroup's limit.
         memory: AutoSize = AutoSize::AUTO,
     }
     region: RegionSection {
@@ -120,7 +120,7 @@ sections! {
     }
     storage: StorageSection {
         /// Overrides the memtables' share of `node.memory`, which is about 30%. The block cache makes up the
-        /// difference.
+        /// difference, and larger memtables also leave less memory for reads.
         memtables: AutoSize = AutoSize::AUTO,
         /// The same for the row cache, whose share is about 15%; 0 disables it.
         row_cache: AutoSize = AutoSize::AUTO,
@@ -141,7 +141,8 @@ sections! {
         scrub_rate: ByteSize = ByteSize::mib(16),
     }
     cluster: ClusterSection {
-        /// How long a node may be silent before its replicas are replaced; at least 1s.
+        /// How long a node may be silent before its replicas are replaced, and before a snapshot that it was receiving
+        /// is given up; at least 1s.
         #[serde(with = "duration")]
         dead_node_timeout: Duration = Duration::from_secs(300),
         /// Replicas that one node receives at a time; at least 1.
@@ -184,8 +185,8 @@ sections! {
         #[serde(with = "duration")]
         quiesce_after: Duration = Duration::from_secs(3),
         /// Raft log that this node retains for absent or lagging replicas, so that they need no snapshot; 0 for none.
-        /// It never exceeds a quarter of the free space beyond `storage.disk_reserve`.
-        log_retention: ByteSize = ByteSize::gib(32),
+        /// The limit is at most a quarter of the free space beyond `storage.disk_reserve`; `auto` allows all of that.
+        log_retention: AutoSize = AutoSize::AUTO,
     }
     replication: ReplicationSection {
         /// Interval at which a replicated tablet advances its closed timestamp just after a write; 20ms to 60s. A node
@@ -276,9 +277,27 @@ pub struct Settings {
     pub tls: Option<tidemark_tls::Tls>,
     /// The origin of each value by its dotted name, for `config check`.
     pub origins: BTreeMap<String, String>,
+    /// What the node is for.
+    pub purpose: Purpose,
+}
+
+/// What a node is for, according to its command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Without `--dev`.
+    Production,
+    /// With `--dev`.
+    Development,
+    /// With `--dev --sample`.
+    DevelopmentWithSample,
 }
 
 impl Settings {
+    /// True if no file, variable or flag has set the setting with this dotted name.
+    pub(crate) fn is_default(&self, name: &str) -> bool {
+        self.origins.get(name).is_some_and(|origin| origin == "default")
+    }
+
     /// True if a node with these settings and an empty directory takes part in bootstrapping a region.
     pub fn is_seed(&self) -> bool {
         self.raw.node.join.is_empty() && (self.seeds.is_empty() || self.seeds.contains_key(&self.node))

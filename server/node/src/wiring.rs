@@ -4,12 +4,12 @@ use crate::env::Listener;
 use crate::health::status::NodeStatus;
 use crate::health::watchdog::Monitor;
 use crate::layers::Layers;
-use crate::listeners::{Listeners, Sockets, influx_memory_bytes};
+use crate::listeners::{Listeners, Sockets};
 use crate::memory::control::{Gauges, MemoryControl};
 use crate::registration;
 use crate::saved_generation;
 use crate::saved_time;
-use crate::settings::Settings;
+use crate::settings::{Purpose, Settings};
 use crate::shared_deps::SharedDeps;
 use crate::tablets::maintenance;
 use futures::TryStreamExt;
@@ -46,7 +46,7 @@ pub(crate) fn spawn_tasks(
         clock: shared.clock.clone(),
         clock_verdict: shared.clock_verdict.clone(),
         rng_source: shared.rng_source.fork(),
-        admission: Arc::new(Admission::new(admission_limits(settings), status.clone())),
+        admission: Arc::new(Admission::new(admission_limits(settings, layers), status.clone())),
         read_index_waiters: ReadIndexWaiters::default(),
         inline_reads: InlineReads::default(),
         changing_catalog: Arc::default(),
@@ -57,11 +57,17 @@ pub(crate) fn spawn_tasks(
         host: layers.host.clone(),
         node_info: status.clone(),
     };
-    let console = Console::new(context.clone());
+    let mut console = Console::new(context.clone());
+    if settings.purpose != Purpose::Production {
+        console = console.for_development();
+        let development = crate::development::run(status.clone(), context.clone(), shared.shutdown.child_token());
+        shared.tasks.spawn("development", development);
+    }
     let ops = crate::admin_pages::build(settings, shared, status, context.clone(), console.clone());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     spawn_clock_tasks(settings, shared, &context);
     crate::certificates::spawn(shared, layers, status);
+    crate::credentials::spawn(shared, layers, status);
     spawn_controllers(shared, layers, &context, console);
     spawn_memory_control(settings, shared, layers, &context);
     tasks.spawn(
@@ -73,7 +79,7 @@ pub(crate) fn spawn_tasks(
     let influx = Influx::new(
         context.clone(),
         &shared.metrics,
-        (influx_memory_bytes(settings), &settings.raw.influx.mappings),
+        (settings.memory.line_protocol as usize, &settings.raw.influx.mappings),
         is_ready,
     );
     if let Some((socket, listener)) = sockets.influx.zip(listeners.influx) {
@@ -99,16 +105,18 @@ pub(crate) fn spawn_tasks(
     spawn_maintenance(shared, layers, status);
 }
 
-fn admission_limits(settings: &Settings) -> Limits {
+fn admission_limits(settings: &Settings, layers: &Layers) -> Limits {
     let memory = &settings.memory;
+    let results = match layers.engines.rocks() {
+        Some(rocks) => rocks.result_memory().clone(),
+        None => tidemark_runtime::ByteBudget::new(memory.results as usize),
+    };
     Limits {
         write_bytes: memory.writes as usize,
-        result_bytes: memory.apply as usize,
-        group_bytes: memory.groups as usize,
+        results,
         decoding_bytes: memory.decoding as usize,
         scans: memory.scans,
-        // Each holds about six copies of a cell of up to 8 MiB.
-        large_scans: (memory.total >> 28) as usize,
+        large_cell_bytes: memory.large_cells as usize,
         reads: memory.reads,
         threads: crate::env::cores(),
     }

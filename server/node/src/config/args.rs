@@ -1,12 +1,17 @@
 //! The command line of `tidemarkd`, and the mapping of its flags to settings.
 
 use crate::config::load::load;
-use crate::settings::Settings;
+use crate::memory::MemoryBudget;
+use crate::settings::{Purpose, Settings};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use figment::value::Value;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// The port for HTTP writes with `--dev`. It is the default of InfluxDB's clients.
+const DEV_INFLUX_PORT: u16 = 8086;
 
 /// A Tidemark table server: one node of one region.
 #[derive(Debug, Parser)]
@@ -23,6 +28,7 @@ pub struct Cli {
 const EXAMPLES: &str = "\
 Examples:
   tidemarkd --dev                              run a single-node region, with data in ./tidemark-dev
+  tidemarkd --dev --sample                     the same, with a small fleet of devices that keep reporting
   tidemarkd --config /etc/tidemark.toml        run a node from a configuration file
   tidemarkd --zone b --join 10.0.0.1:7311      add a node to the region of the node at that address
   tidemarkd config check --config FILE         validate the file and show where each value comes from
@@ -53,9 +59,13 @@ pub struct Options {
     /// Configuration file (TOML).
     #[arg(long, global = true, value_name = "FILE", env = "TIDEMARK_CONFIG")]
     pub config: Option<PathBuf>,
-    /// Run a single-node region for development, with data in ./tidemark-dev unless --data-dir is given.
+    /// Run a single-node region for development, with data in ./tidemark-dev unless --data-dir is given. It accepts
+    /// HTTP writes on port 8086, or on a free port if 8086 is taken, and logs only warnings.
     #[arg(long, global = true)]
     pub dev: bool,
+    /// With --dev, create the table `sample` and keep writing the readings of a small, invented fleet to it.
+    #[arg(long, global = true, requires = "dev")]
+    pub sample: bool,
     /// Directory of this node's data.
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -80,7 +90,7 @@ pub struct Options {
     /// Address of the admin HTTP listener (metrics and health).
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub admin_listen: Option<String>,
-    /// Address of the HTTP listener for InfluxDB line protocol, which is off by default.
+    /// Address of the HTTP listener for InfluxDB line protocol, which is off by default except with --dev.
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub influx_listen: Option<String>,
     /// PEM file of the trusted CAs. With --tls-cert, it enables TLS and access control.
@@ -109,7 +119,27 @@ pub struct Options {
 impl Options {
     /// Loads and validates the settings from these flags, the environment and the file.
     pub fn settings(&self) -> Result<Settings> {
-        load(self.config.as_deref(), &self.flags())
+        let mut settings = load(self.config.as_deref(), &self.flags())?;
+        if !self.dev {
+            return Ok(settings);
+        }
+        settings.purpose = if self.sample {
+            Purpose::DevelopmentWithSample
+        } else {
+            Purpose::Development
+        };
+        // `--dev` replaces these two values only if the user has not set them.
+        if settings.is_default("log.level") {
+            settings.raw.log.level = "warn".to_owned();
+        }
+        if settings.is_default("influx.listen") {
+            let address = SocketAddr::new(settings.grpc.ip(), DEV_INFLUX_PORT);
+            settings.raw.influx.listen = address.to_string();
+            settings.influx = Some(address);
+            // The listener has a share of the memory.
+            settings.memory = MemoryBudget::of(&settings.raw)?;
+        }
+        Ok(settings)
     }
 
     fn flags(&self) -> BTreeMap<String, Value> {
@@ -185,5 +215,19 @@ mod tests {
         let cli = Cli::parse_from(["tidemarkd", "--dev", "--data-dir", "x", "--listen", "127.0.0.1:9"]);
         let settings = cli.options.settings().unwrap();
         assert!(settings.raw.node.data_dir.ends_with("x") && settings.grpc.port() == 9);
+    }
+
+    #[test]
+    fn dev_changes_defaults_but_no_explicit_setting() {
+        let settings = |line: &str| Cli::parse_from(line.split(' ')).options.settings().unwrap();
+        let dev = settings("tidemarkd --dev --listen 127.0.2.1:7311");
+        assert_eq!(dev.influx, "127.0.2.1:8086".parse().ok());
+        assert!(dev.memory.line_protocol > 0);
+        assert_eq!(dev.raw.log.level, "warn");
+        let explicit = settings("tidemarkd --dev --influx-listen= --log-level info");
+        assert_eq!(explicit.influx, None);
+        assert_eq!(explicit.raw.log.level, "info");
+        assert_eq!(settings("tidemarkd").influx, None);
+        assert!(Cli::try_parse_from(["tidemarkd", "--sample"]).is_err());
     }
 }

@@ -73,6 +73,7 @@ pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Res
         seeds,
         tls,
         origins,
+        purpose: crate::settings::Purpose::Production,
     })
 }
 

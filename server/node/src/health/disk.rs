@@ -7,6 +7,7 @@ use crate::env::{Space, Storage};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tidemark_replication::DiskSpace;
 
 /// Free and used space of the data directory's file system, as last measured.
 pub struct DiskGauge {
@@ -76,6 +77,20 @@ impl DiskGauge {
     /// The free bytes at which a low disk accepts writes again.
     pub fn resume_bytes(&self) -> u64 {
         self.reserve_bytes.saturating_add(self.reserve_bytes / 8)
+    }
+
+    /// The free bytes that logs and new replicas may take.
+    pub fn spare_bytes(&self) -> u64 {
+        self.free_bytes().saturating_sub(self.resume_bytes())
+    }
+
+    /// The measurement in the form that the backlog budgets use.
+    pub fn space(&self) -> DiskSpace {
+        DiskSpace {
+            free_bytes: self.free_bytes(),
+            used_bytes: self.used_bytes(),
+            reserve_bytes: self.reserve_bytes,
+        }
     }
 
     /// The configured reserve, in bytes.

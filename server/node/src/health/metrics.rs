@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_consensus::FileLog;
 use tidemark_control::TabletRegistry;
+use tidemark_control::budgets::Absentee;
 use tidemark_engine::RocksStats;
 use tidemark_ops::Readiness;
 use tidemark_runtime::{Collector, GaugeFamily, Metrics, TotalFamily};
@@ -130,6 +131,9 @@ pub(crate) struct NodeMetrics {
     replicas: GaugeFamily,
     quiescent: GaugeFamily,
     table_bytes: GaugeFamily,
+    node_budget: GaugeFamily,
+    peer_budgets: GaugeFamily,
+    reader_budgets: GaugeFamily,
     /// The families of the declarations above, in their order.
     node_gauges: Vec<GaugeFamily>,
     rocks_gauges: Vec<GaugeFamily>,
@@ -169,6 +173,21 @@ impl NodeMetrics {
                 "Bytes of the files of this node's replicas, by table",
                 &["table"],
             ),
+            node_budget: metrics.gauge(
+                "tidemark_raft_log_outage_budget_seconds",
+                "How long another node may be away and still catch up from this node's Raft log; absent while idle",
+                &[],
+            ),
+            peer_budgets: metrics.gauge(
+                "tidemark_replication_outage_budget_seconds",
+                "How long a peer of the table may be away before this node expires its link; absent while idle",
+                &["table"],
+            ),
+            reader_budgets: metrics.gauge(
+                "tidemark_changes_outage_budget_seconds",
+                "How long a reader of the table's changes may be away: the table's setting, or what this disk can keep",
+                &["table"],
+            ),
             node_gauges: NODE_GAUGES.map(|(name, help, _)| metrics.gauge(name, help, &[])).into(),
             rocks_gauges: ROCKS_GAUGES
                 .map(|(name, help, _)| metrics.gauge(name, help, &[]))
@@ -179,6 +198,18 @@ impl NodeMetrics {
         });
         metrics.add_collector(&collector);
         collector
+    }
+
+    fn collect_budgets(&self) {
+        let budgets = self.status.budgets();
+        let seconds_by_table = |absentee: Absentee| {
+            let found = budgets.outages.iter().filter(move |budget| budget.absentee == absentee);
+            found.map(|budget| ([budget.table.as_str()], budget.time.as_secs_f64()))
+        };
+        let of_node = seconds_by_table(Absentee::Node).next();
+        self.node_budget.set_known(of_node.map(|(_, seconds)| seconds));
+        self.peer_budgets.replace(seconds_by_table(Absentee::Peer));
+        self.reader_budgets.replace(seconds_by_table(Absentee::Reader));
     }
 
     fn collect_replicas(&self) {
@@ -202,6 +233,7 @@ impl Collector for NodeMetrics {
     fn collect(&self) {
         self.process.collect();
         self.collect_replicas();
+        self.collect_budgets();
         for (gauge, (_, _, measure)) in self.node_gauges.iter().zip(NODE_GAUGES) {
             gauge.set_known(measure(self).map(|value| value as f64));
         }

@@ -1,6 +1,7 @@
 //! [`NodeStatus`] reports this node's state: readiness, the `/status` page and responses to pings.
 
 use crate::certificates::TlsReport;
+use crate::credentials::CredentialsReport;
 use crate::health::disk::DiskGauge;
 use crate::health::usage::Usage;
 use crate::layers::Layers;
@@ -15,11 +16,13 @@ use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, GroupStatus, Host};
+use tidemark_control::budgets::{self, BudgetMonitor, NodeBudgets, NodeLimits};
 use tidemark_control::health::{CatchUp, check_serving};
 use tidemark_control::watchdog::Verdict;
 use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
 use tidemark_proto::v1::ResourceUsage;
+use tidemark_replication::Replicator;
 use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::recent::{Durations, RecentDurations};
 use tidemark_runtime::{ClockVerdict, SharedClock};
@@ -32,6 +35,10 @@ const QUIESCENT_MEASURE_SECS: u64 = 10;
 /// How long after its start a node waits for its tablets' leaders before it is ready without them.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);
 
+/// A ping names only the most urgent outage budgets, because a node may have thousands of tables.
+const PING_BUDGETS_MAX: usize = 32;
+const PING_WRITE_STOPS_MAX: usize = 16;
+
 /// The source of this node's health and status reports.
 pub struct NodeStatus {
     settings: Settings,
@@ -41,6 +48,7 @@ pub struct NodeStatus {
     log: Arc<FileLog>,
     host: Host,
     access: AccessControl,
+    replicator: Replicator,
     verdict: tokio::sync::watch::Sender<Verdict>,
     clock: SharedClock,
     clock_verdict: Arc<ClockVerdict>,
@@ -56,7 +64,10 @@ pub struct NodeStatus {
     tablet_bytes: Mutex<BTreeMap<TabletId, u64>>,
     /// The last result of [`describe_backlog`]. Cached because every write that a full disk rejects includes it.
     backlog: Mutex<String>,
+    budget_monitor: Mutex<BudgetMonitor>,
+    budgets: Mutex<Arc<NodeBudgets>>,
     tls: Mutex<TlsReport>,
+    credentials: Mutex<CredentialsReport>,
     usage: Mutex<Usage>,
     syncs: RecentDurations,
 }
@@ -79,9 +90,12 @@ impl NodeStatus {
             log: layers.log.clone(),
             host: layers.host.clone(),
             access: layers.access.clone(),
+            replicator: layers.replicator.clone(),
             verdict: Default::default(),
             region: RegionState::default(),
             started_at: clock.monotonic(),
+            budget_monitor: Mutex::new(BudgetMonitor::new(clock.clone())),
+            budgets: Mutex::default(),
             started: AtomicBool::new(false),
             clock,
             clock_verdict,
@@ -91,6 +105,7 @@ impl NodeStatus {
             tablet_bytes: Mutex::default(),
             backlog: Mutex::default(),
             tls: Mutex::default(),
+            credentials: Mutex::default(),
         }
     }
 
@@ -139,6 +154,11 @@ impl NodeStatus {
         *self.tls.lock() = report;
     }
 
+    /// Records which credentials expire.
+    pub(crate) fn set_credentials(&self, report: CredentialsReport) {
+        *self.credentials.lock() = report;
+    }
+
     /// Samples the CPU and disk usage, if that is due.
     pub(crate) fn sample_usage(&self) {
         self.usage.lock().sample(self.clock.monotonic());
@@ -165,6 +185,28 @@ impl NodeStatus {
         }
         *self.backlog.lock() = describe_backlog(&backlog, bytes.values().sum());
         *self.tablet_bytes.lock() = bytes;
+    }
+
+    /// Updates this node's outage budgets, and limits the change logs of its tablets to what the disks can keep.
+    pub(crate) fn update_budgets(&self, tablets: &[Tablet]) {
+        let raw = &self.settings.raw;
+        let view = self.catalog.view();
+        let limits = NodeLimits {
+            spare_bytes: self.disk.spare_bytes(),
+            backlog_bytes: self.disk.space().default_budget(raw.replication.backlog_budget_percent),
+            raft_log: self.host.retention_limit(),
+            raft_log_setting_bytes: raw.consensus.log_retention.bytes(),
+            dead_node_timeout: raw.cluster.dead_node_timeout,
+        };
+        let mut monitor = self.budget_monitor.lock();
+        monitor.measure(tablets, self.log.appended());
+        *self.budgets.lock() = Arc::new(monitor.budgets(&view, tablets, &limits));
+        budgets::limit_change_logs(&view, &self.region.get(), tablets);
+    }
+
+    /// This node's outage budgets, as last updated.
+    pub(crate) fn budgets(&self) -> Arc<NodeBudgets> {
+        self.budgets.lock().clone()
     }
 
     /// The disk gauge.
@@ -258,15 +300,26 @@ impl NodeStatus {
         let failed = self.registry.errors().into_iter().map(|(id, why)| (id.group(), why));
         let silent = observed.nodes.iter().filter(|(_, seen)| seen.pong.is_none());
         let (tls, verdict) = (self.tls.lock().clone(), self.verdict.borrow().clone());
+        let budgets = self.budgets();
+        let credentials = self.credentials.lock().clone();
+        let mut stopped_writes = self.replicator.stopped_writes();
+        stopped_writes.truncate(PING_WRITE_STOPS_MAX);
         NodeHealth {
+            stopped_writes,
+            budgets: NodeBudgets {
+                outages: budgets.outages.iter().take(PING_BUDGETS_MAX).cloned().collect(),
+                changes_age_max: budgets.changes_age_max,
+            },
             certificate_warning: tls.warning,
             tls_errors: tls.errors,
+            expiring_credentials: credentials.expiring,
+            newest_credentials: credentials.newest,
             stopping: self.stopping.load(Ordering::Relaxed),
             disk_error: self.log_error().or(verdict.disk_error).unwrap_or_default(),
             disk_slow: verdict.disk_slow,
             reached_peers: verdict.reached_peers,
             lost_peers: verdict.lost_peers,
-            disk_spare_bytes: self.disk.free_bytes().saturating_sub(self.disk.resume_bytes()),
+            disk_spare_bytes: self.disk.spare_bytes(),
             lacks_space_for: self.host.lacks_space_for(self.disk.free_bytes()),
             jwt_keys_error: self.access.jwt_keys_error().unwrap_or_default(),
             clock_error: self.clock_verdict.distrust_reason(MAX_SKEW_MS).unwrap_or_default(),

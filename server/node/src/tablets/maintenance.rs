@@ -19,7 +19,7 @@ use std::time::Duration;
 use tidemark_base::TabletId;
 use tidemark_consensus::Host;
 use tidemark_control::TabletRegistry;
-use tidemark_replication::{DiskSpace, Replicator};
+use tidemark_replication::Replicator;
 use tidemark_runtime::{CancellationToken, next_tick};
 use tidemark_tablet::Tablet;
 use tracing::{info, warn};
@@ -54,13 +54,9 @@ pub(crate) async fn monitor_disk(
             }
         }
         let disk = status.disk();
-        replicator.set_disk_space(DiskSpace {
-            free_bytes: disk.free_bytes(),
-            used_bytes: disk.used_bytes(),
-            reserve_bytes: disk.reserve_bytes(),
-        });
+        replicator.set_disk_space(disk.space());
         replicator.set_can_write(!disk.is_low() && status.is_clock_trusted());
-        host.set_spare_disk_bytes(disk.free_bytes().saturating_sub(disk.resume_bytes()));
+        host.set_spare_disk_bytes(disk.spare_bytes());
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = next_tick(registry.clock(), DISK_INTERVAL) => {}
@@ -77,6 +73,7 @@ pub(crate) async fn maintain_tablets(
     loop {
         status.measure_tablets();
         let tablets = registry.all();
+        status.update_budgets(&tablets);
         // Concurrently, because a tablet without a quorum blocks on its proposal for seconds.
         join_all(tablets.iter().map(|tablet| tablet.maintenance_tick())).await;
         tokio::select! {
@@ -110,7 +107,7 @@ pub(crate) async fn seal_heads(registry: Arc<TabletRegistry>, shutdown: Cancella
     for_each_tablet((registry, shutdown), (TABLET_INTERVAL, cores().div_ceil(4)), job).await;
 }
 
-/// Merges the small files that restores and copies leave.
+/// Merges the small files that restores, copies and frequent flushes leave.
 pub(crate) async fn merge_small_files(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.merge_small_files().await };
     for_each_tablet((registry, shutdown), (MERGE_INTERVAL, cores().div_ceil(4)), job).await;
