@@ -198,6 +198,22 @@ tests:
               summary: Replication of t between east and p lags by more than the table's max-rpo.
               runbook_url: docs/operations/disaster-recovery.md#when-the-limit-is-exceeded
 
+  - name: TidemarkWritesStopped
+    interval: 1m
+    input_series:
+      - series: 'tidemark_cluster_problems{region="east",instance="1",kind="WRITES_STOPPED"}'
+        values: '0x4 1x35'
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkWritesStopped",alertstate="firing"}'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: TidemarkWritesStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, region: east}
+            exp_annotations:
+              summary: Writes have stopped, and no region takes over. Run `tidemark cluster health` in east.
+              runbook_url: docs/operations/automatic-failover.md#when-writes-have-stopped
+
   - name: TidemarkTableUnprotected
     interval: 1m
     input_series:
@@ -522,6 +538,36 @@ tests:
         expr: count by (region) (ALERTS{alertname="TidemarkCertificateExpiring",alertstate="firing"})
         exp_samples: [{labels: '{region="east"}', value: 1}]
 
+  # In west, the token is replaced within minutes.
+  - name: TidemarkCredentialExpiresSoon
+    interval: 1m
+    input_series:
+      - series: 'tidemark_credential_expiry_timestamp_seconds{region="east",instance="1",principal="token:ingest"}'
+        values: '_x5 1209600x35'
+      - series: 'tidemark_credential_expiry_timestamp_seconds{region="west",instance="1",principal="token:ingest"}'
+        values: '_x5 1209600x2 stale'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkCredentialExpiresSoon",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkCredentialExpiresSoon",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  # In west, one token has more than three days left, and the other is valid for only a day.
+  - name: TidemarkCredentialExpiring
+    interval: 1m
+    input_series:
+      - series: 'tidemark_credential_expiry_timestamp_seconds{region="east",instance="1",principal="token:ingest"}'
+        values: '_x5 259200x1460'
+      - series: 'tidemark_credential_expiry_timestamp_seconds{region="west",instance="1",principal="token:ingest"}'
+        values: '432000x1465'
+      - series: 'tidemark_credential_expiry_timestamp_seconds{region="west",instance="1",principal="token:ana"}'
+        values: '_x1200 93600x265'
+    promql_expr_test:
+      - {eval_time: 24h9m, expr: 'ALERTS{alertname="TidemarkCredentialExpiring",alertstate="firing"}'}
+      - eval_time: 24h13m
+        expr: count by (region) (ALERTS{alertname="TidemarkCredentialExpiring",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
   - name: TidemarkCertificateReloadFails
     interval: 1m
     input_series:
@@ -643,6 +689,7 @@ tests:
         exp_samples: [{labels: '{region="east"}', value: 1}]
 
   # East's jobs succeed once, at hour 1, and west's all the time. North's never do.
+  # The monthly job has last succeeded 32 days before hour 0 in south, and 31 days before it in west.
   - name: TidemarkJobOverdue
     interval: 5m
     input_series:
@@ -651,17 +698,24 @@ tests:
       - {series: 'kube_cronjob_created{region="east",cronjob="tidemark-prune"}', values: '1x480'}
       - {series: 'kube_cronjob_status_last_successful_time{region="east",cronjob="tidemark-prune"}', values: '3600x480'}
       - {series: 'kube_cronjob_created{region="north",cronjob="db-tidemark-verify"}', values: '129600x480'}
+      - series: 'kube_cronjob_status_last_successful_time{region="south",cronjob="tidemark-verify-full"}'
+        values: '-2764800x480'
+      - series: 'tidemark_job_last_success_timestamp_seconds{region="west",task="verify-full"}'
+        values: '-2678400x480'
       - {series: 'kube_cronjob_created{region="north",cronjob="other-backup"}', values: '1x480'}
     promql_expr_test:
       - eval_time: 37h30m
         expr: count by (region, task) (ALERTS{alertname="TidemarkJobOverdue",alertstate="firing"})
-        exp_samples: [{labels: '{region="north",task="verify"}', value: 1}]
+        exp_samples:
+          - {labels: '{region="north",task="verify"}', value: 1}
+          - {labels: '{region="south",task="verify-full"}', value: 1}
       - eval_time: 38h30m
         expr: count by (region, task, severity) (ALERTS{alertname="TidemarkJobOverdue",alertstate="firing"})
         exp_samples:
           - {labels: '{region="east",task="backup",severity="critical"}', value: 1}
           - {labels: '{region="east",task="prune",severity="warning"}', value: 1}
           - {labels: '{region="north",task="verify",severity="warning"}', value: 1}
+          - {labels: '{region="south",task="verify-full",severity="warning"}', value: 1}
 
   # The task verify is expected only once a table is replicated.
   - name: TidemarkJobMissing

@@ -85,7 +85,7 @@ groups:
       - alert: TidemarkHealthProblem
         expr: |
           max by (cluster, region, kind) (tidemark_cluster_problems{
-            kind=~"VIEW_STALE|NODE_(FULL|PARTITIONED|TLS_FAILED)|CATALOG_UNDER_REPLICATED|ZONE_SHARED|.*_STUCK"
+            kind=~"VIEW_STALE|NODE_(FULL|PARTITIONED|TLS_FAILED)|CATALOG_UNDER_REPLICATED|ZONE_SHARED|.*_(STUCK|SHORT)"
           }) > 0
         for: 15m
         labels: {severity: warning}
@@ -148,6 +148,14 @@ groups:
             Replication of {{ $labels.table }} between {{ $labels.region }} and {{ $labels.peer }} lags by more than
             the table's max-rpo.
           runbook_url: docs/operations/disaster-recovery.md#when-the-limit-is-exceeded
+
+      # The nodes report this only after the time that a takeover may need, so the alert does not wait again.
+      - alert: TidemarkWritesStopped
+        expr: max by (cluster, region) (tidemark_cluster_problems{kind="WRITES_STOPPED"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes have stopped, and no region takes over. Run `tidemark cluster health` in {{ $labels.region }}."
+          runbook_url: docs/operations/automatic-failover.md#when-writes-have-stopped
 
       - alert: TidemarkTableUnprotected
         expr: min by (cluster, region, table) (tidemark_replication_protected) == 0
@@ -370,6 +378,28 @@ groups:
             The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook_url: docs/operations/security.md#rotate-a-certificate
 
+      # The nodes export only the credentials that are in use and in their last 14 days.
+      - alert: TidemarkCredentialExpiresSoon
+        expr: min by (cluster, region, principal) (tidemark_credential_expiry_timestamp_seconds) - time()
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.principal }} is in use in {{ $labels.region }}, and expires in {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/security.md#renew-credentials
+
+      # The offset keeps a credential that is valid for only a day or two from paging anyone.
+      - alert: TidemarkCredentialExpiring
+        expr: |
+          min by (cluster, region, principal) (tidemark_credential_expiry_timestamp_seconds) - time() < 3 * 86400
+          and on (cluster, region, principal) tidemark_credential_expiry_timestamp_seconds offset 1d
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $labels.principal }} is in use in {{ $labels.region }}, and expires in {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/security.md#renew-credentials
+
       - alert: TidemarkCertificateReloadFails
         expr: increase(tidemark_tls_reload_failures_total[2m]) > 0
         for: 5m
@@ -458,25 +488,29 @@ groups:
 
   - name: tidemark-jobs
     rules:
-      # From node_exporter's textfile collector or from kube-state-metrics. 0 for a job that has never succeeded.
+      # From node_exporter's textfile collector or from kube-state-metrics. 0 for a job that has never succeeded,
+      # except that the monthly CronJob counts from its creation.
       - record: task:tidemark_job_last_success:timestamp_seconds
         expr: |
           tidemark_job_last_success_timestamp_seconds
           or label_replace(
             max by (cluster, region, namespace, cronjob) (
-              kube_cronjob_status_last_successful_time{cronjob=~".*tidemark.*-(backup|prune|verify)"}
+              kube_cronjob_status_last_successful_time{cronjob=~".*tidemark.*-(backup|prune|verify|verify-full)"}
               or 0 * kube_cronjob_created{cronjob=~".*tidemark.*-(backup|prune|verify)"}
+              or kube_cronjob_created{cronjob=~".*tidemark.*-verify-full"}
             ),
-            "task", "$1", "cronjob", ".*-(.+)"
+            "task", "$1", "cronjob", ".*-(backup|prune|verify|verify-full)"
           )
 
       - alert: TidemarkJobOverdue
-        expr: time() - task:tidemark_job_last_success:timestamp_seconds > 36 * 3600
+        expr: |
+          time() - task:tidemark_job_last_success:timestamp_seconds{task!="verify-full"} > 36 * 3600
+          or time() - task:tidemark_job_last_success:timestamp_seconds{task="verify-full"} > 33 * 86400
         for: 1h
         labels: {severity: '{{ if eq $labels.task "backup" }}critical{{ else }}warning{{ end }}'}
         annotations:
           summary: >-
-            The scheduled {{ $labels.task }} of {{ or $labels.cronjob $labels.instance }} has not succeeded in 36 hours.
+            The scheduled {{ $labels.task }} of {{ or $labels.cronjob $labels.instance }} has not succeeded in time.
           runbook_url: docs/operations/backup.md#a-job-is-overdue-or-missing
 
       - alert: TidemarkJobMissing

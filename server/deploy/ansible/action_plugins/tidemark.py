@@ -26,7 +26,7 @@ DAY = 86_400
 CERTIFICATE_DAYS = 365
 TOKEN_DAYS = 90
 TOKEN_WAIT_SECONDS = 60
-# `cluster health` fails during a certificate's last 14 days.
+# `cluster health` reports a certificate or a token during its last 14 days.
 RENEW_DAYS = 30
 # The keys that a service may have, besides `region`, `environment` and `files`.
 SERVICE_KEYS = {
@@ -289,11 +289,14 @@ class Cluster:
 
     def job(self, entry):
         script = "share/doc/tidemark/server/deploy/helm/tidemark/scripts/job.sh"
+        tasks = list(entry.get("tasks", ["backup", "prune", "verify"]))
+        if "verify" in tasks:
+            tasks.append("verify-full")
         return {
             "links": {"tidemark": "bin/tidemark", "tidemark-job": script},
             "unit": "",
-            "unit_files": ["tidemark-job@.service", "tidemark-job@.timer"],
-            "timers": [f"tidemark-job@{task}.timer" for task in entry.get("tasks", ["backup", "prune", "verify"])],
+            "unit_files": ["tidemark-job@.service", "tidemark-job@.timer", "tidemark-job@verify-full.timer"],
+            "timers": [f"tidemark-job@{task}.timer" for task in tasks],
         }
 
     def daemon(self, service, host, name, entry):
@@ -334,7 +337,10 @@ class Cluster:
         deadline = time.monotonic() + self.wait
         while True:
             remaining = max(1, int(deadline - time.monotonic()))
-            self.run(region, "cluster", "health", "--wait", f"{remaining}s", "--output", "table")
+            report = self.run(region, "cluster", "health", "--wait", f"{remaining}s", "--output", "table")
+            # With --wait, an expiring credential does not fail the command, so this run can go on to renew it.
+            for expiring in re.findall(r"^CREDENTIAL_EXPIRING: (.*?)(?:, and was last used .*)?$", report, re.M):
+                Display().warning(f"{expiring}; for its last use, see: tidemark --profile {region} cluster health")
             missing = expected - {node["address"] for node in self.query(region, "cluster", "status") if node["alive"]}
             if not missing:
                 return {}

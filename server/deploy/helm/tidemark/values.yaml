@@ -129,7 +129,7 @@ archive: {}
 #    replicas: 1
 #    resources: {requests: {cpu: "1", memory: 1536Mi}}
 
-# CronJobs; see docs/operations/backup.md. The alert TidemarkJobOverdue assumes daily runs.
+# CronJobs; see docs/operations/backup.md. The alert TidemarkJobOverdue assumes these intervals.
 jobs:
   # The URL of an object store. Its credentials come from extraEnvFrom or from the service account.
   location: ""
@@ -145,10 +145,18 @@ jobs:
     schedule: "0 13 * * *"
     keep: 7
     keepWithin: 30d
-  # Compares all replicated tables with their peers.
+  # Compares all replicated tables with their peers: the recent cells daily, and all cells monthly.
   verify:
     enabled: false
     schedule: "0 4 * * *"
+    # The oldest timestamp that the daily job compares; empty for all.
+    since: -2d
+    fullSchedule: "0 6 1 * *"
+    # Stored bytes per second; empty for no limit. The monthly job must finish within deadlineSeconds.
+    rate: 32MiB
+    # The URL at which a job saves its progress for the next pod; `location` if empty. Without either, a new pod
+    # starts again.
+    progressLocation: ""
   # Has no schedule and no deadline. Start it with `kubectl create job --from`.
   restore:
     enabled: false

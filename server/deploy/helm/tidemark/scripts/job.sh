@@ -1,9 +1,13 @@
 #!/bin/bash
-# Runs one scheduled task, for the chart's CronJobs and for tidemark-job@.service: job.sh backup|prune|verify
+# Runs one scheduled task, for the chart's CronJobs and for tidemark-job@.service:
+# job.sh backup|prune|verify|verify-full
 #
 #   BACKUP_TABLES  the tables to back up, separated by spaces
 #   BACKUP_URL     the location of the backups
 #   PRUNE_FLAGS    which backups to keep, such as --keep 7 --keep-within 30d
+#   VERIFY_SINCE   the oldest timestamp that verify compares; -2d by default, and empty for all. verify-full ignores it.
+#   VERIFY_RATE    the bytes per second that both compare; 32MiB by default, and empty for no limit
+#   PROGRESS_URL   if set, both save their progress in this directory or object store, and continue from it
 #   METRICS_DIR    if set, the time of the last success is written there for node_exporter's textfile collector
 #   TIDEMARK_*     how to connect
 set -euo pipefail
@@ -26,8 +30,14 @@ prune() {
     tidemark backup prune --from "${BACKUP_URL:?}" "${flags[@]}" --yes
 }
 
+verify-full() {
+    local rate=${VERIFY_RATE-32MiB}
+    tidemark replication verify --all ${rate:+--rate "$rate"} ${PROGRESS_URL:+--progress "$PROGRESS_URL"} "$@"
+}
+
 verify() {
-    tidemark replication verify --all
+    local since=${VERIFY_SINCE--2d}
+    verify-full ${since:+--since "$since"}
 }
 
 # The rename keeps the collector from reading half of the file.
@@ -38,7 +48,7 @@ record() {
     mv "$file.tmp" "$file"
 }
 
-[[ $task =~ ^(backup|prune|verify)$ ]] || { echo "usage: $0 backup|prune|verify" >&2; exit 2; }
+[[ $task =~ ^(backup|prune|verify|verify-full)$ ]] || { echo "usage: $0 backup|prune|verify|verify-full" >&2; exit 2; }
 # A task that has never succeeded counts as overdue.
 [[ -z ${METRICS_DIR:-} || -e $METRICS_DIR/$task.prom ]] || record 0
 "$task"

@@ -20,12 +20,13 @@ container:
     - {name: TIDEMARK_CA, value: /etc/tidemark/tls/ca.crt}
     - {name: TIDEMARK_CERT, value: /etc/tidemark/tls/tls.crt}
     - {name: TIDEMARK_KEY, value: /etc/tidemark/tls/tls.key}
-  # A new node tries to join for five minutes, and any node first reads its Raft log.
+  # A new node tries to join for five minutes, and any node first reads its Raft log. While another node is away, that
+  # log can grow to hundreds of gigabytes, so the probe allows two hours.
   startupProbe:
     httpGet: {scheme: HTTPS, port: admin, path: /healthz}
     periodSeconds: 5
     timeoutSeconds: 5
-    failureThreshold: 180
+    failureThreshold: 1440
     terminationGracePeriodSeconds: 60
   livenessProbe:
     httpGet: {scheme: HTTPS, port: admin, path: /healthz}
