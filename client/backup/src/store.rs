@@ -89,6 +89,29 @@ impl Store {
         &self.url
     }
 
+    /// Reads a small file that belongs to no backup; `None` if it does not exist.
+    pub async fn read_loose(&self, name: &str) -> Result<Option<Bytes>> {
+        let read = async { self.objects.get(&self.root.clone().join(name)).await?.bytes().await };
+        match read.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(failed_at(format!("{}/{name}", self.url), &error)),
+        }
+    }
+
+    /// Replaces a file that belongs to no backup atomically, or deletes it if `content` is `None`.
+    pub async fn replace_loose(&self, name: &str, content: Option<Vec<u8>>) -> Result<()> {
+        let path = self.root.clone().join(name);
+        let outcome = match content {
+            Some(bytes) => self.objects.put(&path, bytes.into()).await.map(drop),
+            None => match self.objects.delete(&path).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                deleted => deleted,
+            },
+        };
+        outcome.map_err(|error| failed_at(format!("{}/{name}", self.url), &error))
+    }
+
     fn prefix(&self, id: &BackupId) -> Path {
         self.root.clone().join(id.to_string())
     }

@@ -2,6 +2,7 @@
 
 use crate::connection::{Connection, Settings};
 use crate::failure::{Failure, Result};
+use crate::live_region::{self, Need};
 use crate::output::OutputFormat;
 use crate::stderr::say;
 use crate::syntax::time::duration_arg;
@@ -204,6 +205,13 @@ impl Context {
     /// Like [`Context::admin`], with `timeout` as the retry deadline.
     pub(crate) async fn admin_with_timeout(&self, timeout: Duration) -> Result<Admin> {
         Ok(self.client_with_timeout(timeout).await?.admin().in_region_at(0)?)
+    }
+
+    /// Returns an admin handle for the first region that meets `need`, and says on stderr which region that is.
+    pub(crate) async fn live_admin(&self, need: Need<'_>) -> Result<Admin> {
+        Ok(live_region::connect(self, self.timeout_or(TIMEOUT), need)
+            .await?
+            .admin())
     }
 
     /// Returns a table handle that is pinned to the first region, like [`Context::admin`].

@@ -7,7 +7,7 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::stderr::say;
 use futures::future::join_all;
 use std::time::Duration;
-use tidemark_client::{Client, RegionEndpoints, TableInfo};
+use tidemark_client::{Client, RegionEndpoints, Table, TableInfo};
 use tokio::sync::watch;
 
 /// How long a region that has responded may take to describe its tables. It allows for an election.
@@ -18,11 +18,13 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// What a command needs of its region.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Need<'a> {
-    /// It is the region of this name.
-    Region(&'a str),
-    /// It has these tables; with no names, all that the other regions replicate with it.
+    /// It can create or change this table. A region that has the table and knows its owner comes first.
+    Schema(&'a str),
+    /// It is the region of this name, and it knows the owners of these tables; with no names, of all tables.
+    Region { name: &'a str, tables: &'a [String] },
+    /// It has these tables and knows their owners; with no names, all that the other regions replicate with it.
     Tables(&'a [String]),
-    /// It has a complete copy of this table.
+    /// It has a complete and current copy of this table.
     Copy(&'a str),
 }
 
@@ -34,15 +36,25 @@ struct Seen {
     tables: Option<Vec<TableInfo>>,
     /// Only for [`Need::Copy`].
     is_incomplete: bool,
+    /// Only for [`Need::Copy`].
+    is_stale: bool,
 }
 
 /// Why another region is preferred, the least serious reason first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Objection {
+    Stale,
+    /// Another region knows a later owner of this table.
+    Outdated {
+        table: String,
+        owner: String,
+    },
     Incomplete,
     // A copy that is slow to respond is better than none, which a backup would take for an empty table.
     Unavailable,
     Lacks(String),
+    /// Like `Unavailable`, for a command that needs the catalog's quorum.
+    CannotCommit,
 }
 
 /// Connects to the first region that meets the need, or else to the one that comes closest.
@@ -74,11 +86,20 @@ pub(crate) async fn connect(context: &Context, timeout: Duration, need: Need<'_>
     }
     let Some(chosen) = choose(&seen, need) else {
         return Err(match (failures.into_iter().next(), need) {
-            (None, Need::Region(name)) => Failure::usage(format!("region {name} is not one of the connection's"))
-                .hint(format!("run it with --address and the nodes of {name}")),
+            (None, Need::Region { name, .. }) => {
+                Failure::usage(format!("region {name} is not one of the connection's"))
+                    .hint(format!("run it with --address and the nodes of {name}"))
+            }
             (failure, _) => failure.map_or_else(|| Failure::usage("no region is configured"), |(_, failure)| failure),
         });
     };
+    if let (Need::Region { name, .. }, Some(Objection::Outdated { table, owner })) =
+        (need, objection(&seen[chosen], &seen, need))
+    {
+        let message = format!("{owner} has taken over table {table}, and {name} has not learned that yet");
+        let hint = format!("restore the link; then: tidemark dr switchover {table} --to {name}");
+        return Err(Failure::new(ExitStatus::Rejected, message).hint(hint));
+    }
     if is_choice {
         let silent = failures
             .iter()
@@ -88,6 +109,17 @@ pub(crate) async fn connect(context: &Context, timeout: Duration, need: Need<'_>
         say(format_args!("using region {}{reasons}", seen[chosen].name));
     }
     Ok(clients.swap_remove(chosen))
+}
+
+/// Warns before a read from a region that may lack writes. The read reports any error that this would meet.
+pub(crate) async fn warn_if_stale(table: &Table) {
+    if let Ok(Ok(true)) = tokio::time::timeout(SURVEY_TIMEOUT, table.is_stale()).await {
+        let name = table.name();
+        say(format_args!(
+            "warning: the result may lack recent writes, because this region's copy of {name} has not caught up with \
+             its peers; see: tidemark replication status {name}"
+        ));
+    }
 }
 
 /// Resolves when a region that is still silent is no longer waited for.
@@ -101,66 +133,96 @@ async fn passed_over(mut is_met: watch::Receiver<bool>) -> Failure {
 /// Whether the region would do, as far as it can tell itself.
 fn meets(region: &Seen, need: Need<'_>) -> bool {
     match need {
-        Need::Region(name) => region.name == name,
+        Need::Region { name, .. } => region.name == name,
+        Need::Schema(_) => region.tables.is_some(),
         _ => objection(region, &[], need).is_none(),
     }
 }
 
+/// With no `need`, there is no choice to make, and the region is not asked.
 async fn survey(client: &Client, need: Option<Need<'_>>) -> Seen {
     let admin = client.admin();
+    let unanswered = || Seen {
+        name: client.active_region(),
+        tables: None,
+        is_incomplete: false,
+        is_stale: false,
+    };
     let ask = async {
-        let need = need.filter(|need| !matches!(need, Need::Region(_)))?;
+        let need = need?;
+        let mut seen = unanswered();
         let tables = admin.list_tables().await.ok()?;
         let is_copy = |table: &&TableInfo| matches!(need, Need::Copy(name) if name == table.name);
-        let links = match tables.iter().find(is_copy).filter(|table| !table.peers.is_empty()) {
-            Some(table) => admin.replication_status(Some(&table.name), false).await.ok()?,
-            None => Vec::new(),
-        };
-        Some((tables, links.iter().any(|link| link.incomplete)))
+        if let Some(table) = tables.iter().find(is_copy).filter(|table| !table.peers.is_empty()) {
+            let links = admin.replication_status(Some(&table.name), false).await.ok()?;
+            seen.is_incomplete = links.iter().any(|link| link.incomplete);
+            seen.is_stale = client.table(&table.name).is_stale().await.ok()?;
+        }
+        seen.tables = Some(tables);
+        Some(seen)
     };
-    let (tables, is_incomplete) = tokio::time::timeout(SURVEY_TIMEOUT, ask).await.ok().flatten().unzip();
-    Seen {
-        name: client.active_region(),
-        tables,
-        is_incomplete: is_incomplete.unwrap_or(false),
-    }
+    let answered = tokio::time::timeout(SURVEY_TIMEOUT, ask).await;
+    answered.ok().flatten().unwrap_or_else(unanswered)
 }
 
 fn choose(seen: &[Seen], need: Need<'_>) -> Option<usize> {
     match need {
-        Need::Region(name) => seen.iter().position(|region| region.name == name),
+        Need::Region { name, .. } => seen.iter().position(|region| region.name == name),
         _ => (0..seen.len()).min_by_key(|at| objection(&seen[*at], seen, need)),
     }
 }
 
 fn objection(region: &Seen, all: &[Seen], need: Need<'_>) -> Option<Objection> {
     let named: Vec<&str> = match need {
-        Need::Region(_) => return None,
-        Need::Tables(names) => names.iter().map(String::as_str).collect(),
-        Need::Copy(name) => vec![name],
+        Need::Schema(_) if region.tables.is_none() => return Some(Objection::CannotCommit),
+        Need::Region { tables: names, .. } | Need::Tables(names) => names.iter().map(String::as_str).collect(),
+        Need::Copy(name) | Need::Schema(name) => vec![name],
     };
     let Some(tables) = &region.tables else {
         return Some(Objection::Unavailable);
     };
     let own = |name: &str| tables.iter().find(|table| table.name == name);
     // A redeployed region may have a table of the same name, which has never received the data.
-    let mut theirs = all.iter().flat_map(|other| other.tables.iter().flatten());
-    let unlinked = theirs.find(|table| {
-        let is_wanted = named.is_empty() || named.contains(&table.name.as_str());
-        is_wanted && table.peers.contains(&region.name) && own(&table.name).is_none_or(|own| own.ownership.is_none())
-    });
+    let is_wanted = |table: &&TableInfo| named.is_empty() || named.contains(&table.name.as_str());
+    let of_all = all.iter().flat_map(|other| other.tables.iter().flatten());
+    let shared = of_all
+        .filter(is_wanted)
+        .filter(|table| table.peers.contains(&region.name));
+    let unlinked = shared
+        .clone()
+        .find(|table| own(&table.name).is_none_or(|own| own.ownership.is_none()));
     let missing = named.iter().copied().find(|name| own(name).is_none());
-    match missing.or(unlinked.map(|table| table.name.as_str())) {
-        Some(name) => Some(Objection::Lacks(name.to_owned())),
-        None => region.is_incomplete.then_some(Objection::Incomplete),
+    let lacks = missing.or(unlinked.map(|table| table.name.as_str()));
+    let outdated = shared.clone().find_map(|theirs| outdated(own(&theirs.name)?, theirs));
+    if matches!(need, Need::Region { .. }) {
+        return outdated;
     }
+    let objections = [
+        lacks.map(|name| Objection::Lacks(name.to_owned())),
+        region.is_incomplete.then_some(Objection::Incomplete),
+        outdated,
+        region.is_stale.then_some(Objection::Stale),
+    ];
+    objections.into_iter().flatten().max()
+}
+
+/// Compares the owners that two regions know for one table.
+fn outdated(own: &TableInfo, theirs: &TableInfo) -> Option<Objection> {
+    let ours = own.ownership.as_ref()?;
+    let later = theirs.ownership.as_ref().filter(|other| other.epoch > ours.epoch)?;
+    (later.owner != ours.owner).then(|| Objection::Outdated {
+        table: own.name.clone(),
+        owner: later.owner.clone(),
+    })
 }
 
 fn describe(region: &Seen, all: &[Seen], need: Need<'_>) -> Option<String> {
     let name = &region.name;
     Some(match objection(region, all, need)? {
+        Objection::Stale => format!("; {name} has not caught up"),
+        Objection::Outdated { table, owner } => format!("; {name} has not learned that {owner} owns {table}"),
         Objection::Incomplete => format!("; the copy in {name} is incomplete"),
-        Objection::Unavailable => format!("; {name} does not report its tables"),
+        Objection::Unavailable | Objection::CannotCommit => format!("; {name} does not report its tables"),
         Objection::Lacks(table) => format!("; {name} has no copy of {table}"),
     })
 }
@@ -205,6 +267,7 @@ pub(crate) mod tests {
             name: name.into(),
             tables,
             is_incomplete,
+            is_stale: false,
         }
     }
 
@@ -223,8 +286,32 @@ pub(crate) mod tests {
             assert_eq!(chosen(unlinked(), false, "north", need), Some(0), "another table");
         }
         assert_eq!(chosen(linked(), true, "east", Need::Copy("t")), Some(1));
-        assert_eq!(chosen(linked(), false, "east", Need::Region("west")), Some(1));
-        assert_eq!(chosen(linked(), false, "east", Need::Region("north")), None);
+        let named = |name| Need::Region { name, tables: &[] };
+        assert_eq!(chosen(linked(), false, "east", named("west")), Some(1));
+        assert_eq!(chosen(linked(), false, "east", named("north")), None);
+        assert_eq!(chosen(linked(), false, "east", Need::Schema("new")), Some(0));
+        assert_eq!(chosen(None, false, "east", Need::Schema("new")), Some(1));
+        assert_eq!(chosen(Some(Vec::new()), false, "east", Need::Schema("t")), Some(1));
+    }
+
+    #[test]
+    fn a_deposed_owner_is_passed_over() {
+        let mut deposed = table(&["west"]);
+        let ownership = deposed.ownership.as_mut().unwrap();
+        ownership.owner = "east".into();
+        ownership.epoch = 1;
+        let seen = [
+            region("east", Some(vec![deposed]), false),
+            region("west", Some(vec![table(&["east"])]), false),
+        ];
+        assert_eq!(choose(&seen, Need::Tables(&[])), Some(1));
+        assert_eq!(choose(&seen, Need::Schema("t")), Some(1));
+        let promoting_east = Need::Region {
+            name: "east",
+            tables: &[],
+        };
+        let refusal = objection(&seen[0], &seen, promoting_east);
+        assert!(matches!(refusal, Some(Objection::Outdated { .. })));
     }
 
     #[test]

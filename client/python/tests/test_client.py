@@ -246,6 +246,9 @@ def test_tls_certificates_tokens_and_grants(node, start_node, tmp_path):
         table.write(readings())
     file.write_text(tokens["write"])
     table.write(readings())
+    # A shell empties the file before `token create` writes to it.
+    file.write_text("")
+    table.write(readings())
     connect(token=tokens["write"]).write(readings())
     assert connect(cert=admin).scan().to_arrow().num_rows == 12
     cli(secure, "table", "alter", "t", "--changes", "1h")
@@ -261,6 +264,33 @@ def test_tls_certificates_tokens_and_grants(node, start_node, tmp_path):
         with pytest.raises(tidemark.TidemarkError) as raised:
             connect(**credentials).scan().to_arrow()
         assert raised.value.reason == reason
+
+
+def test_a_renewed_certificate_is_used_without_a_failed_write(node, start_node, tmp_path, monkeypatch):
+    monkeypatch.setattr("tidemark._transport.RELOAD_AFTER", 0)
+    address = free_address()
+    cli(node, "cert", "ca", "--cluster", "prod", "--dir", tmp_path)
+    cli(node, "cert", "node", "--region", "east", "--host", address.split(":")[0], "--name", "node", "--dir", tmp_path)
+    cli(node, "cert", "admin", "ana", "--dir", tmp_path)
+    ca, admin = tmp_path / "ca.crt", tmp_path / "admin-ana.crt"
+    secure = start_node("--tls-ca", ca, "--tls-cert", tmp_path / "node.crt", address=address)
+    secure.cli_args = ["--ca", str(ca), "--cert", str(admin)]
+    cli(secure, "table", "create", "t", "--family", TYPED)
+
+    def install(extension):
+        (tmp_path / f"own.{extension}").write_bytes(admin.with_suffix(f".{extension}").read_bytes())
+
+    install("crt")
+    install("key")
+    table = tidemark.connect(secure.address, ca=ca, cert=tmp_path / "own.crt").table("t")
+    table.write(readings())
+    (tmp_path / "old.crt").write_bytes(admin.read_bytes())
+    cli(node, "cert", "admin", "ana", "--dir", tmp_path, "--force")
+    install("crt")
+    table.write(readings())
+    install("key")
+    cli(secure, "cert", "revoke", tmp_path / "old.crt", "--yes")
+    table.write(readings())
 
 
 def bulky():

@@ -8,10 +8,10 @@ import threading
 import pyarrow as pa
 import pytest
 from conftest import LIMIT, free_address, wait_for
-from fake import ALL, Fake, error
+from fake import ALL, SCHEMA, TABLETS, Fake, error
 
 import tidemark
-from tidemark import _convert, _routing, _transport
+from tidemark import _convert, _routing, _spark_tasks, _transport
 
 DATA = pa.table({"row": ["a", "b", "c"]})
 
@@ -242,3 +242,42 @@ except KeyboardInterrupt:
     finally:
         child.kill()
         child.wait()
+
+
+@pytest.mark.parametrize(
+    ("of_east", "lag_ms", "is_east_used"),
+    [
+        ({}, 29_000, True),
+        ({}, 31_000, False),
+        ({"recovering": True}, 5_000, False),
+        ({"behind": ["west"]}, 5_000, False),
+        ({"behind": ["west"]}, 0, True),
+        ({"unheard": ["west"]}, 12_000, False),
+        ({"unheard": ["west"]}, 50, True),
+    ],
+)
+def test_reads_prefer_a_current_region(fake, of_east, lag_ms, is_east_used):
+    east, west = fake(**of_east), fake("west", lag_ms={"east": lag_ms}, max_rpo_ms=30_000)
+    t = table(east, west)
+    assert numbers(t) == ALL and not t.is_stale()
+    assert (bool(east.sent), bool(west.sent)) == (is_east_used, not is_east_used)
+
+
+def test_a_stale_region_is_the_last_resort_and_the_caller_can_tell(fake, caplog):
+    east, west = fake(recovering=True), fake("west")
+    west.on_status = fail()
+    t = table(east, west)
+    assert numbers(t) == ALL and t.is_stale()
+    assert "has not caught up" in caplog.text
+
+
+def test_a_spark_task_can_refuse_a_stale_region(fake):
+    east = fake(recovering=True)
+
+    def plan(on_stale):
+        options = {"address": east.address, "table": "t", "on_stale": on_stale}
+        return _spark_tasks.partitions(_spark_tasks.Options(options, _spark_tasks.READ), SCHEMA)
+
+    assert len(plan("warn")) == TABLETS
+    with pytest.raises(tidemark.UnavailableError, match="has caught up"):
+        plan("fail")

@@ -123,7 +123,7 @@ pub use admin::{
 #[cfg(feature = "admin")]
 pub use admin::{
     Admin, Compression, DisableOutcome, Erasure, Family, FamilyChange, Layout, LinkOptions, Peer, RecoveredTablet,
-    Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
+    Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage, VerifyRun,
 };
 #[cfg(feature = "admin")]
 pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, Witness};
@@ -170,7 +170,7 @@ pub use tidemark_proto::v1::{
     Candidate, ClusterHealthResponse as Health, ClusterStatusResponse as ClusterStatus, Difference,
     DrStatusResponse as DrStatus, EnableReplicationResponse as EnableOutcome, EraseRowsResponse, EraseStage,
     FailoverReport, Finding, LinkStatus, ListNodesResponse as NodeList, ListRequestsResponse as RequestList,
-    NodeLiveness, NodePlacement, NodeState, NodeStatus, Protection, RegionBackups, RegionLoad,
+    NodeLiveness, NodePlacement, NodeState, NodeStatus, OutageBudget, Protection, RegionBackups, RegionLoad,
     ResyncReplicationResponse as ResyncPlan, RunningRequest, StreamState, StreamStatus, SyncPhase, SyncStatus,
     TableDrStatus, TabletStatus, VerifyTotals,
 };

@@ -114,6 +114,7 @@ impl TestServer {
             .env_clear()
             .envs(inherited)
             .env("TIDEMARK_NODE__MEMORY", "1GiB")
+            .env("TIDEMARK_LOG__LEVEL", "info")
             .args(["--dev", "--until-stdin-closes", "--data-dir"])
             .arg(self.dir.path().join("data"))
             .args(["--listen", &self.address.to_string()])

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::live_region::warn_if_stale;
 use crate::output::Printer;
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
@@ -83,6 +84,7 @@ pub(crate) async fn run(mut aggregate: Aggregate, context: &Context) -> Result<(
     }
     let request = aggregate.request()?;
     let table = context.table(&aggregate.table).await?;
+    warn_if_stale(&table).await;
     let mut groups = table
         .with_consistency(aggregate.consistency.announce())
         .aggregate(request);

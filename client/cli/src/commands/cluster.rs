@@ -4,17 +4,19 @@ use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::{Record, print_report};
 use crate::syntax::bytes::escape;
+use crate::syntax::time::format_duration;
 use clap::Subcommand;
+use std::time::Duration;
 use tidemark_client::ClusterStatus;
 
 /// The `cluster` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Health(super::health::Health),
-    /// Show the status of the region's nodes, tablets, load or backups
+    /// Show the status of the region's nodes, tablets, load, backups or outage budgets
     #[command(
         before_help = "Examples:\n  tidemark cluster status\n  tidemark cluster status --tablets\n  \
-        tidemark cluster status --load\n  tidemark cluster status --backups"
+        tidemark cluster status --load\n  tidemark cluster status --backups\n  tidemark cluster status --budgets"
     )]
     Status {
         /// List tablets instead of nodes
@@ -26,6 +28,9 @@ pub(crate) enum Command {
         /// Show the last complete backup of each table
         #[arg(long, conflicts_with_all = ["tablets", "load"])]
         backups: bool,
+        /// Show how long a node, a peer or a reader of changes may be away at the current rate of writes
+        #[arg(long, conflicts_with_all = ["tablets", "load", "backups"])]
+        budgets: bool,
     },
     /// End an upgrade: enable the new release's features, and give up the rollback
     #[command(before_help = "Examples:\n  tidemark cluster finalize\n  tidemark cluster finalize --yes")]
@@ -59,6 +64,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
         Command::Health(health) => health.run(context).await,
         Command::Status { backups: true, .. } => show_backups(context).await,
+        Command::Status { budgets: true, .. } => show_budgets(context).await,
         Command::Status {
             load: true, tablets, ..
         } => show_load(tablets, context).await,
@@ -129,6 +135,30 @@ async fn show_backups(context: &Context) -> Result<()> {
         "unknown_regions",
     ];
     print_report(context.format, &columns, backups.tables.iter().map(Record::of))
+}
+
+async fn show_budgets(context: &Context) -> Result<()> {
+    let status = context.admin().await?.cluster_status(false).await?;
+    if status.budgets.is_empty() {
+        eprintln!("No budget is shorter than a year, or the nodes run release 0.2.0, which reports no budgets.");
+    }
+    let columns = ["absent", "table", "time", "wanted", "short", "node"];
+    let records = status.budgets.iter().map(|budget| {
+        Record::of(budget)
+            .with("time", rounded_time(budget.seconds))
+            .with("wanted", budget.wanted_seconds.map(rounded_time))
+    });
+    print_report(context.format, &columns, records)
+}
+
+/// A budget is an estimate, so a long time is rounded down to minutes or hours.
+fn rounded_time(seconds: u64) -> String {
+    let unit = match seconds {
+        ..600 => 1,
+        600..36_000 => 60,
+        _ => 3_600,
+    };
+    format_duration(Duration::from_secs(seconds / unit * unit))
 }
 
 async fn show_load(tablets: bool, context: &Context) -> Result<()> {

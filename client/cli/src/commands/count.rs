@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Result;
+use crate::live_region::warn_if_stale;
 use crate::output::print_record;
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
@@ -25,6 +26,7 @@ pub(crate) struct Count {
 pub(crate) async fn run(count: Count, context: &Context) -> Result<()> {
     let request = count.selection.request()?;
     let table = context.table(&count.table).await?;
+    warn_if_stale(&table).await;
     let found = table
         .with_consistency(count.consistency.announce())
         .count(request)

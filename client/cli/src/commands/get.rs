@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, SeriesTable, for_each_chunk, shows_series};
+use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, Printer, push_row};
 use crate::syntax::bytes::unescape;
 use crate::syntax::consistency::ConsistencyFlag;
@@ -49,6 +50,7 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     let scan = get.cells.wide_scan(RowRange::row(&unescape(&get.row)?))?;
     let client = context.client().await?;
     let table = client.table(&get.table).with_consistency(get.consistency.announce());
+    warn_if_stale(&table).await;
     let found = if get.raw {
         let mut out = BufWriter::new(stdout());
         let write = |row: &Row| Ok(row.cells.iter().try_for_each(|cell| out.write_all(&cell.value))?);

@@ -22,7 +22,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Health {
-    /// Keep checking for up to this long, until the region is healthy
+    /// Keep checking for up to this long, until the region is healthy apart from short budgets and expiring credentials
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     wait: Option<Duration>,
 }
@@ -36,8 +36,12 @@ impl Health {
         };
         // The verdict comes first, because a closed pipe would exit with 0.
         let (region, node) = (&report.region, report.node);
+        let problems = count(report.problems.len() as u32, "problem");
         if !report.is_healthy() {
-            let problems = count(report.problems.len() as u32, "problem");
+            if self.wait.is_some() && allows_maintenance(&report) {
+                eprintln!("region {region} is ready for maintenance, but n{node} sees {problems}");
+                return printed;
+            }
             let message = format!("region {region} is not healthy: n{node} sees {problems}");
             return Err(Failure::new(ExitStatus::Rejected, message));
         }
@@ -51,17 +55,22 @@ impl Health {
     }
 }
 
-/// Returns the first healthy report, or else the last result. The addressed node may be restarting meanwhile.
+fn allows_maintenance(report: &Report) -> bool {
+    !report.problems.iter().any(|problem| problem.blocks_maintenance())
+}
+
+/// Returns the first report that allows maintenance, or else the last result. The addressed node may be restarting.
 async fn check_until_healthy(context: &Context, wait: Duration) -> Result<Report> {
     let (started, mut shown) = (Instant::now(), String::new());
     loop {
         let result: Result<Report> = async { Ok(context.admin().await?.health().await?) }.await;
         let waiting_for = match &result {
-            Ok(report) if report.is_healthy() => return result,
+            Ok(report) if allows_maintenance(report) => return result,
             Err(failure) if failure.code() != ExitStatus::Unavailable => return result,
             _ if started.elapsed() >= wait => return result,
             Ok(report) => {
-                let problems = report.problems.iter().map(|p| format!("{} ({})", p.kind, p.object));
+                let problems = report.problems.iter().filter(|problem| problem.blocks_maintenance());
+                let problems = problems.map(|problem| format!("{} ({})", problem.kind, problem.object));
                 problems.collect::<Vec<_>>().join(", ")
             }
             Err(_) => "no node responds".to_owned(),

@@ -79,6 +79,11 @@ impl Error {
         PgWireBackendMessage::ErrorResponse(self.into_info("FATAL").into())
     }
 
+    /// A message that does not end the statement.
+    pub fn warning(message: String) -> PgWireBackendMessage {
+        PgWireBackendMessage::NoticeResponse(Error::new("01000", message).into_info("WARNING").into())
+    }
+
     fn into_info(self, severity: &str) -> ErrorInfo {
         let mut info = ErrorInfo::new(severity.to_owned(), self.code, self.message);
         info.hint = Some(self.hint).filter(|hint| !hint.is_empty());

@@ -202,6 +202,14 @@ class Table:
         self.name = name
         self.family = family
 
+    def is_stale(self) -> bool:
+        """Whether reads go to a region that may lack writes of its peers, because no better region responds.
+
+        Such a region has not caught up since an outage, or has been behind a peer or without contact for longer than
+        the table's `max-rpo`. The answer, like the choice of the region, is up to 10 s old.
+        """
+        return self._client._router.is_stale(self.name)
+
     def scan(
         self,
         *,

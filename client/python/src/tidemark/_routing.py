@@ -9,8 +9,8 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
-from typing import TypeVar
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, TypeVar
 
 from pyarrow import flight
 
@@ -28,6 +28,9 @@ PROBE_MAX_AGE = 10.0
 #: A region that responds to probes but fails a request for this long is avoided. An election takes less.
 FAILOVER_DELAY = 5.0
 AVOID_DURATION = 60.0
+
+#: A link that keeps up has a lower lag.
+LAG_MS_USUAL_MAX = 2_000
 
 #: Over how many more connections a probe tries a region's only address, which may be a load balancer.
 SPARES = 3
@@ -47,6 +50,15 @@ class Status:
     #: The regions that should have the same history, and those that the table is or was linked with.
     members: list[str]
     known: list[str]
+    #: The region has not caught up since an outage of its own. A node of 0.2.0 sends none of the following fields.
+    recovering: bool = False
+    #: The peers whose writes the region may lack.
+    behind: list[str] = field(default_factory=list)
+    #: The peers that the region does not reach.
+    unheard: list[str] = field(default_factory=list)
+    #: How far each peer is behind this region, if that is known.
+    lag_ms: dict[str, int] = field(default_factory=dict)
+    max_rpo_ms: int = 0
 
     def disowns(self, other: Status) -> bool:
         """Whether `other` should be a copy of this table, but was created again, restored or rolled back."""
@@ -58,6 +70,31 @@ class Status:
 
 
 Survey = Mapping[Node, Status | TidemarkError]
+
+
+class Staleness(NamedTuple):
+    """How far a copy is from being current. The Rust client has the same rules in `failover/freshness.rs`."""
+
+    recovering: bool
+    behind: bool
+
+
+def staleness(survey: Survey, region: str) -> Staleness:
+    """A node that has just restarted knows less than the others, so the best report of the region counts."""
+    statuses = [status for status in survey.values() if isinstance(status, Status)]
+    others = [status for status in statuses if status.region != region]
+    reports = [status for status in statuses if status.region == region]
+    # A node of 0.2.0 knows nothing, and sends no limit.
+    own = min(reports, key=lambda s: (s.max_rpo_ms == 0, s.recovering, len(s.behind), len(s.unheard)))
+    # The upper half of an epoch counts the changes of the owner. A planned change takes one step, and a failover two.
+    missed_failover = any(other.epoch >> 16 > (own.epoch >> 16) + 1 for other in others)
+    exceeds_limit = any(
+        other.lag_ms.get(region, 0) > (LAG_MS_USUAL_MAX if other.region in own.unheard else other.max_rpo_ms)
+        for other in others
+    )
+    # A region that hears nothing cannot tell an idle peer from a backlog, but the peer can.
+    idle = {other.region for other in others if other.lag_ms.get(region) == 0}
+    return Staleness(own.recovering or missed_failover, exceeds_limit or not idle.issuperset(own.behind))
 
 
 def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None, float]) -> list[Node]:
@@ -80,10 +117,11 @@ def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None,
     if not usable:
         raise _explain(survey, statuses, write)
 
-    def rank(node: Node) -> tuple[float, bool, bool, bool, bool]:
+    def rank(node: Node) -> tuple[float, bool, bool, Staleness, bool, bool]:
         s = statuses[node]
         standby = not s.writable and not s.is_owner
-        return avoided.get(node.region, 0), s.epoch < epoch, standby, not s.writable, not s.complete
+        stale = staleness(survey, s.region)
+        return avoided.get(node.region, 0), s.epoch < epoch, standby, stale, not s.writable, not s.complete
 
     best = min(usable, key=rank)
     return [node for node in usable if node.region == best.region]
@@ -125,7 +163,7 @@ class Router:
         # By table and region, so that an epoch is forgotten only when its own region reports a lower one.
         self._epochs: dict[str, dict[str | None, int]] = {}
         self._avoided: dict[tuple[str, bool], dict[str | None, float]] = {}
-        self._reported: set[tuple[str, bool, str, bool]] = set()
+        self._reported: set[tuple[str, bool, str, bool, bool]] = set()
         self._misnamed: set[Node] = set()
 
     def close(self) -> None:
@@ -198,26 +236,42 @@ class Router:
         check()
         if table is None:
             return self.nodes[next(self._turn) % len(self.nodes)]
+        survey = self._survey(table, check)
+        nodes = self._choose(table, write, survey)
+        node = next((node for node in nodes if node.address == prefer), nodes[next(self._turn) % len(nodes)])
+        status = survey[node]
+        assert isinstance(status, Status)
+        self._report(table, write, node, status, any(staleness(survey, status.region)))
+        return node
+
+    def is_stale(self, table: str) -> bool:
+        """Whether the region that serves the table's reads now may lack writes of its peers."""
+        survey = self._survey(table, lambda: None)
+        status = survey[self._choose(table, False, survey)[0]]
+        assert isinstance(status, Status)
+        return any(staleness(survey, status.region))
+
+    def _survey(self, table: str, check: Callable[[], None]) -> Survey:
         at, survey = self._surveys.get(table, (0, {}))
         if not survey or time.monotonic() - at > PROBE_MAX_AGE:
             survey = self._probe(table, check)
             self._surveys[table] = time.monotonic(), survey
+        return survey
+
+    def _choose(self, table: str, write: bool, survey: Survey) -> list[Node]:
         avoided = self._avoided.get((table, write), {})
         avoided = {region: at for region, at in avoided.items() if time.monotonic() - at < AVOID_DURATION}
-        nodes = choose(survey, write, self.epoch(table), avoided)
-        node = next((node for node in nodes if node.address == prefer), nodes[next(self._turn) % len(nodes)])
-        status = survey[node]
-        assert isinstance(status, Status)
-        self._report(table, write, node, status)
-        return node
+        return choose(survey, write, self.epoch(table), avoided)
 
-    def _report(self, table: str, write: bool, node: Node, status: Status) -> None:
+    def _report(self, table: str, write: bool, node: Node, status: Status, stale: bool) -> None:
         """Warns once about each choice that can make a result incomplete."""
-        choice = (table, write, status.region, status.complete)
+        choice = (table, write, status.region, status.complete, stale)
         if choice in self._reported:
             return
         if not write and not status.complete:
             log.warning("the copy of table %s in %s is incomplete: rows may be missing", table, status.region)
+        elif not write and stale:
+            log.warning("the copy of table %s in %s has not caught up: rows may be missing", table, status.region)
         elif status.owner != status.region and (node.region != self.nodes[0].region or not status.writable):
             log.warning("using region %s for table %s: it may lag behind another region", status.region, table)
         else:
@@ -231,7 +285,7 @@ class Router:
             action = flight.Action("status", json.dumps({"table": table}).encode())
             for result in list(call.flight.do_action(action, call.node.options(PROBE_TIMEOUT))):
                 body = json.loads(result.body.to_pybytes())
-                yield Status(**{name: body[name] for name in Status.__annotations__})
+                yield Status(**{name: body[name] for name in Status.__annotations__ if name in body})
 
         results = self._ask_all(status, check)
         epochs: dict[str | None, int] = {}

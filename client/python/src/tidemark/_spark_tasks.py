@@ -16,11 +16,13 @@ import pyarrow as pa
 from ._client import Client, Partition, Table, Written, connect
 from ._connection_string import is_connection_string
 from ._convert import Condition, parse_time
+from ._errors import UnavailableError
 
 _CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
 _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "columns", "families", "where"}
 _COUNTS = {"latest", "limit"}
-READ = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
+_SCAN = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
+READ = _SCAN | {"on_stale"}
 WRITE = {"wait_for_peer", "allow_1970", "create"}
 # Spark passes these options of a streaming query on to the sink.
 SPARK = {"checkpointlocation", "queryname"}
@@ -67,8 +69,17 @@ class Options:
         arguments = self.pick("token", "ca", "cert", "key") | self.seconds("timeout")
         return connect(_addresses(self.values["address"]), **arguments)
 
+    def check_current(self, client: Client) -> None:
+        """With `on_stale=fail`, raises an error if the region that serves the reads may lack writes."""
+        policy = self.values.get("on_stale", "warn").lower()
+        if policy not in ("warn", "fail"):
+            raise ValueError("the option 'on_stale' must be warn or fail")
+        if policy == "fail" and self.table(client).is_stale():
+            message = f"no region that responds has caught up with table {self.values['table']}; run the job later"
+            raise UnavailableError(message, "UNAVAILABLE", "COPY_INCOMPLETE")
+
     def selection(self) -> dict[str, Any]:
-        selection = self.pick(*READ)
+        selection = self.pick(*_SCAN)
         for name in selection.keys() & {"rows", "columns", "families"}:
             selection[name] = _names(name, selection[name])
         for name in selection.keys() & {"since", "until", "as_of"}:
@@ -142,6 +153,7 @@ def partitions(options: Options, schema: pa.Schema) -> list[Partition | None]:
         # The schema has fixed the columns, so the server need not search for them again.
         selection |= {"columns": columns, "families": None}
     with options.connect() as client:
+        options.check_current(client)
         return [*options.table(client).scan(**selection).partitions()] or [None]
 
 
@@ -149,6 +161,7 @@ def read_task(options: Options, schema: pa.Schema, partition: Partition | None) 
     if partition is None:
         return
     with options.connect() as client:
+        options.check_current(client)
         for batch in client.read(partition):
             if batch.num_rows:
                 yield batch.select(schema.names).cast(schema)

@@ -7,9 +7,11 @@ runs in a thread of its own, and the caller waits on a queue.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ipaddress
 import os
 import queue
+import ssl
 import threading
 import time
 import weakref
@@ -28,6 +30,8 @@ File = str | os.PathLike[str]
 POLL = 0.1
 #: How long a connection is kept despite failures, in seconds. It limits the handshakes that an outage causes.
 RECONNECT_AFTER = 1.0
+#: How long the contents of the TLS files are used before they are read again, in seconds.
+RELOAD_AFTER = 1.0
 _END = object()
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
 #: Whether this process was forked while gRPC was running. gRPC's threads are then missing, so every call would hang.
@@ -62,7 +66,10 @@ class _DetailsFactory(flight.ClientMiddlewareFactory):  # type: ignore[misc]
 
 
 class Credentials:
-    """The TLS settings, the token, and the cluster that they are meant for."""
+    """The TLS settings, the token, and the cluster that they are meant for.
+
+    They follow changes of their files. A file that is missing or half replaced leaves its credential unchanged.
+    """
 
     def __init__(
         self, token: File | None, ca: File | None, cert: File | None, key: File | None, cluster: str | None = None
@@ -71,15 +78,45 @@ class Credentials:
             raise ValueError("`key` needs `cert`, and `cert` needs `ca`")
         self.token = token
         self.cluster = cluster
-        self.tls = {"tls_root_certs": Path(ca).read_bytes()} if ca else {}
+        self._files = {"tls_root_certs": Path(ca)} if ca else {}
         if cert:
-            self.tls["cert_chain"] = Path(cert).read_bytes()
-            self.tls["private_key"] = Path(key or Path(cert).with_suffix(".key")).read_bytes()
+            self._files["cert_chain"] = Path(cert)
+            self._files["private_key"] = Path(key or Path(cert).with_suffix(".key"))
+        self.tls = self._read_tls()
+        self._tls_read_at = time.monotonic()
+        self._last_token = ""
+
+    def _read_tls(self) -> dict[str, bytes]:
+        return {option: path.read_bytes() for option, path in self._files.items()}
+
+    def reload_tls(self) -> None:
+        if time.monotonic() - self._tls_read_at < RELOAD_AFTER:
+            return
+        self._tls_read_at = time.monotonic()
+        with contextlib.suppress(OSError):
+            tls = self._read_tls()
+            if tls == self.tls:
+                return
+            # gRPC would notice a key that does not match its certificate only in the handshake.
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.load_verify_locations(self._files["tls_root_certs"])
+            if "cert_chain" in tls:
+                context.load_cert_chain(self._files["cert_chain"], self._files["private_key"], password="")
+            if tls == self._read_tls():
+                self.tls = tls
+
+    def _read_token(self, path: Path) -> str:
+        try:
+            self._last_token = path.read_text().strip() or self._last_token
+        except OSError:
+            if not self._last_token:
+                raise
+        return self._last_token
 
     def headers(self) -> list[tuple[bytes, bytes]]:
         if self.token is None:
             return []
-        token = (self.token if isinstance(self.token, str) else Path(self.token).read_text()).strip()
+        token = self.token.strip() if isinstance(self.token, str) else self._read_token(Path(self.token))
         if not (token.isascii() and token.isprintable()):
             raise ValueError("the token must be one line of ASCII text")
         return [(b"authorization", f"Bearer {token}".encode())]
@@ -99,6 +136,7 @@ class Node:
         self.credentials = credentials
         self._ping_ms = int(min(max(timeout / 3, 1), 10) * 1000)
         self._connected_at = time.monotonic()
+        self._tls = credentials.tls
         self.flight = self.connect()
         _nodes.add(self)
 
@@ -117,6 +155,14 @@ class Node:
             ],
             **self.credentials.tls,
         )
+
+    def current(self) -> flight.FlightClient:
+        """The connection for the next call. A connection keeps its certificate, so a renewed one needs another."""
+        self.credentials.reload_tls()
+        if self._tls is not self.credentials.tls:
+            self._tls = self.credentials.tls
+            self.adopt(self.connect())
+        return self.flight
 
     def adopt(self, connection: flight.FlightClient) -> None:
         """Uses this connection for later calls, unless the client is closed. Running calls keep theirs."""
@@ -162,7 +208,7 @@ class Call(threading.Thread, Generic[T]):
             )
         super().__init__(name=f"tidemark {node.address}", daemon=True)
         self.node = node
-        self.flight = node.connect() if spare else node.flight
+        self.flight = node.connect() if spare else node.current()
         self.details = _Details()
         self._work = work
         self._items: queue.Queue[Any] = queue.Queue(2)

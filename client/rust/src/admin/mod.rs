@@ -40,7 +40,7 @@ pub use recover::{RecoveredTablet, Recovery};
 pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
 pub use scrub::{ScrubFinding, ScrubReport};
 pub use sync::LinkOptions;
-pub use verify::{Verification, VerifyPage};
+pub use verify::{Verification, VerifyPage, VerifyRun};
 
 /// The longest that a node reads a table to list its columns.
 const COLUMN_SCAN_TIMEOUT: Duration = Duration::from_secs(3_600);

@@ -3,6 +3,7 @@
 //! A tablet is *served* if a node reports that it can write to it and a majority of its replicas respond. The leader's
 //! word alone is not enough: an idle leader does not notice that it has lost its quorum.
 
+use crate::failover::freshness::Freshness;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_proto::v1;
 
@@ -65,6 +66,8 @@ pub(crate) struct Report {
     pub(crate) tables: BTreeMap<String, Option<Presence>>,
     /// The lineages of the tables that the region has.
     pub(crate) lineages: BTreeMap<String, Lineage>,
+    /// How current the region's replicated tables are.
+    pub(crate) freshness: BTreeMap<String, Freshness>,
     /// The IDs of the tablets that are not served.
     pub(crate) unserved: BTreeSet<u64>,
     /// Whether the region has lost data of one of the tables, and no longer replicates it.
@@ -78,6 +81,7 @@ impl Report {
             health,
             tables: tables.iter().map(|table| (table.clone(), None)).collect(),
             lineages: BTreeMap::new(),
+            freshness: BTreeMap::new(),
             unserved: BTreeSet::new(),
             rolled_back: false,
         }
@@ -117,6 +121,11 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
                 known: table.known.clone(),
             };
             report.lineages.insert(table.name.clone(), lineage);
+        }
+        let of_all_nodes = responses.values().flat_map(|response| &response.tables);
+        let reports: Vec<&v1::TableProbe> = of_all_nodes.filter(|other| other.name == table.name).collect();
+        if let Some(freshness) = Freshness::of(&newest.region, &reports) {
+            report.freshness.insert(table.name.clone(), freshness);
         }
         report.rolled_back |= table.rolled_back;
         for set in &table.replica_sets {

@@ -1,7 +1,9 @@
 //! Region failover and failback. `state` selects the active region; the `probe` and `failback` tasks feed it events,
-//! and `health` interprets the responses to a probe. `owner` and `weights` choose other regions for single tables.
+//! and `health` and `freshness` interpret the responses to a probe. `owner` and `weights` choose other regions for
+//! single tables.
 
 pub(crate) mod failback;
+pub(crate) mod freshness;
 pub(crate) mod health;
 pub(crate) mod owner;
 pub(crate) mod probe;

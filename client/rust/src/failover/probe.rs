@@ -259,6 +259,7 @@ fn inconclusive(report: Report) -> Report {
     Report {
         tables: report.tables,
         lineages: report.lineages,
+        freshness: report.freshness,
         ..Report::of(Health::Inconclusive, &[])
     }
 }

@@ -5,13 +5,16 @@
 //!  active region     ── not Serving, or only stalled responses, for stalled_after ─────▶ a serving region
 //!  active region     ── Lost, and no region is serving ────────────────────────────────▶ a responding region
 //!  active region     ── a table in use is missing or incomplete ───────────────────────▶ a serving region that has it
+//!  active region     ── a table in use is stale ───────────────────────────────────────▶ a region that is less so
 //!  preferred region  ── Serving for failback_after, and has this client's writes ──────▶ fail back to it
 //! ```
-//! Failover ignores replication lag, because stale data is better than none. It never leads to a region where a table
-//! is missing or incomplete: reads would miss data of any age.
+//! A failing region is left even for a stale one, because stale data is better than none. No move leads to a region
+//! where a table is missing or incomplete: reads would miss data of any age.
 //!
 //! **INV-50** Failback never hides a write that the active region acknowledged to this client. It happens only while
 //! writes are paused, none is in flight, and replication has passed the last one.
+
+mod stale;
 
 use crate::failover::health::{Health, Presence, Report};
 use std::collections::BTreeMap;
@@ -242,6 +245,7 @@ impl Failover {
                 if region == self.active {
                     self.leave_gaps(started, now);
                 }
+                self.leave_stale_region(now);
             }
             Event::CaughtUp { with, through } => {
                 let complete = with == self.active && self.is_paused(now) && self.last_write(with) == Some(through);
@@ -312,7 +316,8 @@ impl Failover {
 
     /// Whether the region gets its weighted share of the table's rows.
     pub(crate) fn takes_share(&self, region: usize, table: &str, now: Instant) -> bool {
-        self.is_up(region, table, now) && (region == self.active || !self.regions[region].recovering)
+        let is_current = self.staleness(region, table, now) <= self.staleness(self.active, table, now);
+        self.is_up(region, table, now) && (region == self.active || (is_current && !self.regions[region].recovering))
     }
 
     /// The regions that have been down, and have since been serving for `failback_after`. They may still lag.
@@ -374,7 +379,8 @@ impl Failover {
                 .report(now)
                 .and_then(|report| report.lineages.get(table));
             let is_new = lineage.is_some_and(|lineage| lineage.known.is_empty());
-            return if is_new && self.standbys().any(|at| !self.has_probed(at, table)) {
+            let is_unconfirmed = is_new && self.standbys().any(|at| !self.has_probed(at, table));
+            return if is_unconfirmed || self.may_find_current_copy(table, now) {
                 Err(Refusal::Leaving)
             } else {
                 Ok(())
@@ -427,7 +433,9 @@ impl Failover {
     /// Regions preferred over the active one that have been serving for `failback_after`. They may still lag.
     pub(crate) fn healthy_again(&self, now: Instant) -> Vec<usize> {
         let healthy = |at: &usize| {
-            self.can_serve(*at, now) && has_elapsed(self.regions[*at].serving_since, self.timeouts.failback_after, now)
+            self.can_serve(*at, now)
+                && has_elapsed(self.regions[*at].serving_since, self.timeouts.failback_after, now)
+                && self.worst_staleness(*at, now) <= self.worst_staleness(self.active, now)
         };
         (0..self.active).filter(healthy).collect()
     }

@@ -1,5 +1,6 @@
 //! Tests of the failover state machine.
 
+use crate::failover::freshness::Freshness;
 use crate::failover::health::Health::{self, Electing, Inconclusive, Lost, Serving, Unable};
 use crate::failover::health::Presence::{self, Complete, Denied, Incomplete, Missing};
 use crate::failover::health::{Lineage, Report};
@@ -302,4 +303,91 @@ fn a_table_that_replaces_a_lost_one_is_never_read() {
     let mut rig = Rig::new();
     probe(&mut rig, 0, EAST, "one", None).unwrap_err();
     assert_eq!(probe(&mut rig, 10, WEST, "other", None), Ok(()), "unrelated tables");
+}
+
+/// A serving region with a complete copy, whose peer lacks its writes of the last `peer_lag_ms`.
+fn current(region: usize, peer_lag_ms: u64) -> Freshness {
+    let names = ["east", "west"];
+    Freshness {
+        region: names[region].into(),
+        lags_ms: [(names[1 - region].into(), peer_lag_ms)].into(),
+        max_rpo_ms: 30_000,
+        ..Freshness::default()
+    }
+}
+
+impl Rig {
+    fn probe_freshness(&mut self, ms: u64, region: usize, freshness: Freshness) -> usize {
+        let report = Report {
+            tables: [("t".into(), Some(Complete))].into(),
+            freshness: [("t".into(), freshness)].into(),
+            ..Report::of(Serving, &[])
+        };
+        self.report(ms, region, report)
+    }
+}
+
+#[test]
+fn a_new_client_starts_in_the_more_current_region() {
+    let chosen = |east: Freshness, west: Freshness| {
+        let mut rig = Rig::new();
+        rig.probe_freshness(0, EAST, east);
+        rig.probe_freshness(1, WEST, west)
+    };
+    let recovering = Freshness {
+        is_recovering: true,
+        ..current(EAST, 0)
+    };
+    let behind = Freshness {
+        behind: vec!["west".into()],
+        ..current(EAST, 0)
+    };
+    let promoted = Freshness {
+        epoch: 2,
+        ..current(WEST, 5_000)
+    };
+    assert_eq!(chosen(current(EAST, 0), current(WEST, 29_000)), EAST);
+    assert_eq!(chosen(current(EAST, 0), current(WEST, 31_000)), WEST);
+    assert_eq!(chosen(current(EAST, 31_000), current(WEST, 31_000)), EAST, "no link");
+    assert_eq!(chosen(current(EAST, 0), promoted), WEST, "east was replaced");
+    assert_eq!(chosen(behind.clone(), current(WEST, 5_000)), WEST);
+    assert_eq!(chosen(behind, current(WEST, 0)), EAST, "west has written nothing");
+    let cut_off = Freshness {
+        unheard: vec!["west".into()],
+        ..current(EAST, 0)
+    };
+    assert_eq!(chosen(cut_off.clone(), current(WEST, 12_000)), WEST);
+    assert_eq!(chosen(cut_off, current(WEST, 50)), EAST, "west still ships");
+    let with_late_writes = Freshness {
+        lags_ms: [("west".into(), 60_000)].into(),
+        ..recovering.clone()
+    };
+    assert_eq!(chosen(recovering, current(WEST, 5_000)), WEST);
+    assert_eq!(chosen(with_late_writes, current(WEST, 5_000)), WEST);
+}
+
+#[test]
+fn a_stale_region_is_used_once_the_other_has_failed_two_probes() {
+    let mut rig = Rig::new();
+    let recovering = Freshness {
+        is_recovering: true,
+        ..current(EAST, 0)
+    };
+    rig.probe_freshness(0, EAST, recovering);
+    rig.probe(1, WEST, Lost);
+    assert_eq!(rig.check_copy(1), Err(Refusal::Leaving));
+    assert_eq!(rig.failover.stale_table_in_use(rig.at(1)), None);
+    rig.probe(300, WEST, Lost);
+    assert_eq!(rig.check_copy(300), Ok(()));
+    assert_eq!(rig.failover.stale_table_in_use(rig.at(300)), Some("t"));
+    assert_eq!(rig.probe_freshness(400, WEST, current(WEST, 5_000)), WEST);
+}
+
+#[test]
+fn a_client_does_not_leave_its_own_writes_behind() {
+    let mut rig = Rig::new();
+    rig.probe_freshness(0, EAST, current(EAST, 29_000));
+    assert_eq!(rig.admit(1, EAST, Access::RepeatableWrite), Ok(()));
+    assert_eq!(rig.probe_freshness(2, WEST, current(WEST, 31_000)), EAST);
+    assert_eq!(rig.probe_freshness(3, EAST, current(EAST, 50)), WEST);
 }

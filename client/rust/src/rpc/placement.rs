@@ -137,11 +137,8 @@ impl Shared {
         if pinned.is_none() && self.regions.len() > 1 {
             self.use_table(table);
             let is_probed = || {
-                // The active region may be a deposed owner that does not know it yet.
-                let needs_all = self.policies.lock().get(table).is_some_and(|policy| {
-                    let owner = policy.owner.owner(Instant::now());
-                    !policy.shares.is_empty() || owner.is_some_and(|owner| owner.mode.restricts(kind_of(idempotency)))
-                });
+                // The active region may be a deposed owner, or may lack writes, and not know it yet.
+                let needs_all = self.policies.lock().contains_key(table);
                 self.read_failover(|failover, _| {
                     let mut regions = (0..self.regions.len()).filter(|at| needs_all || *at == failover.active());
                     regions.all(|at| failover.has_probed(at, table))

@@ -41,6 +41,15 @@ pub(super) struct TableSlot {
     /// Held during a refresh, so that concurrent callers share one. Contains the time and error of the last failed
     /// refresh.
     refresh: tokio::sync::Mutex<Option<(Instant, Failure)>>,
+    /// The latest answer of [`crate::Table::is_stale`] for a handle that has no probes.
+    staleness: Arc<Mutex<Option<CachedStaleness>>>,
+}
+
+/// Whether a region's copy of a table was stale, and when a node was last asked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CachedStaleness {
+    pub(crate) is_stale: bool,
+    pub(crate) asked_at: Instant,
 }
 
 impl TableSlot {
@@ -182,7 +191,13 @@ impl Shared {
     /// Like [`Shared::record_event`], and wakes the requests that wait for a probe.
     pub(crate) fn record_probe(&self, region: usize, probe: Event) {
         let known = self.failover_obstacle();
+        let stale_table = || self.read_failover(|failover, now| failover.stale_table_in_use(now).map(str::to_owned));
+        let was_stale = stale_table().is_some();
         self.record_event(region, probe);
+        if let Some(table) = stale_table().filter(|_| !was_stale) {
+            let region = self.regions[self.active()].name();
+            tracing::warn!(table, %region, "the table may lack recent writes, and no other region is more current");
+        }
         if let Some(obstacle) = self.failover_obstacle().filter(|_| known.is_none()) {
             tracing::warn!("the active region cannot serve; {obstacle}");
         }
@@ -265,6 +280,10 @@ impl Shared {
             tables.clear();
         }
         tables.entry(table.to_owned()).or_default().clone()
+    }
+
+    pub(crate) fn cached_staleness(&self, region: usize, table: &str) -> Arc<Mutex<Option<CachedStaleness>>> {
+        self.slot(region, table).staleness.clone()
     }
 
     /// Includes the table in probes and in the failback condition.

@@ -69,7 +69,6 @@ impl Target {
         v1::review_client::ReviewClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    #[cfg(feature = "admin")]
     pub(crate) fn cluster(&self) -> v1::cluster_client::ClusterClient<NodeChannel> {
         v1::cluster_client::ClusterClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }

@@ -17,6 +17,7 @@ mod query;
 mod recovery;
 pub(crate) mod scan;
 pub(crate) mod scan_stream;
+mod staleness;
 pub(crate) mod tracker;
 pub(crate) mod undo;
 

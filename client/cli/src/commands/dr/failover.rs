@@ -49,7 +49,11 @@ type Outcomes = Vec<(String, FailoverOutcome)>;
 
 pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
     // The client has one region, so the region that is shown is the one that is promoted.
-    let need = (failover.to.as_deref()).map_or(Need::Tables(&failover.tables.names), Need::Region);
+    let tables = &failover.tables.names;
+    let need = match &failover.to {
+        Some(name) => Need::Region { name, tables },
+        None => Need::Tables(tables),
+    };
     let admin = live_region::connect(context, context.timeout_or(TIMEOUT), need)
         .await?
         .admin();

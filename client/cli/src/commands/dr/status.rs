@@ -13,6 +13,8 @@ use tidemark_client::{Candidate, FailoverReport, Ownership, Protection, TableDrS
 /// The default timeout. The regions are asked twice if an owner lacks a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+const RUNBOOK: &str = "docs/operations/automatic-failover.md#when-writes-have-stopped";
+
 /// The table format prints the problems below these columns.
 const COLUMNS: [&str; 12] = [
     "table",
@@ -75,9 +77,15 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
     for report @ TableDrStatus { table, .. } in &status.tables {
         if let Some(failback) = Ownership::of(report).failback {
             let cause = if failback.drill { "a drill" } else { "a failover" };
+            let home = &failback.to;
+            let is_unfit = |candidate: &Candidate| candidate.region == *home && !candidate.safe;
+            let when = if report.candidates.iter().any(is_unfit) {
+                format!("once {home} has no problem, run")
+            } else {
+                "run".to_owned()
+            };
             eprintln!(
-                "{table}: not back to normal after {cause}; it belongs in {}: tidemark dr failback {table}",
-                failback.to
+                "{table}: not back to normal after {cause}; it belongs in {home}; {when}: tidemark dr failback {table}"
             );
             if let Some(last) = report.failovers.last().filter(|_| !failback.drill) {
                 eprintln!("{table}: {}", summary(last));
@@ -100,8 +108,11 @@ fn cut_off(tables: &[TableDrStatus]) -> Option<Failure> {
     let silent: Vec<&TableDrStatus> = tables.iter().filter(|table| !table.owner_reachable).collect();
     let owner = Ownership::of(silent.first()?).owner;
     silent.iter().copied().all(owner_renews).then(|| {
-        let message = format!("{owner} does not respond, but still renews its lease at the witness and takes writes");
-        Failure::new(ExitStatus::Rejected, message).hint("only the link has failed; see: tidemark replication status")
+        let message = format!("{owner} does not respond, but still renews its lease at the witness");
+        Failure::new(ExitStatus::Rejected, message).hint(format!(
+            "if clients reach {owner}, only the link has failed: tidemark replication status; if they do not, check its \
+             load balancer, and see {RUNBOOK}"
+        ))
     })
 }
 

@@ -5,6 +5,7 @@ use super::tables::{CONCURRENCY, Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::live_region::Need;
 use crate::output::Printer;
 use crate::syntax::time::duration_arg;
 use clap::Args;
@@ -44,7 +45,7 @@ pub(crate) struct Switchover {
 }
 
 pub(super) async fn run(switchover: Switchover, context: &Context) -> Result<()> {
-    let admin = context.admin().await?;
+    let admin = context.live_admin(Need::Tables(&switchover.tables.names)).await?;
     let tables = switchover.tables.resolve(&admin, |t| !t.peers.is_empty()).await?;
     let consequences = [format!(
         "writes that need the owner pause until {} has caught up, for at most {:?}",

@@ -6,6 +6,7 @@ use super::import::with_suffix;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
+use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_exported_row};
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
@@ -131,6 +132,7 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
     let table = client
         .table(&export.table)
         .with_consistency(export.consistency.announce());
+    warn_if_stale(&table).await;
     let mut progress = Progress::default();
     let write = async |out: &mut dyn Write| {
         let out = BufWriter::new(out);

@@ -4,6 +4,7 @@ use super::{Export, RowKeyType, find_columns, warn_of_omitted};
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, for_each_chunk};
+use crate::live_region::warn_if_stale;
 use crate::output::print_record;
 use crate::syntax::selection::Selection;
 use futures::TryStreamExt;
@@ -40,6 +41,7 @@ pub(super) async fn run(export: Export, context: &Context) -> Result<()> {
     let table = client
         .table(&export.table)
         .with_consistency(export.consistency.announce());
+    warn_if_stale(&table).await;
     let selection = without_hidden(export.selection, &families)?;
 
     let shape = if export.wide {

@@ -4,6 +4,7 @@ use super::{FAMILY, families, precision_arg};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::live_region::Need;
 use crate::syntax::family;
 use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, ValueEnum};
@@ -101,7 +102,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
     if named.is_empty() && change == TableChange::default() {
         return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
     }
-    let admin = context.admin().await?;
+    let admin = context.live_admin(Need::Schema(&alter.table)).await?;
     let before = admin.get_table(&alter.table).await?;
     change.restored_table_id = before.id;
     for (text, Family { name, .. }) in alter.set_family.iter().zip(&named) {

@@ -7,6 +7,7 @@ mod split;
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::live_region::Need;
 use crate::output::{OutputFormat, Printer, print_record};
 use crate::syntax::bytes::{escape, unescape};
 use crate::syntax::consistency::ConsistencyFlag;
@@ -125,12 +126,13 @@ pub(crate) struct Drop {
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
         Command::Create(create) => {
-            let operation = format!("creating table {}", create.table);
+            let name = create.table.clone();
+            let operation = format!("creating table {name}");
             let spec = spec(create)?;
             if !spec.split_at.is_empty() {
                 eprintln!("requesting {}", describe_splits(&spec.split_at));
             }
-            let admin = context.admin().await?;
+            let admin = context.live_admin(Need::Schema(&name)).await?;
             let info = admin
                 .create_table(spec)
                 .await

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::live_region::Need;
 use crate::syntax::bytes::unescape;
 use clap::Args;
 use tidemark_client::TableInfo;
@@ -31,6 +32,10 @@ pub(super) async fn run(Split { table, at }: Split, context: &Context) -> Result
     if keys.iter().any(Vec::is_empty) {
         return Err(Failure::usage("--at needs a row key, which cannot be empty"));
     }
-    let split = context.admin().await?.split_table(&table, keys).await;
+    let split = context
+        .live_admin(Need::Schema(&table))
+        .await?
+        .split_table(&table, keys)
+        .await;
     split.map_err(|e| Failure::from(e).context(&format!("splitting table {table}")))
 }

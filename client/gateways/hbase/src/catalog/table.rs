@@ -31,6 +31,16 @@ pub(crate) struct Region {
     pub(crate) end: Bytes,
 }
 
+impl Target {
+    /// True if the Tidemark region that serves the reads may lack writes. HBase clients see this as `Result.isStale()`.
+    /// The read that follows reports any error.
+    pub(crate) async fn is_stale(&self) -> bool {
+        let Target::Region(region) = self else { return false };
+        // Boxed to keep the future of every read small.
+        Box::pin(region.table.table.is_stale()).await.unwrap_or(false)
+    }
+}
+
 /// A table at one moment.
 #[derive(Debug)]
 pub(crate) struct MappedTable {

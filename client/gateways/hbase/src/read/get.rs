@@ -33,6 +33,7 @@ struct Batch<'a> {
     catalog: &'a Catalog,
     large_gets: &'a Semaphore,
     target: Target,
+    is_stale: bool,
     has_reloaded: bool,
     /// In the order of the Gets. Those without one at the end are sent back.
     answers: Vec<Option<Result<Found>>>,
@@ -54,7 +55,10 @@ pub(crate) async fn get(gateway: &Gateway, call: &Call) -> Result<Reply> {
     let mut answers = get_many(gateway, &target, slice::from_ref(&request.get)).await;
     let (found, mut block) = (answers.pop().unwrap_or_else(|| Err(sent_back()))?, Vec::new());
     let result = Some(if call.caller.version < FIRST_WITH_CELL_BLOCK {
-        with_cells(found.cells, found.exists)
+        pb::Result {
+            stale: found.is_stale.then_some(true),
+            ..with_cells(found.cells, found.exists)
+        }
     } else {
         to_result(&call.caller, found, &mut block)
     });
@@ -67,6 +71,7 @@ pub(crate) async fn get_many(gateway: &Gateway, target: &Target, gets: &[pb::Get
         catalog: &gateway.catalog,
         large_gets: &gateway.scanners.large_gets,
         target: target.clone(),
+        is_stale: target.is_stale().await,
         has_reloaded: false,
         answers: vec![None; gets.len()],
         answer_bytes: 0,
@@ -158,7 +163,11 @@ impl Batch<'_> {
             cells = Vec::new();
         }
         self.answer_bytes += cells.iter().map(memory_of).sum::<usize>();
-        Found { cells, exists }
+        Found {
+            cells,
+            exists,
+            is_stale: self.is_stale,
+        }
     }
 
     async fn match_row(

@@ -19,6 +19,8 @@ pub(crate) struct Found {
     pub(crate) cells: Vec<Cell>,
     /// Set instead of the cells if the Get only asks whether there are any.
     pub(crate) exists: Option<bool>,
+    /// See [`crate::catalog::Target::is_stale`].
+    pub(crate) is_stale: bool,
 }
 
 /// When a response to a scan is full, and where it may cut a row.
@@ -48,15 +50,24 @@ pub(super) struct Results {
 
 /// Puts the cells into the message or appends them to `block`, as the caller wants.
 pub(crate) fn to_result(caller: &Caller, found: Found, block: &mut Vec<Cell>) -> pb::Result {
-    let Found { mut cells, exists } = found;
+    let Found {
+        mut cells,
+        exists,
+        is_stale,
+    } = found;
+    let stale = is_stale.then_some(true);
     if !caller.uses_cell_blocks {
-        return with_cells(cells, exists);
+        return pb::Result {
+            stale,
+            ..with_cells(cells, exists)
+        };
     }
     let associated_cell_count = Some(cells.len() as i32);
     block.append(&mut cells);
     pb::Result {
         associated_cell_count,
         exists,
+        stale,
         ..pb::Result::default()
     }
 }

@@ -93,6 +93,7 @@ async fn respond(
     // The table may have been disabled or dropped.
     let (catalog, target) = (&gateway.catalog, gateway.catalog.target(&open.region).await?);
     let _place = gateway.bulkheads.enter_for(&target, CallKind::Scan).await?;
+    let is_stale = target.is_stale().await;
     // The small scans of old clients close at once and continue after the last row, so they would lose part of a row.
     let is_resumable = request.client_handles_partials() && !request.close_scanner();
     let quota = Quota {
@@ -129,6 +130,7 @@ async fn respond(
         ttl: Some(SCANNER_LEASE.as_millis() as u32),
         more_results: Some(!has_ended),
         more_results_in_region: Some(has_more_in_region),
+        stale: is_stale.then_some(true),
         heartbeat_message: is_heartbeat.then_some(true),
         cursor: cursor.map(|row| pb::Cursor { row: Some(row) }),
         scan_metrics: request.track_scan_metrics().then(|| take_metrics(&mut scanner.matcher)),
@@ -153,6 +155,7 @@ fn with_results(call: &Call, mut response: pb::ScanResponse, results: Results) -
     for (count, continues) in results.parts {
         response.results.push(pb::Result {
             partial: Some(continues),
+            stale: response.stale,
             ..with_cells(cells.by_ref().take(count), None)
         });
     }

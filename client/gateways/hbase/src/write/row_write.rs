@@ -260,7 +260,10 @@ impl<'a> RowWrite<'a> {
         }
         Outcome {
             processed: true,
-            result: Some(Found { cells, exists: None }),
+            result: Some(Found {
+                cells,
+                ..Found::default()
+            }),
         }
     }
 

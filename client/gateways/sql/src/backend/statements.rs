@@ -98,6 +98,11 @@ impl Connection {
             _ => return Ok(Portal::new(Vec::new(), Stage::Command(command))),
         };
         let mut bound = self.planner.plan(&query, &self.settings, parameters).await?;
+        for table in self.planner.stale_tables() {
+            let message =
+                format!("the result may lack recent writes: no region that responds has caught up with {table}");
+            self.socket.feed(Error::warning(message)).await?;
+        }
         if let Delivery::Explain { verbose, analyze } = delivery {
             bound = explain(bound, verbose, analyze)?;
         }

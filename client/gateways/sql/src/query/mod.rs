@@ -20,6 +20,7 @@ use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder};
 use datafusion::physical_plan::execute_stream;
 use datafusion::prelude::SessionConfig;
 use datafusion::sql::sqlparser::ast::Query;
+use std::collections::BTreeSet;
 use tidemark_client::Client;
 
 /// The name of the only database, whichever one the client asks for.
@@ -29,6 +30,8 @@ pub const DATABASE: &str = "tidemark";
 pub struct Planner {
     catalog: Catalog,
     state: SessionState,
+    /// The tables of the latest plan whose region may lack writes.
+    stale_tables: BTreeSet<String>,
 }
 
 impl Planner {
@@ -54,13 +57,20 @@ impl Planner {
         Ok(Planner {
             catalog: Catalog::new(client),
             state,
+            stale_tables: BTreeSet::new(),
         })
+    }
+
+    /// The tables of the latest [plan](Planner::plan) that are read from a region that has not caught up.
+    pub fn stale_tables(&self) -> &BTreeSet<String> {
+        &self.stale_tables
     }
 
     /// Binds a query, and looks up what it is missing. Each round finds another relation or column. Parameters without
     /// a type get one.
     pub async fn plan(&mut self, query: &Query, settings: &Settings, parameters: &mut Vec<Parameter>) -> Result<Bound> {
         let (mut known, mut has_searched) = (Known::default(), false);
+        self.stale_tables.clear();
         loop {
             let mut inferred = parameters.clone();
             let mut binder = Binder::new(&known, settings, &self.state, &mut inferred);
@@ -86,6 +96,10 @@ impl Planner {
                 }
                 (Err(_), Some(Missing::Relation(table, name))) => {
                     let relation = self.catalog.relation(&table, &name, settings, false).await?;
+                    // The statement itself reports why the table cannot be read.
+                    if relation.source.table.is_stale().await.unwrap_or(false) {
+                        self.stale_tables.insert(table.clone());
+                    }
                     known.relations.insert((table, name), relation);
                     false
                 }

@@ -1,15 +1,15 @@
 //! Brings the tables that a failover or a drill has moved back to normal. `tidemark dr failback` runs this code.
 //!
 //! ```text
-//! each table:  wait, or resync ─> verify ─> save and clear the late writes ─┐
-//! together:    restore max-rpo ─> switch over, which removes the record  <──┘
+//! each table:  wait, or resync and verify ─> save and clear the late writes ─────────────────────────────────┐
+//! together:    wait for protection <─ switch over, which removes the record <─ restore max-rpo <─────────────┘
 //! ```
 //!
 //! Call [`Procedure::select`], show the [plan](Procedure::plan) to whoever must confirm it, and then call
 //! [`Procedure::execute`]. The futures are not `Send`: await them on the main task or in a `LocalSet`.
 //!
-//! The procedure keeps no state. It derives each step from what the regions report, and the table's record of the
-//! failover goes last, so that a later run finds whatever is left to do (ADR 64).
+//! The procedure derives each step from what the regions report, and the table's record of the failover goes last, so
+//! that a later run finds whatever is left to do (ADR 64). Its only state is the progress of a verification.
 //!
 //! It uses no terminal and no files, and no clock but tokio's, so that the simulation can run it. An [`Operator`]
 //! supplies the rest.
@@ -20,6 +20,7 @@ mod select;
 mod state;
 mod steps;
 mod units;
+mod verify;
 
 pub use select::{Selection, Task};
 pub use steps::Outcome;
@@ -28,6 +29,7 @@ use crate::{Client, Peer, ProcedureError, RegionEndpoints, ReviewList};
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
 use regions::Regions;
+use std::num::NonZeroU64;
 use std::time::Duration;
 use steps::Job;
 use tokio::time::Instant;
@@ -53,6 +55,16 @@ pub trait Operator {
         region: &'a str,
         list: ReviewList,
     ) -> LocalBoxFuture<'a, Result<String>>;
+
+    /// Returns what [`Operator::save_progress`] has last stored under `key`. Without that, an interrupted verification
+    /// starts again.
+    fn load_progress(&self, _key: &str) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Stores the progress of a verification under `key`, or removes it. It is called for every page, and may drop any
+    /// call.
+    fn save_progress(&self, _key: &str, _progress: Option<&[u8]>) {}
 
     /// Shows or logs what happens to a table.
     fn report(&self, table: &str, event: Event<'_>);
@@ -94,6 +106,14 @@ impl<'a> Procedure<'a> {
         Procedure {
             regions: Regions::new(operator, regions),
         }
+    }
+
+    /// Limits the stored bytes per second that the verification of one table reads in each region. By default, a
+    /// verification runs at full speed.
+    #[must_use]
+    pub fn verify_rate(mut self, bytes_per_second: Option<NonZeroU64>) -> Procedure<'a> {
+        self.regions.verify_rate = bytes_per_second;
+        self
     }
 
     /// Finds out which of these tables need a failback. No names select all replicated tables. With `stay`, the tables

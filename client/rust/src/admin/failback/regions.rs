@@ -7,6 +7,7 @@ use crate::{Admin, ErrorKind, Peer, Permission, ProcedureError, ProcedureErrorKi
 use futures::future::{join_all, select_ok};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 /// How long a region may take to report. It allows for an election, or a node that is down.
@@ -14,6 +15,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) struct Regions<'a> {
     pub(super) operator: &'a dyn Operator,
+    /// See [`Procedure::verify_rate`](super::Procedure::verify_rate).
+    pub(super) verify_rate: Option<NonZeroU64>,
     /// A region that has responded has its name.
     configured: RefCell<Vec<RegionEndpoints>>,
     peers: RefCell<BTreeMap<String, Peer>>,
@@ -26,6 +29,7 @@ impl<'a> Regions<'a> {
     pub(super) fn new(operator: &'a dyn Operator, configured: Vec<RegionEndpoints>) -> Regions<'a> {
         Regions {
             operator,
+            verify_rate: None,
             configured: RefCell::new(configured),
             peers: RefCell::default(),
             connected: RefCell::default(),

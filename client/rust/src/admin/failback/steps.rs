@@ -4,11 +4,11 @@ use super::regions::Regions;
 use super::select::Task;
 use super::state::{Kind, Obstacle, Views, obstacle};
 use super::{Event, Result, late};
-use crate::{Ownership, ProcedureError, ProcedureErrorKind, Reason, TableChange, TableInfo, Verification, VerifyPage};
+use crate::{Ownership, ProcedureError, Reason, TableChange, TableInfo};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 const POLL: Duration = Duration::from_millis(500);
 /// How long a table may make no progress, unless there is a timeout.
@@ -22,7 +22,7 @@ const ROUND_GRACE: Duration = Duration::from_secs(20);
 /// The lag that counts as caught up, unless the table's max-rpo is lower. A switchover can ship that much.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// How often a resync, a verification or a switchover is started.
-const ATTEMPTS_MAX: u32 = 3;
+pub(super) const ATTEMPTS_MAX: u32 = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a failback has done to a table.
@@ -31,7 +31,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Outcome {
     /// The resyncs that it started.
     pub resyncs: u32,
-    /// The cells that it compared with the last peer; `None` if the table needed no verification.
+    /// The cells that it compared with the last peer; `None` if the table needed no verification, or an earlier run
+    /// had finished it.
     pub verified_cells: Option<u64>,
     /// The late writes that it cleared.
     pub late_writes: u64,
@@ -76,9 +77,11 @@ impl Progress {
 pub(super) struct Job<'a> {
     pub(super) task: &'a Task,
     pub(super) outcome: Outcome,
-    regions: &'a Regions<'a>,
+    pub(super) regions: &'a Regions<'a>,
     /// The latest reports.
-    views: Views,
+    pub(super) views: Views,
+    /// The keys under which the operator has the progress of verifications.
+    pub(super) progress_keys: Vec<String>,
     /// The epoch whose late writes have been saved.
     prepared: Option<u32>,
     reported: Option<Instant>,
@@ -91,6 +94,7 @@ impl<'a> Job<'a> {
             outcome: Outcome::default(),
             regions,
             views: Views::new(),
+            progress_keys: Vec::new(),
             prepared: None,
             reported: None,
         }
@@ -111,7 +115,7 @@ impl<'a> Job<'a> {
         steps.extend(
             record
                 .filter(|record| !record.drill)
-                .map(|_| "verify; save the late writes".to_owned()),
+                .map(|_| "verify if a region was resynced; save the late writes".to_owned()),
         );
         steps.extend(
             record
@@ -132,9 +136,7 @@ impl<'a> Job<'a> {
         let epoch = self.owned()?.1.epoch;
         // Only a failover or a resync can have left anything behind.
         if self.task.record.as_ref().is_some_and(|record| !record.drill) || self.outcome.resyncs > 0 {
-            for peer in self.owned()?.0.peers.clone() {
-                self.verify(&peer, deadline).await?;
-            }
+            self.verify_if_resynced(deadline).await?;
             // After a second failover, more than one region has a list.
             for region in self.views.keys() {
                 late::save_and_clear(self.regions, region, &self.task.table, &mut self.outcome).await?;
@@ -174,12 +176,37 @@ impl<'a> Job<'a> {
                 .end_failback(table, ownership.epoch)
                 .await?;
         }
+        self.forget_verification();
+        self.await_protection().await?;
         self.say(format_args!("back to normal; {to} is the owner"));
         Ok(())
     }
 
+    /// Waits until a table that has a witness would fail over by itself again.
+    async fn await_protection(&mut self) -> Result<()> {
+        let Task { table, to, .. } = self.task;
+        let started = Instant::now();
+        loop {
+            let status = self.regions.admin(to).await?.dr_status(&[table]).await?;
+            let mut protections = status.tables.iter().filter_map(|table| table.protection.as_ref());
+            let Some(protection) = protections.find(|protection| !protection.protected) else {
+                return Ok(());
+            };
+            let cause = &protection.cause;
+            if started.elapsed() >= STALL_MAX {
+                let message = format!("{to} owns {table} again, but the table is not protected: {cause}");
+                let next = format!("protection returns by itself once that has cleared: tidemark dr status {table}");
+                return Err(ProcedureError::unavailable(message).with_action(next));
+            }
+            if started.elapsed() >= PROGRESS_INTERVAL {
+                self.report(format_args!("waiting until the table is protected: {cause}"));
+            }
+            sleep(POLL).await;
+        }
+    }
+
     /// Waits until the regions know the owner, and have all that was written before they did. Resyncs if it must.
-    async fn settle(&mut self, deadline: Option<Instant>) -> Result<()> {
+    pub(super) async fn settle(&mut self, deadline: Option<Instant>) -> Result<()> {
         let (mut progress, mut agreed, mut damaged) = (Progress::new(), None::<Instant>, None::<Instant>);
         loop {
             let lag_max = self
@@ -246,7 +273,7 @@ impl<'a> Job<'a> {
     }
 
     /// The table as its owner has last reported it.
-    fn owned(&self) -> Result<(&TableInfo, &Ownership)> {
+    pub(super) fn owned(&self) -> Result<(&TableInfo, &Ownership)> {
         let view = self.views.get(&self.task.owner).and_then(|view| view.as_ref().ok());
         let info = view.and_then(|view| view.table.as_ref());
         let owned = info.and_then(|info| Some((info, info.ownership.as_ref()?)));
@@ -302,44 +329,6 @@ impl<'a> Job<'a> {
         })
     }
 
-    async fn verify(&mut self, peer: &str, deadline: Option<Instant>) -> Result<()> {
-        let Task { table, owner, .. } = self.task;
-        let request = Verification {
-            limit: 0,
-            ..Verification::new(table, peer)
-        };
-        let mut attempts = 1;
-        self.say(format_args!("comparing {owner} and {peer}"));
-        let last = loop {
-            let admin = self.regions.admin(owner).await?;
-            let show = |page: std::result::Result<&VerifyPage, &ProcedureError>| {
-                self.report(match page {
-                    Ok(page) => format!("compared {} of {} tablets with {peer}", page.tablets_done, page.tablets),
-                    Err(failure) => format!("retrying: {failure}"),
-                });
-                Ok::<(), ProcedureError>(())
-            };
-            let compared = match (admin.verify_to_end(&request, show), deadline) {
-                (comparison, Some(deadline)) => timeout_at(deadline, comparison).await,
-                (comparison, None) => Ok(comparison.await),
-            };
-            match compared.map_err(|_| ProcedureError::unavailable("timed out during the verification"))? {
-                Err(failure) if failure.is_transient() && attempts < ATTEMPTS_MAX => attempts += 1,
-                last => break last?,
-            }
-            self.settle(deadline).await?;
-        };
-        if !last.equal {
-            let (cells, ranges) = (last.totals.differing(), last.totals.unreadable);
-            let message =
-                format!("{cells} cells differ between {owner} and {peer}, and {ranges} ranges are unreadable");
-            let next = format!("run in region {owner}: tidemark replication verify {table} --peer {peer}");
-            return Err(ProcedureError::new(ProcedureErrorKind::RegionsDiffer, message).with_action(next));
-        }
-        self.outcome.verified_cells = Some(last.totals.cells);
-        Ok(())
-    }
-
     fn report_salvage(&mut self) {
         for (region, view) in &self.views {
             let links = view.iter().flat_map(|view| &view.links);
@@ -378,12 +367,12 @@ impl<'a> Job<'a> {
         }
     }
 
-    fn say(&self, text: impl std::fmt::Display) {
+    pub(super) fn say(&self, text: impl std::fmt::Display) {
         let text = text.to_string();
         self.regions.operator.report(&self.task.table, Event::Progress(&text));
     }
 
-    fn report(&mut self, text: impl std::fmt::Display) {
+    pub(super) fn report(&mut self, text: impl std::fmt::Display) {
         if self.reported.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
             self.reported = Some(Instant::now());
             self.say(text);

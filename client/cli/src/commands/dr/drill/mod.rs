@@ -180,7 +180,7 @@ async fn check_health(client: &Client, regions: &[&str]) -> Result<()> {
         if let Some(problem) = health
             .problems
             .iter()
-            .find(|problem| !problem.kind.starts_with("LINK_"))
+            .find(|problem| problem.blocks_maintenance() && !problem.kind.starts_with("LINK_"))
         {
             return Err(failed(format!(
                 "{region} is not healthy: {problem}; {}",

@@ -6,11 +6,15 @@ use super::tables::{Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::live_region::Need;
 use crate::output::Printer;
 use crate::stderr::say;
+use crate::syntax::size::rate_arg;
 use clap::Args;
 use futures::future::LocalBoxFuture;
 use serde_json::Value;
+use std::io::Write;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use tidemark_client::failback::{Event, Operator, Outcome, Procedure, REQUEST_DEADLINE, Route, Task};
 use tidemark_client::{Client, ProcedureError, ReviewList};
@@ -27,7 +31,7 @@ const COLUMNS: [&str; 9] = [
     "throttle_restored",
 ];
 
-/// Return the tables that a failover moved: wait for the region or rebuild it, verify, and switch back
+/// Return the tables that a failover moved: wait for the region, or rebuild and verify it, and switch back
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -43,9 +47,12 @@ others. It is safe to interrupt, and to repeat on any machine."
 pub(crate) struct Failback {
     #[command(flatten)]
     tables: Tables,
-    /// Directory in which the late writes are saved, one JSON lines file per list
+    /// Directory in which the late writes are saved, one JSON lines file per list, and the progress of a verification
     #[arg(long, value_name = "DIR", default_value = "late-writes")]
     late_writes: PathBuf,
+    /// Stored bytes per second that the verification of a rebuilt table reads in each region; no limit by default
+    #[arg(long, value_name = "SIZE", value_parser = rate_arg)]
+    verify_rate: Option<u64>,
     /// Do everything but switch back: the tables belong to their present owner from now on
     #[arg(long)]
     stay: bool,
@@ -61,6 +68,22 @@ pub(crate) struct Failback {
 struct Terminal<'a> {
     context: &'a Context,
     late_writes: &'a Path,
+}
+
+impl Terminal<'_> {
+    fn progress_file(&self, key: &str) -> PathBuf {
+        self.late_writes.join(format!(".verify-{key}"))
+    }
+}
+
+/// The file is synced before it gets its name, because an empty file means that the regions are equal.
+fn replace_file(directory: &Path, path: &Path, content: &[u8]) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    let mut draft = tempfile::NamedTempFile::new_in(directory)?;
+    draft.write_all(content)?;
+    draft.as_file().sync_data()?;
+    draft.persist(path)?;
+    Ok(())
 }
 
 impl Operator for Terminal<'_> {
@@ -86,6 +109,23 @@ impl Operator for Terminal<'_> {
         })
     }
 
+    fn load_progress(&self, key: &str) -> Option<Vec<u8>> {
+        std::fs::read(self.progress_file(key)).ok()
+    }
+
+    fn save_progress(&self, key: &str, progress: Option<&[u8]>) {
+        let path = self.progress_file(key);
+        let Some(progress) = progress else {
+            // A file that stays is harmless, because no later failback has the same key.
+            let _ = std::fs::remove_file(path);
+            return;
+        };
+        if let Err(error) = replace_file(self.late_writes, &path, progress) {
+            self.context
+                .verbose(&format!("cannot save the progress in {}: {error}", path.display()));
+        }
+    }
+
     fn report(&self, table: &str, event: Event<'_>) {
         match event {
             Event::Progress(text) => say(format_args!("{table}: {text}")),
@@ -105,14 +145,15 @@ pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
         context,
         late_writes: &command.late_writes,
     };
-    let procedure = Procedure::new(&terminal, context.regions()?);
+    let verify_rate = command.verify_rate.and_then(NonZeroU64::new);
+    let procedure = Procedure::new(&terminal, context.regions()?).verify_rate(verify_rate);
     let selection = procedure.select(&command.tables.names, command.stay).await?;
     selection
         .notes
         .iter()
         .for_each(|note| say(format_args!("warning: {note}")));
     if selection.tasks.is_empty() {
-        return nothing_to_do(&selection.doubts);
+        return nothing_to_do(&selection.doubts, &command.tables.names, context).await;
     }
     let (tasks, total) = (&selection.tasks, selection.tasks.len());
     let plans = procedure.plan(tasks).await;
@@ -152,10 +193,26 @@ pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
     conclude("failback", total, failures).and(printed)
 }
 
-fn nothing_to_do(doubts: &[String]) -> Result<()> {
+async fn nothing_to_do(doubts: &[String], tables: &[String], context: &Context) -> Result<()> {
     if let Some(doubt) = doubts.first() {
         let message = format!("found nothing to fail back, but {doubt}");
         return Err(Failure::new(ExitStatus::Unavailable, message).hint("tidemark dr status"));
+    }
+    // An earlier run may have been interrupted after its switchover, while it waited for the protection.
+    let names: Vec<&str> = tables.iter().map(String::as_str).collect();
+    let status = context
+        .live_admin(Need::Tables(tables))
+        .await?
+        .dr_status(&names)
+        .await?;
+    for table in &status.tables {
+        if let Some(protection) = table.protection.as_ref().filter(|protection| !protection.protected) {
+            let message = format!(
+                "found nothing to fail back, but {} is not protected: {}",
+                table.table, protection.cause
+            );
+            return Err(Failure::new(ExitStatus::Unavailable, message).hint("tidemark dr status"));
+        }
     }
     say("nothing to fail back: no failover or drill is left to undo");
     Ok(())
