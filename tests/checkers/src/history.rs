@@ -445,6 +445,9 @@ pub struct Watermark {
     /// reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
+    /// The reported cause, if the link was blocked. The lag is an upper bound even then (INV-43).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked_by: Option<String>,
     /// The lowest `complete` watermark of the table's streams, if known. It is an HLC of the origin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complete_hlc: Option<u64>,

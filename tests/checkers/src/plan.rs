@@ -56,6 +56,8 @@ pub struct Plan {
     pub converge_within: Nanos,
     /// Maximum lag in milliseconds, from `serve_within` plus `clock_ahead` after the heal.
     pub lag_max_ms: u64,
+    /// From the same time on, a link must not stay blocked for this long. With 0, it must never be blocked.
+    pub blocked_max: Nanos,
     /// ERROR lines that the run's faults explain.
     pub errors_allowed: Vec<AllowedError>,
     /// Strings that must not appear in any log.
@@ -143,6 +145,7 @@ impl Default for Plan {
             serve_within: 30 * SECOND,
             converge_within: 60 * SECOND,
             lag_max_ms: 30_000,
+            blocked_max: 0,
             errors_allowed: Vec::new(),
             secrets: Vec::new(),
             logs_needed: false,

@@ -96,6 +96,7 @@ fn watermark(times: (u64, u64), lag_ms: Option<u64>) -> Watermark {
         call: times.0 * MS,
         returned: times.1 * MS,
         lag_ms,
+        blocked_by: None,
         complete_hlc: None,
     }
 }
@@ -712,6 +713,9 @@ fn a_region_that_does_not_come_back_o14() {
         p.phases.pop();
     });
     caught("O14", "the lag is unknown", |p| p.watermarks[1].lag_ms = None);
+    caught("O14", "blocked after all faults were healed: no route", |p| {
+        p.watermarks[1].blocked_by = Some("no route".to_owned())
+    });
     caught("O14", "a lag of 150 ms", |p| p.watermarks[1].lag_ms = Some(150));
 }
 

@@ -52,8 +52,8 @@ pub fn check(options: &Options) -> Result<()> {
 
 /// Names of the profiles that do not need root.
 pub fn rootless() -> Vec<&'static str> {
-    let all = Profile::SINGLE.into_iter().filter(|p| !p.needs_root());
-    all.map(Profile::name).collect()
+    let all = Profile::SINGLE.into_iter().chain([Profile::Longevity]);
+    all.filter(|p| !p.needs_root()).map(Profile::name).collect()
 }
 
 /// Fails with a list of the capabilities that namespaces and the WAN link need and the machine lacks.

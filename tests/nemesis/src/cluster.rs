@@ -12,10 +12,12 @@ use crate::options::{Options, Profile};
 use crate::plan::{Fault, MACHINES, NODES, Offsets, Plan, REGIONS, Timing};
 use crate::shim::{self, SyncShim};
 use anyhow::{Context, Result, ensure};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidemark_checkers::NodeLog;
 use tidemark_harness::fake_clock::{self, FakeClock};
 use tidemark_harness::ready::http_get;
 use tidemark_harness::{Launch, NodeProcess, NodeSpec, world::binary};
@@ -28,6 +30,44 @@ const ADMIN_PORT: u16 = 7312;
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Size of the disks in the disk-full profile.
 const SMALL_DISK_MIB: u32 = 160;
+/// These settings fit a small disk, and make log segments roll and memtables flush within a short run.
+const SMALL_STORAGE: [Setting; 3] = [
+    Setting::new("storage.memtables", "16MiB"),
+    Setting::new("storage.disk_reserve", "24MiB"),
+    Setting::new("storage.log_segment", "2MiB"),
+];
+/// With this setting, a node that is down soon needs a snapshot, whatever the size of the disk.
+pub const SHORT_LOG_RETENTION: Setting = Setting::new("consensus.log_retention", "4MiB");
+
+/// A setting of every node. It overrides the node's configuration file.
+#[derive(Clone, Debug)]
+pub struct Setting {
+    name: &'static str,
+    value: Cow<'static, str>,
+}
+
+impl Setting {
+    /// A setting with a constant value. `name` has the form `section.key`.
+    pub const fn new(name: &'static str, value: &'static str) -> Setting {
+        Setting {
+            name,
+            value: Cow::Borrowed(value),
+        }
+    }
+
+    /// A setting with a computed value.
+    pub fn computed(name: &'static str, value: String) -> Setting {
+        Setting {
+            name,
+            value: Cow::Owned(value),
+        }
+    }
+
+    fn variable(&self) -> (String, String) {
+        let name = self.name.replace('.', "__").to_uppercase();
+        (format!("TIDEMARK_{name}"), self.value.to_string())
+    }
+}
 
 /// Identifies a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,7 +115,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates disks and configurations under `dir` without starting the servers. Without a network they use loopback.
     pub fn build(options: &Options, plan: &Plan, network: Option<Network>, dir: &Path) -> Result<Cluster> {
-        Cluster::of(Requirements::of(options, plan), plan.timing, network, dir)
+        Cluster::of(Requirements::of(options, plan)?, plan.timing, network, dir)
     }
 
     /// Like [`Cluster::build`], but with default settings, plain directories and no fault injectors.
@@ -84,10 +124,34 @@ impl Cluster {
             disk: DiskKind::Plain,
             shim: false,
             clocks: None,
-            small: false,
+            binary: binary("tidemarkd")?,
+            settings: vec![SHORT_LOG_RETENTION],
             machines: NODES,
         };
         Cluster::of(requirements, Timing::DEFAULT, Some(network), dir)
+    }
+
+    /// Like [`Cluster::plain`], but with the given settings. With a network, each node has a disk of `disk_mib` MiB.
+    pub fn sized(
+        options: &Options,
+        timing: Timing,
+        settings: Vec<Setting>,
+        disk_mib: u32,
+        network: Option<Network>,
+        dir: &Path,
+    ) -> Result<Cluster> {
+        let requirements = Requirements {
+            disk: match network {
+                Some(_) => DiskKind::Small(disk_mib),
+                None => DiskKind::Plain,
+            },
+            shim: false,
+            clocks: None,
+            binary: options.program("tidemarkd")?,
+            settings,
+            machines: NODES,
+        };
+        Cluster::of(requirements, timing, network, dir)
     }
 
     fn of(requirements: Requirements, timing: Timing, network: Option<Network>, dir: &Path) -> Result<Cluster> {
@@ -152,7 +216,7 @@ impl Cluster {
         let disk = match requirements.disk {
             DiskKind::Plain => None,
             DiskKind::Durable => Some(Disk::durable(&dir)?),
-            DiskKind::Small => Some(Disk::small(&dir, SMALL_DISK_MIB)?),
+            DiskKind::Small(mib) => Some(Disk::small(&dir, mib)?),
         };
         let syncs = match library {
             Some(library) => Some(SyncShim::new(library, &dir.join("syncs"))?),
@@ -177,6 +241,9 @@ impl Cluster {
             ],
             data_dir: disk.as_ref().map(|d| d.mount_point().join("data")),
         };
+        launch
+            .environment
+            .extend(requirements.settings.iter().map(Setting::variable));
         let mut preloads = Vec::new();
         let added = syncs.iter().flat_map(SyncShim::environment);
         for (name, value) in added.chain(clock.iter().flat_map(FakeClock::environment)) {
@@ -188,8 +255,7 @@ impl Cluster {
         if !preloads.is_empty() {
             launch.environment.push(("LD_PRELOAD".into(), preloads.join(":")));
         }
-        let process =
-            NodeProcess::with_launch(&binary("tidemarkd")?, &dir, self.spec(at, requirements, timing), launch)?;
+        let process = NodeProcess::with_launch(&requirements.binary, &dir, self.spec(at, timing), launch)?;
         Ok(Server {
             process,
             disk,
@@ -198,10 +264,7 @@ impl Cluster {
         })
     }
 
-    fn spec(&self, at: NodeRef, requirements: &Requirements, timing: Timing) -> NodeSpec {
-        // Fits a small disk, and makes log segments roll and memtables flush within a short run.
-        let small = "[storage]\nmemtables = \"16MiB\"\ndisk_reserve = \"24MiB\"\n\
-                     log_segment = \"2MiB\"\n\n";
+    fn spec(&self, at: NodeRef, timing: Timing) -> NodeSpec {
         let addresses = &self.addresses[at.region];
         let index = at.node as usize - 1;
         NodeSpec {
@@ -214,12 +277,9 @@ impl Cluster {
             seeds: (1..=NODES).zip(addresses.iter().cloned()).collect(),
             join: Vec::new(),
             extra: format!(
-                "{}[consensus]\nheartbeat_interval = \"{}ms\"\nelection_timeout_min = \"{}ms\"\n\
-                 election_timeout_max = \"{}ms\"\nlog_retention = \"4MiB\"\n",
-                if requirements.small { small } else { "" },
-                timing.heartbeat_ms,
-                timing.election_min_ms,
-                timing.election_max_ms
+                "[consensus]\nheartbeat_interval = \"{}ms\"\nelection_timeout_min = \"{}ms\"\n\
+                 election_timeout_max = \"{}ms\"\n",
+                timing.heartbeat_ms, timing.election_min_ms, timing.election_max_ms
             ),
         }
     }
@@ -310,6 +370,20 @@ impl Cluster {
             .join("tidemarkd.log")
     }
 
+    /// The logs of all servers that have run.
+    pub fn logs(&self) -> Result<Vec<NodeLog>> {
+        let log = |at| {
+            let bytes = std::fs::read(self.log_path(at)).with_context(|| format!("no log of {at}"))?;
+            Ok(NodeLog {
+                node: format!("{at}"),
+                text: String::from_utf8_lossy(&bytes).into_owned(),
+            })
+        };
+        let members = self.all();
+        let has_run = |at: &NodeRef| members.contains(at) || self.log_path(*at).exists();
+        self.machines().into_iter().filter(has_run).map(log).collect()
+    }
+
     /// Waits until a server reports ready and returns the elapsed time. Fails immediately if the process exits.
     pub async fn wait_ready(&self, at: NodeRef, server: &mut Server) -> Result<Duration> {
         let began = Instant::now();
@@ -341,42 +415,44 @@ pub fn run_name(process: u32) -> String {
 enum DiskKind {
     Plain,
     Durable,
-    Small,
+    /// The size is in MiB.
+    Small(u32),
 }
 
 /// The fault injectors and settings that a profile needs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Requirements {
     disk: DiskKind,
     shim: bool,
     /// Each node's constant clock offset, if clocks are faked.
     clocks: Option<Offsets>,
-    /// Use small caches, memtables and log segments.
-    small: bool,
+    binary: PathBuf,
+    settings: Vec<Setting>,
     /// Machines per region.
     machines: u64,
 }
 
 impl Requirements {
-    fn of(options: &Options, plan: &Plan) -> Requirements {
+    fn of(options: &Options, plan: &Plan) -> Result<Requirements> {
         let profile = options.profile;
         let mix = profile == Profile::Mix;
         let disk = match profile {
-            Profile::DiskFull => DiskKind::Small,
+            Profile::DiskFull => DiskKind::Small(SMALL_DISK_MIB),
             // Ignoring a failed fsync loses data only after a power loss.
             Profile::PowerLoss | Profile::Mix | Profile::Fsync if !options.without_root => DiskKind::Durable,
             _ => DiskKind::Plain,
         };
-        Requirements {
+        Ok(Requirements {
             disk,
             shim: mix || profile == Profile::Fsync,
             clocks: (mix || profile == Profile::Clock).then_some(plan.offsets_ms),
-            small: true,
+            binary: options.program("tidemarkd")?,
+            settings: SMALL_STORAGE.into_iter().chain([SHORT_LOG_RETENTION]).collect(),
             machines: if plan.faults().any(Fault::moves_replicas) {
                 MACHINES
             } else {
                 NODES
             },
-        }
+        })
     }
 }

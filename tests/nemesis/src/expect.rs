@@ -21,6 +21,8 @@ pub(crate) const PARTITION_DROPPED: &str = "partition dropped";
 const ROUNDED_MS: u64 = 2;
 /// Bound on recovery time and lag in a short run. It detects a hang and does not measure speed.
 const SHORT_RUN_LIVENESS_MS: u64 = 300_000;
+/// How long a link may stay blocked after the faults of a long run. On a busy machine, a single batch can time out.
+const LONG_RUN_BLOCKED_MS: u64 = 10_000;
 
 /// A coverage mark that is required once the plan has that many matching faults. With 0, every run requires it.
 type RequiredMark = (&'static str, usize, fn(&Fault) -> bool);
@@ -43,8 +45,9 @@ const REQUIRED_MARKS: &[RequiredMark] = &[
     (UNFINISHED_SEAL_FOUND, 1, |fault| {
         matches!(fault, Fault::CrashInSeal { .. })
     }),
+    // When a whole region restarts, each tablet may elect its former leader again.
     (LEADER_CHANGED, 1, |fault| {
-        fault.region().is_some() && !matches!(fault, Fault::Split { .. })
+        fault.region().is_some() && !matches!(fault, Fault::Split { .. } | Fault::RegionKill { .. })
     }),
     (SNAPSHOT_INSTALLED, 1, |fault| matches!(fault, Fault::FallBehind { .. })),
     // Only clients can still reach the old leader.
@@ -144,10 +147,8 @@ pub(crate) fn missing_work(history: &History, expected: &Expected) -> Vec<String
 /// lag.
 pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, options: &Options) -> Expected {
     let seconds = plan.length().as_secs().max(1);
-    let (defaults, is_long) = (
-        Expected::default(),
-        options.minutes.is_some() || options.kills.is_some(),
-    );
+    let defaults = Expected::default();
+    let is_long = options.is_long();
     let jumped = history.faults.iter().filter(|fault| fault.kind == "clock");
     Expected {
         clock_margin: margin(plan),
@@ -173,6 +174,11 @@ pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, options
             defaults.lag_max_ms
         } else {
             SHORT_RUN_LIVENESS_MS
+        },
+        blocked_max: if is_long {
+            nanos(LONG_RUN_BLOCKED_MS)
+        } else {
+            nanos(SHORT_RUN_LIVENESS_MS)
         },
         errors_allowed: errors_allowed(faults),
         secrets: vec![PRIVATE.to_owned()],
@@ -298,7 +304,7 @@ mod tests {
         let always = [CONFLICT_SEEN, "quarantine used", PARTITION_DROPPED];
         for (line, more) in [
             ("--profile wan-cut", &[][..]),
-            ("--profile region-kill", &[LEADER_CHANGED]),
+            ("--profile region-kill", &[]),
             (
                 "--profile kill",
                 &[UNFINISHED_SEAL_FOUND, LEADER_CHANGED, SNAPSHOT_INSTALLED],

@@ -13,7 +13,8 @@
 //!                         └─ report     results and the checkers' verdict
 //! capability, orphans, host: prerequisites, cleanup after killed runs, host commands
 //! ```
-//! The profile `operator` has a plan, a load and checks of its own, in [`incident`].
+//! The profiles `operator` and `longevity` each have a plan, a load and checks of their own, in [`incident`] and
+//! [`longevity`].
 //!
 //! The second binary, `tidemark-link` (`./x link`), injects no faults. It runs any `tidemark` command against two
 //! regions joined by a WAN link with a given round-trip time.
@@ -31,6 +32,7 @@ pub mod host;
 pub mod incident;
 pub mod link_counts;
 pub mod load;
+pub mod longevity;
 pub mod monitor;
 pub mod network;
 pub mod operator;

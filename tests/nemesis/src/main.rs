@@ -8,11 +8,15 @@ use std::path::Path;
 use std::process::ExitCode;
 use tidemark_nemesis::cluster::run_name;
 use tidemark_nemesis::incident::{self, Script};
+use tidemark_nemesis::longevity::{self, Schedule};
 use tidemark_nemesis::options::{Options, Profile};
 use tidemark_nemesis::plan::Plan;
 use tidemark_nemesis::progress::Progress;
 use tidemark_nemesis::report::Report;
 use tidemark_nemesis::{capability, network, orphans, run};
+
+/// The nice value of a long run. Each of its threads gets nine times the CPU of a thread with the default value.
+const LONG_RUN_NICE: i32 = -10;
 
 fn main() -> ExitCode {
     let options = Options::parse();
@@ -28,9 +32,21 @@ fn main() -> ExitCode {
                 block_on(incident::run(&options, &script, dir, &Progress::new()))
             })
         }
+        Profile::Longevity => {
+            let schedule = Schedule::of(&options);
+            execute(&options, &schedule, |dir| {
+                let progress = Progress::new();
+                let network = enter_network(&options, &progress)?;
+                block_on(longevity::run(&options, &schedule, network, dir, &progress))
+            })
+        }
         _ => {
             let plan = Plan::of(&options);
-            execute(&options, &plan, |dir| run_in_namespace(&options, &plan, dir))
+            execute(&options, &plan, |dir| {
+                let progress = Progress::new();
+                let network = enter_network(&options, &progress)?;
+                block_on(run::run(&options, &plan, network, dir, &progress))
+            })
         }
     };
     match outcome {
@@ -76,9 +92,13 @@ fn execute(options: &Options, plan: &dyn Display, run: impl FnOnce(&Path) -> Res
     Ok(good)
 }
 
-/// Enters the clients' network namespace and runs the plan. The runtime's threads inherit the namespace.
-fn run_in_namespace(options: &Options, plan: &Plan, dir: &Path) -> Result<Report> {
-    let progress = Progress::new();
+/// Builds the network and enters the clients' namespace. Threads that start afterwards inherit the namespace.
+fn enter_network(options: &Options, progress: &Progress) -> Result<Option<network::Network>> {
+    // A long run has bounds on recovery time, which six servers cannot keep on a third of a core: they miss heartbeats
+    // and hold elections without any fault. The servers and the runtime's threads inherit the priority.
+    if options.is_long() && rustix::process::setpriority_process(None, LONG_RUN_NICE).is_err() {
+        progress.log("cannot raise the run's CPU priority; other load on this machine may fail its liveness check");
+    }
     let network = if options.without_root {
         None
     } else {
@@ -88,7 +108,7 @@ fn run_in_namespace(options: &Options, plan: &Plan, dir: &Path) -> Result<Report
     if let Some(namespace) = &namespace {
         network::enter(namespace)?;
     }
-    block_on(run::run(options, plan, network, dir, &progress))
+    Ok(network)
 }
 
 fn block_on(run: impl Future<Output = Result<Report>>) -> Result<Report> {

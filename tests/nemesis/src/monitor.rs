@@ -12,8 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_harness::ready::http_get;
 
-/// Polling interval per server.
-const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Timeout of one poll.
 const POLL_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -100,8 +98,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Polls every server until the future is dropped.
-    pub async fn run(self, cluster: Arc<Cluster>) {
+    /// Polls every server at this interval until the future is dropped.
+    pub async fn run(self, cluster: Arc<Cluster>, interval: Duration) {
         let pollers = cluster.machines().into_iter().map(|at| {
             let (cluster, monitor) = (cluster.clone(), self.clone());
             async move {
@@ -113,7 +111,7 @@ impl Monitor {
                     {
                         monitor.record(at, requested, status);
                     }
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(interval).await;
                 }
             }
         });
@@ -216,6 +214,7 @@ impl Monitor {
         let at = match target {
             Target::Leader(_) => among.iter().max_by_key(led),
             Target::Follower(_) => among.iter().min_by_key(led),
+            Target::Node(node) => among.iter().find(|at| **at == node),
         };
         at.copied().context("a region has nodes")
     }

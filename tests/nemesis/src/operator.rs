@@ -26,8 +26,8 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// Registers the regions as peers, creates the tables and waits until the links are streaming.
-    pub async fn set_up(addresses: &[Vec<String>]) -> Result<Operator> {
+    /// Registers the regions as peers, and creates the table of the probes in each.
+    pub async fn connect(addresses: &[Vec<String>]) -> Result<Operator> {
         let mut clients = Vec::new();
         for (region, of_region) in addresses.iter().enumerate() {
             clients.push(connect(region, of_region, RetryMode::Idempotent).await?);
@@ -38,6 +38,16 @@ impl Operator {
             let added = operator.clients[here].admin().add_peer(peer).await;
             added.with_context(|| format!("peer add in {}", REGIONS[here]))?;
         }
+        for region in 0..REGIONS.len() {
+            let newest = Family::new(FAMILY).max_versions(1);
+            operator.create(region, PROBES, &PROBE_SPLITS, vec![newest]).await?;
+        }
+        Ok(operator)
+    }
+
+    /// Like [`Operator::connect`], but also creates the replicated tables and waits until their links are streaming.
+    pub async fn set_up(addresses: &[Vec<String>]) -> Result<Operator> {
+        let operator = Operator::connect(addresses).await?;
         let mut registers = Family::new(FAMILY);
         registers.types.overrides.insert(COUNT.into(), ValueType::Int64);
         for (name, splits, families) in [
@@ -51,12 +61,13 @@ impl Operator {
                 .await
                 .context("replication enable")?;
         }
-        for region in 0..REGIONS.len() {
-            let newest = Family::new(FAMILY).max_versions(1);
-            operator.create(region, PROBES, &PROBE_SPLITS, vec![newest]).await?;
-        }
         wait_for("both links to run", LINK_TIMEOUT, || operator.quiescent()).await?;
         Ok(operator)
+    }
+
+    /// The client of a region.
+    pub fn client(&self, region: usize) -> &Client {
+        &self.clients[region]
     }
 
     async fn create(&self, region: usize, name: &str, splits: &[&str], families: Vec<Family>) -> Result<()> {

@@ -1,8 +1,10 @@
 //! Command-line options and fault profiles.
 
+use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
+use tidemark_harness::world::binary;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -11,13 +13,16 @@ Examples:
   ./x nemesis --profile kill --kills 100           leader failover time: p50, p99
   ./x nemesis --profile power-loss --count 200     200 power losses
   ./x nemesis --profile operator --seed 4          30 faults and recovery commands in random order
+  ./x nemesis --profile longevity --minutes 10     a fleet on small nodes, whose resources must stay level
   ./x nemesis --profile partition --show-plan      print the plan without running it
 
 Needs root (namespaces, mounts) and the packages iproute2, iptables, xfsprogs, faketime, util-linux. With --without-root
-the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock, topology.
-The operator profile always runs on loopback.";
+the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock, topology,
+longevity. The operator profile always runs on loopback.";
 
 const EQUAL_WITHIN_S: u64 = 90;
+/// The shortest longevity run, and its default length. In a shorter run, readings would expire during a fault.
+pub const LONGEVITY_MIN: Duration = Duration::from_secs(600);
 
 /// Inject faults into two regions of three servers under load, then check the clients' history.
 #[derive(Clone, Debug, Parser)]
@@ -49,13 +54,17 @@ pub struct Options {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3_600))]
     pub equal_within: u64,
 
-    /// Test the tidemarkd and tidemark in this directory. Only for the operator profile.
+    /// Test the tidemarkd and tidemark in this directory. Only for the profiles operator and longevity.
     #[arg(long, value_name = "DIR")]
     pub binaries: Option<PathBuf>,
 
     /// Write the report to this file as JSON.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
+
+    /// Draw the figures of a longevity run into this SVG file, once a minute [default: in the run's directory].
+    #[arg(long, value_name = "FILE")]
+    pub chart: Option<PathBuf>,
 
     /// Print the plan and exit.
     #[arg(long)]
@@ -97,6 +106,8 @@ pub enum Profile {
     Mix,
     /// Failovers, resyncs, schema changes and backups between outages, wipes and disk rollbacks.
     Operator,
+    /// A fleet, a rollup, a reader of changes and backups on small nodes, with a fault every few minutes.
+    Longevity,
 }
 
 impl Profile {
@@ -129,6 +140,7 @@ impl Profile {
             Profile::Topology => "topology",
             Profile::Mix => "mix",
             Profile::Operator => "operator",
+            Profile::Longevity => "longevity",
         }
     }
 
@@ -141,22 +153,49 @@ impl Profile {
             | Profile::Fsync
             | Profile::Clock
             | Profile::Topology
-            | Profile::Operator => false,
+            | Profile::Operator
+            | Profile::Longevity => false,
             Profile::Partition | Profile::WanCut | Profile::PowerLoss | Profile::DiskFull | Profile::Mix => true,
         }
     }
 }
 
 impl Options {
+    /// True for a run that has tight bounds on recovery time and lag: one with `--minutes` or `--kills`, or a
+    /// longevity run.
+    pub fn is_long(&self) -> bool {
+        self.minutes.is_some() || self.kills.is_some() || self.profile == Profile::Longevity
+    }
+
     /// Why the options do not fit the profile, if they do not.
     pub fn conflict(&self) -> Option<&'static str> {
         match self.profile {
+            Profile::Longevity if self.count.is_some() || self.kills.is_some() => {
+                Some("the longevity profile takes --minutes, not --count or --kills")
+            }
+            Profile::Longevity if self.minutes.is_some_and(|minutes| minutes < LONGEVITY_MIN) => {
+                Some("the longevity profile needs --minutes 10 or more")
+            }
+            Profile::Longevity => None,
+            _ if self.chart.is_some() => Some("--chart needs --profile longevity"),
             Profile::Operator if self.minutes.is_some() || self.kills.is_some() => {
                 Some("the operator profile takes --count, not --minutes or --kills")
             }
             Profile::Operator => None,
-            _ => self.binaries.as_ref().map(|_| "--binaries needs --profile operator"),
+            _ => self
+                .binaries
+                .as_ref()
+                .map(|_| "--binaries needs --profile operator or longevity"),
         }
+    }
+
+    /// The path of a program under test.
+    pub fn program(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let Some(dir) = &self.binaries else {
+            return binary(name);
+        };
+        let path = dir.join(name).canonicalize();
+        path.with_context(|| format!("no {name} in {}", dir.display()))
     }
 
     /// How long the regions may take to converge.

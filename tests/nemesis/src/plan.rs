@@ -7,6 +7,7 @@
 //! A target is a role (leader or follower), which is resolved to a node when the step begins. The report names the
 //! node.
 
+use crate::cluster::NodeRef;
 use crate::options::{Options, Profile};
 use crate::wan::Direction;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -73,6 +74,8 @@ pub enum Target {
     Leader(usize),
     /// The node that leads the fewest tablets of a region.
     Follower(usize),
+    /// This node, whatever it leads.
+    Node(NodeRef),
 }
 
 impl Target {
@@ -80,6 +83,7 @@ impl Target {
     pub fn region(self) -> usize {
         match self {
             Target::Leader(region) | Target::Follower(region) => region,
+            Target::Node(at) => at.region,
         }
     }
 }
@@ -367,7 +371,7 @@ impl Generator {
             ],
             Profile::Clock => self.clocks(leader, other_leader),
             Profile::Topology => self.topology_changes(leader, other_leader, follower),
-            Profile::Operator => unreachable!("the operator profile has a script instead of a plan"),
+            Profile::Operator | Profile::Longevity => unreachable!("{} has a plan of its own", profile.name()),
             Profile::Mix => Profile::SINGLE.into_iter().flat_map(|p| self.faults(p)).collect(),
         }
     }

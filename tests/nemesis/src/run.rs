@@ -5,7 +5,7 @@
 //! ─> stop load ─> converge (O14) ─> read final states ─> scrub ─> check history and logs ─> report
 //! ```
 
-use crate::cluster::{Cluster, NodeRef};
+use crate::cluster::Cluster;
 use crate::expect::{self, LEADER_CHANGED, PARTITION_DROPPED};
 use crate::fault::{FaultContext, inject};
 use crate::link_counts;
@@ -23,7 +23,7 @@ use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidemark_checkers::history::{self, FORMAT, FinalState, NodeLog, Phase, PhaseName, Record};
+use tidemark_checkers::history::{self, FORMAT, FinalState, Phase, PhaseName, Record};
 use tidemark_checkers::{History, Recorder};
 use tokio::task::JoinHandle;
 
@@ -36,6 +36,8 @@ const STEP_MAX: Duration = Duration::from_secs(90);
 const EXTRA_LOAD_MAX: Duration = Duration::from_secs(90);
 /// Interval between two checks of those minimums.
 const EXTRA_LOAD_POLL: Duration = Duration::from_secs(1);
+/// Interval between two polls of a server's status page.
+const STATUS_INTERVAL: Duration = Duration::from_millis(150);
 /// Interval between two probes of a tablet.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
 /// The probe interval with `--kills`, which measures failover time.
@@ -109,7 +111,7 @@ impl<'a> Run<'a> {
         let shared = Arc::new(Shared::new(Recorder::new(BufWriter::new(file))));
         let monitor = Monitor::default();
         Ok(Run {
-            monitor_task: tokio::spawn(monitor.clone().run(cluster.clone())),
+            monitor_task: tokio::spawn(monitor.clone().run(cluster.clone(), STATUS_INTERVAL)),
             options,
             plan: plan.clone(),
             cluster,
@@ -316,7 +318,7 @@ impl<'a> Run<'a> {
         let history = History::read(std::io::BufReader::new(File::open(&self.history)?));
         let expected = self.expected(&report.faults, &history);
         // Keep the first error of an aborted run: a server that never started has no log.
-        let logs = self.logs().unwrap_or_else(|error| {
+        let logs = self.cluster.logs().unwrap_or_else(|error| {
             report.aborted.get_or_insert(format!("{error:#}"));
             Vec::new()
         });
@@ -330,18 +332,5 @@ impl<'a> Run<'a> {
         report.ok = report.aborted.is_none() && verdict.passed();
         report.verdict = Some(verdict);
         Ok(())
-    }
-
-    fn logs(&self) -> Result<Vec<NodeLog>> {
-        let log = |at| {
-            let bytes = std::fs::read(self.cluster.log_path(at)).with_context(|| format!("no log of {at}"))?;
-            Ok(NodeLog {
-                node: format!("{at}"),
-                text: String::from_utf8_lossy(&bytes).into_owned(),
-            })
-        };
-        let members = self.cluster.all();
-        let has_run = |at: &NodeRef| members.contains(at) || self.cluster.log_path(*at).exists();
-        self.cluster.machines().into_iter().filter(has_run).map(log).collect()
     }
 }

@@ -14,7 +14,7 @@ use tidemark_nemesis::capability;
 use tidemark_nemesis::options::Options;
 
 const NEMESIS: &str = env!("CARGO_BIN_EXE_tidemark-nemesis");
-/// Guards against a hang. A pass takes half a minute, and the nemesis's own timeout is shorter than this one.
+/// Guards against a hang. A pass takes half a minute, and the longevity run about eleven minutes.
 const PASS_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 fn run_profile(profile: &str) -> Result<()> {
@@ -102,6 +102,11 @@ fn fsync() -> Result<()> {
 #[test]
 fn topology() -> Result<()> {
     run_profile("topology")
+}
+
+#[test]
+fn longevity() -> Result<()> {
+    run_profile("longevity")
 }
 
 /// A failover during a cut, with late writes, and the failback.

@@ -1,8 +1,9 @@
 //! O14: after the faults are healed, every region serves requests and the regions converge within a time bound, and
 //! replication lag stays bounded.
 
-use crate::history::{Action, Nanos, Outcome, PhaseName};
+use crate::history::{Action, Nanos, Operation, Outcome, PhaseName};
 use crate::{Evidence, Report};
+use std::collections::BTreeMap;
 
 const PROPERTY: &str = "O14 liveness";
 
@@ -27,13 +28,16 @@ fn served(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
                     let write = !matches!(o.action, Action::Read { .. } | Action::Scan { .. });
                     o.table == table.name && o.region == *region && o.call >= healed && write == is_write
                 });
-                let first = requests.filter(|o| o.outcome == Outcome::Ok).map(|o| o.end()).min();
+                let successes = requests.clone().filter(|o| o.outcome == Outcome::Ok);
+                let first = successes.map(|o| o.end()).min();
                 if first.is_none_or(|first| first > bound) {
                     let when = first.map_or("never".to_owned(), |at| {
                         format!("{} ms after the heal", (at - healed) / 1_000_000)
                     });
+                    let outcomes = count_outcomes(requests.filter(|o| o.call <= bound));
                     let what = format!(
-                        "no {kind} of {} was served in {region} in time: first {when}",
+                        "no {kind} of {} was served in {region} in time: first {when}; the requests that began in \
+                         time ended with {outcomes:?}",
                         table.name
                     );
                     report.add_finding(PROPERTY, what, []);
@@ -42,6 +46,16 @@ fn served(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
             }
         }
     }
+}
+
+/// Counts requests by their error. The counts tell a region that refuses requests from one that responds too slowly.
+fn count_outcomes<'a>(requests: impl Iterator<Item = &'a Operation>) -> BTreeMap<&'a str, u64> {
+    let mut counts = BTreeMap::new();
+    for request in requests {
+        let outcome = request.error.as_deref().unwrap_or("a late response");
+        *counts.entry(outcome).or_default() += 1;
+    }
+    counts
 }
 
 fn converged(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
@@ -68,7 +82,7 @@ fn converged(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
     }
 }
 
-/// After recovery, every reported lag must be known and within the bound.
+/// After recovery, every reported lag must be known and within the bound, and no link may stay blocked.
 fn lag_bounded(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
     let plan = evidence.plan;
     let settled = healed.saturating_add(plan.serve_within);
@@ -81,9 +95,20 @@ fn lag_bounded(evidence: &Evidence<'_>, healed: Nanos, report: &mut Report) {
         .watermarks
         .iter()
         .filter(|w| w.lag_ms.is_some() || w.complete_hlc.is_none());
+    let mut blocked_since = BTreeMap::new();
     for reported in lags.filter(|w| w.call >= from) {
         report.count("lags checked after the heal", 1);
         let (origin, peer) = (&reported.origin, &reported.peer);
+        let link = (&reported.table, origin, peer);
+        if let Some(cause) = &reported.blocked_by {
+            let since = *blocked_since.entry(link).or_insert(reported.call);
+            if reported.call.saturating_sub(since) >= plan.blocked_max {
+                let what = format!("{origin} -> {peer}: the link is blocked after all faults were healed: {cause}");
+                report.add_finding(PROPERTY, what, []);
+            }
+        } else {
+            blocked_since.remove(&link);
+        }
         match reported.lag_ms {
             None => report.add_finding(
                 PROPERTY,

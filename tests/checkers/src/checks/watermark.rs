@@ -141,6 +141,7 @@ mod tests {
             call: n * MS,
             returned: n * MS,
             lag_ms: Some(0),
+            blocked_by: None,
             complete_hlc: None,
         };
         let read = |id: u64| {

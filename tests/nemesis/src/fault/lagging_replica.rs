@@ -1,7 +1,7 @@
 //! Keeps a node down until the others have purged the log entries that it needs, which forces a snapshot transfer.
 
 use super::{EFFECT_TIMEOUT, FaultContext, Injected};
-use crate::load::{FAMILY, PROBES, RetryMode, connect};
+use crate::load::{FAMILY, RetryMode, connect};
 use crate::monitor::NodeStatus;
 use crate::plan::Target;
 use anyhow::Result;
@@ -18,11 +18,13 @@ pub(crate) const SNAPSHOT_INSTALLED: &str = "snapshot installed";
 const PUT_BYTES: usize = 1 << 20;
 /// Concurrent puts. A single one would mostly wait for the disks.
 const PUTS_AT_A_TIME: usize = 4;
+/// The pause after those puts. A faster writer would fill a small disk before the nodes have measured it again.
+const PUT_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for the purge. Allows for a machine ten times slower.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Kills a node, writes large values to a local table until the log is purged past the kill, and restarts the node.
-pub(super) async fn fall_behind(ctx: &FaultContext<'_>, target: Target) -> Result<Injected> {
+pub(crate) async fn fall_behind(ctx: &FaultContext<'_>, target: Target, table: &str) -> Result<Injected> {
     let at = ctx.resolve(target)?;
     let mut server = ctx.cluster.lock(at).await;
     server.process.kill()?;
@@ -32,7 +34,7 @@ pub(super) async fn fall_behind(ctx: &FaultContext<'_>, target: Target) -> Resul
     let statuses = ctx.monitor.fresh_statuses(&others, EFFECT_TIMEOUT).await?;
     let had = last(statuses.iter().map(|(_, status)| status));
     let client = connect(at.region, &ctx.cluster.addresses(at.region), RetryMode::Idempotent).await?;
-    let table = client.table(PROBES);
+    let table = client.table(table);
     // Random bytes are incompressible.
     let mut ballast = vec![0; PUT_BYTES];
     ChaCha8Rng::seed_from_u64(0).fill_bytes(&mut ballast);
@@ -44,6 +46,7 @@ pub(super) async fn fall_behind(ctx: &FaultContext<'_>, target: Target) -> Resul
         let put = |row| table.put(format!("ballast-{row}"), FAMILY, "b", Timestamp::now(), &ballast);
         futures::future::join_all((0..PUTS_AT_A_TIME).map(put)).await;
         puts += PUTS_AT_A_TIME;
+        tokio::time::sleep(PUT_INTERVAL).await;
         let now: Option<Vec<NodeStatus>> = others
             .iter()
             .map(|at| ctx.monitor.status(*at, EFFECT_TIMEOUT))

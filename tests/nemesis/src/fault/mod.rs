@@ -20,7 +20,7 @@ mod seal;
 mod storage;
 mod topology;
 
-pub(crate) use lagging_replica::SNAPSHOT_INSTALLED;
+pub(crate) use lagging_replica::{SNAPSHOT_INSTALLED, fall_behind};
 pub(crate) use network::STALE_LEADER_REJECTED;
 pub(crate) use seal::UNFINISHED_SEAL_FOUND;
 
@@ -77,7 +77,7 @@ impl Injected {
 pub async fn inject(ctx: &FaultContext<'_>, fault: &Fault) -> Result<Injected> {
     match *fault {
         Fault::Kill { target, down } => process::kill(ctx, target, down).await,
-        Fault::FallBehind { target } => lagging_replica::fall_behind(ctx, target).await,
+        Fault::FallBehind { target } => fall_behind(ctx, target, crate::load::PROBES).await,
         Fault::CrashInSeal { target, loses_power } => seal::crash(ctx, target, loses_power).await,
         Fault::Pause {
             target,

@@ -103,7 +103,7 @@ pub(super) async fn wan_cut(
     });
     sleep(duration).await;
     // On a slow machine the outage lasts until a status response shows the lag.
-    let is_stale = |lag: Option<u64>| lag.is_none_or(|lag| u128::from(lag) >= duration.as_millis() / 4);
+    let is_stale = |lag_ms: u64| u128::from(lag_ms) >= duration.as_millis() / 4;
     super::poll_until(EFFECT_TIMEOUT, || is_stale(ctx.clients.lag_max_ms(from)).then_some(())).await;
     let lag = ctx.clients.lag_max_ms(from);
     restore(wan);
@@ -113,10 +113,7 @@ pub(super) async fn wan_cut(
         .sum();
     // TCP needs both directions, so replication lag must grow whichever one is cut.
     let stale = is_stale(lag);
-    let effect = (blackholed > 0 && stale).then(|| {
-        let lag = lag.map_or_else(|| "lag unknown".to_owned(), |lag| format!("lag up to {lag} ms"));
-        format!("{blackholed} packets dropped; {lag}")
-    });
+    let effect = (blackholed > 0 && stale).then(|| format!("{blackholed} packets dropped; lag up to {lag} ms"));
     Ok(Injected {
         victim: link_name(direction).to_owned(),
         effect,

@@ -15,7 +15,7 @@ mod load;
 mod plan;
 mod protected;
 mod recover;
-mod shell;
+pub(crate) mod shell;
 mod steps;
 
 pub use plan::Script;
@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidemark_harness::{NodeProcess, RegionSpec, World, WorldOptions, world::binary};
+use tidemark_harness::{NodeProcess, RegionSpec, World, WorldOptions};
 
 const REGIONS: [&str; 3] = ["east", "west", "north"];
 const TABLE: &str = "telemetry";
@@ -108,10 +108,6 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn new(options: &'a Options, script: &'a Script, dir: &Path, progress: &'a Progress) -> Result<Run<'a>> {
-        let program = |name: &str| match &options.binaries {
-            Some(dir) => (dir.join(name).canonicalize()).with_context(|| format!("no {name} in {}", dir.display())),
-            None => binary(name),
-        };
         let region = |index: usize| RegionSpec {
             name: REGIONS[index].to_owned(),
             id: index as u16 + 1,
@@ -124,10 +120,10 @@ impl<'a> Run<'a> {
             is_secure: false,
         })?;
         for node in world.regions.iter_mut().flat_map(|region| &mut region.nodes) {
-            *node = NodeProcess::new(&program("tidemarkd")?, node.dir(), node.spec().clone())?;
+            *node = NodeProcess::new(&options.program("tidemarkd")?, node.dir(), node.spec().clone())?;
         }
         let shell = Shell {
-            program: program("tidemark")?,
+            program: options.program("tidemark")?,
             dir: dir.to_owned(),
             addresses: world.regions.iter().flat_map(|region| region.addresses()).collect(),
             progress,

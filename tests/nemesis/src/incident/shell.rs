@@ -17,38 +17,38 @@ const LINES_SHOWN: usize = 4;
 
 /// The result of a command.
 #[derive(Clone, Debug)]
-pub(super) struct Output {
-    pub(super) code: i32,
-    pub(super) stdout: String,
-    pub(super) stderr: String,
+pub(crate) struct Output {
+    pub(crate) code: i32,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
 }
 
 impl Output {
-    pub(super) fn is_ok(&self) -> bool {
+    pub(crate) fn is_ok(&self) -> bool {
         self.code == 0
     }
 
     /// Whether the command was rejected, and so has changed nothing.
-    pub(super) fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         matches!(self.code, 1 | 2)
     }
 
     /// Whether the program lacks the command, as one from `--binaries` may.
-    pub(super) fn is_unknown(&self) -> bool {
+    pub(crate) fn is_unknown(&self) -> bool {
         self.stderr.contains("unrecognized subcommand")
     }
 
-    pub(super) fn records(&self) -> Vec<Value> {
+    pub(crate) fn records(&self) -> Vec<Value> {
         records(&self.stdout)
     }
 
     /// The text of the first record's field, or nothing.
-    pub(super) fn field(&self, name: &str) -> Option<String> {
+    pub(crate) fn field(&self, name: &str) -> Option<String> {
         Some(self.records().first()?[name].as_str()?.to_owned())
     }
 
     /// The next steps in the error, and in the records of a status.
-    pub(super) fn advice(&self) -> Vec<String> {
+    pub(crate) fn advice(&self) -> Vec<String> {
         let next = self.stderr.lines().filter_map(|line| line.strip_prefix("next:"));
         let mut texts: Vec<String> = next.map(str::to_owned).collect();
         for record in self.records() {
@@ -66,14 +66,14 @@ impl Output {
     }
 
     /// The error, for a report.
-    pub(super) fn error(&self) -> String {
+    pub(crate) fn error(&self) -> String {
         let error = self.stderr.lines().rfind(|line| line.starts_with("error:"));
         error.map_or_else(|| format!("exit code {}", self.code), str::to_owned)
     }
 }
 
 /// The objects in JSON lines.
-pub(super) fn records(text: &str) -> Vec<Value> {
+pub(crate) fn records(text: &str) -> Vec<Value> {
     text.lines()
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect()
@@ -81,25 +81,25 @@ pub(super) fn records(text: &str) -> Vec<Value> {
 
 /// The operator's terminal.
 #[derive(Debug)]
-pub(super) struct Shell<'a> {
-    pub(super) program: PathBuf,
+pub(crate) struct Shell<'a> {
+    pub(crate) program: PathBuf,
     /// The working directory.
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The address of each region.
-    pub(super) addresses: Vec<String>,
-    pub(super) progress: &'a Progress,
-    pub(super) transcript: String,
+    pub(crate) addresses: Vec<String>,
+    pub(crate) progress: &'a Progress,
+    pub(crate) transcript: String,
 }
 
 impl Shell<'_> {
     /// Adds a line to the progress and the transcript.
-    pub(super) fn note(&mut self, text: &str) {
+    pub(crate) fn note(&mut self, text: &str) {
         self.progress.log(text);
         let _ = writeln!(self.transcript, "{text}");
     }
 
     /// Runs a command, and adds it and its output to the transcript.
-    pub(super) async fn run(&mut self, region: usize, line: &str) -> Result<Output> {
+    pub(crate) async fn run(&mut self, region: usize, line: &str) -> Result<Output> {
         let began = Instant::now();
         let output = self.query(region, line).await?;
         let (name, code, ms) = (REGIONS[region], output.code, began.elapsed().as_millis());
@@ -111,14 +111,14 @@ impl Shell<'_> {
     }
 
     /// Like [`Shell::run`], for a command that must succeed.
-    pub(super) async fn require(&mut self, region: usize, line: &str) -> Result<Output> {
+    pub(crate) async fn require(&mut self, region: usize, line: &str) -> Result<Output> {
         let output = self.run(region, line).await?;
         ensure!(output.is_ok(), "in {}, {line}: {}", REGIONS[region], output.error());
         Ok(output)
     }
 
     /// Runs a command without a trace in the transcript.
-    pub(super) async fn query(&self, region: usize, line: &str) -> Result<Output> {
+    pub(crate) async fn query(&self, region: usize, line: &str) -> Result<Output> {
         let mut command = Command::new(&self.program);
         command
             .args(line.split_whitespace())

@@ -85,7 +85,7 @@ struct ClientStats {
     /// Successful writes of failover clients: time, home region, serving region.
     failover_writes: Vec<(Nanos, usize, usize)>,
     /// Reported lags of [`REGISTERS`], with their times. That table never has quarantined rows.
-    lags: Vec<(Nanos, Option<u64>)>,
+    lags: Vec<(Nanos, u64)>,
 }
 
 /// A client's retry behaviour.
@@ -188,11 +188,17 @@ impl Shared {
         Some(Duration::from_nanos(first.0 - from))
     }
 
-    /// The highest lag that any region reported since `from`, or `None` if one reported an unknown lag.
-    pub fn lag_max_ms(&self, from: Nanos) -> Option<u64> {
+    /// The highest lag that any region reported since `from`, or 0 if there was no report.
+    pub fn lag_max_ms(&self, from: Nanos) -> u64 {
         let seen = self.seen.lock();
         let since = seen.lags.iter().filter(|(at, _)| *at >= from);
-        since.map(|(_, lag)| *lag).try_fold(0, |most, lag| Some(most.max(lag?)))
+        since.map(|(_, lag)| *lag).max().unwrap_or(0)
+    }
+
+    /// Records the lag that a link reports now.
+    pub(crate) fn record_lag(&self, lag_ms: u64) {
+        let now = self.now();
+        self.seen.lock().lags.push((now, lag_ms));
     }
 
     fn record_probe(&self, region: usize, tablet: usize) {
@@ -438,6 +444,25 @@ impl Load {
         Ok(Load { stop, tasks, pollers })
     }
 
+    /// Starts only the probes, which the faults need to see when a region serves again.
+    pub async fn probes(shared: &Arc<Shared>, addresses: &[Vec<String>], seed: u64, interval_ms: u64) -> Result<Load> {
+        let (stop, stopped) = watch::channel(false);
+        let mut tasks = Vec::new();
+        for (region, of_region) in addresses.iter().enumerate() {
+            let client = connect(region, of_region, RetryMode::Idempotent).await?;
+            for tablet in 0..=PROBE_SPLITS.len() {
+                let pacer = pacer::Pacer::new(seed, 0, interval_ms, stopped.clone());
+                let probe = probes::probe(shared.clone(), client.clone(), region, tablet, pacer);
+                tasks.push(tokio::spawn(probe));
+            }
+        }
+        Ok(Load {
+            stop,
+            tasks,
+            pollers: Vec::new(),
+        })
+    }
+
     /// Stops the clients and waits for their last responses. Watermark polling continues.
     pub async fn quiet(&mut self) -> Result<()> {
         self.stop.send_replace(true);
@@ -499,15 +524,10 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_lag_is_not_a_small_one() {
+    fn an_earlier_lag_does_not_count() {
         let shared = Shared::new(Recorder::new(Vec::new()));
-        shared
-            .seen
-            .lock()
-            .lags
-            .extend([(1, Some(900)), (5, Some(3)), (9, Some(7))]);
-        assert_eq!(shared.lag_max_ms(2), Some(7));
-        shared.seen.lock().lags.push((10, None));
-        assert_eq!(shared.lag_max_ms(2), None);
+        shared.seen.lock().lags.extend([(1, 900), (5, 3), (9, 7)]);
+        assert_eq!(shared.lag_max_ms(2), 7);
+        assert_eq!(shared.lag_max_ms(10), 0);
     }
 }

@@ -5,7 +5,7 @@ use crate::plan::REGIONS;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{Record, Watermark};
-use tidemark_client::{Client, LinkStatus, StreamState};
+use tidemark_client::{Client, StreamState};
 
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -25,9 +25,9 @@ pub(super) async fn poll(shared: Arc<Shared>, client: Client, region: usize) {
             let Some(table) = [REGISTERS, TELEMETRY].into_iter().find(|t| *t == link.table) else {
                 continue;
             };
-            let lag_ms = reported_lag(&link);
+            let is_blocked = link.state() == StreamState::Blocked;
             if table == REGISTERS {
-                shared.seen.lock().lags.push((returned, lag_ms));
+                shared.record_lag(link.lag_ms);
             }
             shared.recorder().write(&Record::Watermark(Watermark {
                 table: table.to_owned(),
@@ -35,14 +35,10 @@ pub(super) async fn poll(shared: Arc<Shared>, client: Client, region: usize) {
                 peer: link.peer.clone(),
                 call,
                 returned,
-                lag_ms,
+                lag_ms: Some(link.lag_ms),
+                blocked_by: is_blocked.then_some(link.cause),
                 complete_hlc: None,
             }));
         }
     }
-}
-
-/// The lag, unless the link is blocked. The number is then only a lower bound.
-fn reported_lag(link: &LinkStatus) -> Option<u64> {
-    (link.state() != StreamState::Blocked).then_some(link.lag_ms)
 }

@@ -144,6 +144,7 @@ impl fmt::Display for Target {
         match self {
             Target::Leader(region) => write!(f, "the leader in {}", REGIONS[*region]),
             Target::Follower(region) => write!(f, "a follower in {}", REGIONS[*region]),
+            Target::Node(at) => write!(f, "{at}"),
         }
     }
 }

@@ -52,6 +52,7 @@ fn caught_up(second: u64) -> Record {
         call: second * SECOND,
         returned: second * SECOND + 1,
         lag_ms: Some(0),
+        blocked_by: None,
         complete_hlc: None,
     })
 }
