@@ -115,7 +115,7 @@ use_workloads() {
     helm template tidemark "$chart" -n db --values values.yaml --values workloads.yaml --values identity.yaml |
         kubectl --context east apply --server-side --force-conflicts --dry-run=server -f - -o json >identity.json
     expect "workloads with the identity" "$(jq -r "$labelled" identity.json | xargs)" \
-        "tidemark tidemark-backup tidemark-prune tidemark-verify"
+        "tidemark tidemark-backup tidemark-prune tidemark-verify tidemark-verify-full"
 }
 
 # Prints the ports that a new pod in a namespace reaches.

@@ -16,7 +16,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_client::{ClientError, RowMutation, Timestamp, WriteTicket, Writer};
 use tidemark_harness::oracle::Acknowledged;
@@ -51,6 +51,8 @@ pub struct LoadState {
     pub acknowledged: AtomicU64,
     /// Points skipped because the writer was behind schedule.
     pub skipped: AtomicU64,
+    /// While this is set, the fleet and the probers start no write.
+    pub is_paused: AtomicBool,
     /// One probe log per tablet.
     pub probes: Vec<Mutex<ProbeLog>>,
     /// The maximum replication lag so far, in milliseconds.
@@ -70,6 +72,7 @@ impl LoadState {
             ledger: Mutex::default(),
             acknowledged: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
+            is_paused: AtomicBool::new(false),
             probes: (0..tablets).map(|_| Mutex::default()).collect(),
             lag_max_ms: AtomicU64::new(0),
             first_error: Mutex::default(),
@@ -120,6 +123,9 @@ pub async fn drive(
     while !*stop.borrow() {
         interval.tick().await;
         let due = (started.elapsed().as_secs_f64() * f64::from(rate)) as u64;
+        if shared.is_paused.load(Ordering::Relaxed) {
+            done = due;
+        }
         let behind_max = u64::from(rate) * BEHIND_MAX.as_secs();
         let skip = (due - done.min(due)).saturating_sub(behind_max);
         shared.skipped.fetch_add(skip, Ordering::Relaxed);
@@ -210,6 +216,9 @@ pub async fn probe(shared: Arc<LoadState>, writer: Writer, tablet: usize, row: S
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !*stop.borrow() {
         interval.tick().await;
+        if shared.is_paused.load(Ordering::Relaxed) {
+            continue;
+        }
         let timestamp = shared.next_timestamp();
         let mutation =
             RowMutation::new(&row).put(FAMILY, PROBE_QUALIFIER, Timestamp::from_micros(timestamp), timestamp);

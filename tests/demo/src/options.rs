@@ -42,7 +42,7 @@ pub struct Options {
     pub devices: u32,
 
     /// Points per second; a point is one device's ten metrics at one time.
-    #[arg(long, default_value_t = 1_500, value_name = "POINTS")]
+    #[arg(long, default_value_t = 500, value_name = "POINTS")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: u32,
 

@@ -267,17 +267,23 @@ impl Run {
         // All processes have exited, so east acknowledges nothing after this time.
         let dead_at = self.shared.at_micros();
         self.report.rto_ms = (self.wait_for_failover(killed_at).await? - killed_at).div_ceil(1_000);
+        self.progress
+            .log(&format!("failed over to west in {} ms", self.report.rto_ms));
+        tokio::time::sleep_until(end.into()).await;
+
+        // Writes take precedence over scans, and this load leaves two cores little time for a scan. Each second of the
+        // scan would also add a second of writes for every later phase to copy and to audit.
+        self.progress
+            .phase("pausing the load, and scanning west for the writes that east acknowledged");
+        self.shared.is_paused.store(true, Ordering::Relaxed);
         let west = &self.cluster.region_clients[WEST];
         let (count, oldest) = audit::await_resends(west, &self.shared, &self.probe_rows, WRITE_TIMEOUT).await?;
+        self.shared.is_paused.store(false, Ordering::Relaxed);
         self.report.resent_points = self.writer.stats().rows_resent - resent_before;
         self.report.rpo_writes = count;
         // The ledger may record an acknowledgement just after `dead_at`, so report at least 1 ms for a missing write.
         self.report.rpo_ms = oldest.map_or(0, |at| dead_at.saturating_sub(at).div_ceil(1_000).max(1));
-        self.progress.log(&format!(
-            "failed over to west in {} ms; it lacks {count} acknowledged writes",
-            self.report.rto_ms
-        ));
-        tokio::time::sleep_until(end.into()).await;
+        self.progress.log(&format!("west lacks {count} acknowledged writes"));
         Ok(())
     }
 

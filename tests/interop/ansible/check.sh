@@ -98,7 +98,7 @@ add_a_node_and_services() {
     play
     [[ $(operator 'tidemark --profile east node list' | wc -l) == 4 ]] || fail "east-4 has not joined"
     use_services pump-1
-    on tools-1 'systemctl is-active tidemark-job@{backup,prune,verify}.timer
+    on tools-1 'systemctl is-active tidemark-job@{backup,prune,verify,verify-full}.timer
         sudo tidemark backup list --from /var/lib/tidemark-job/backups | grep complete
         for unit in kafka@readings hbase sql; do
             [[ $(stat -c %U /proc/$(systemctl show -P MainPID tidemark-$unit)) == tidemark-${unit%@*} ]]

@@ -230,6 +230,9 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::UnprotectedClaimed
         | Mutant::StaleProtectionStored
         | Mutant::StandbyLagIgnored
+        | Mutant::StandbyNotReleased
+        | Mutant::AbandonedClaimKept
+        | Mutant::UnreachableOwnerKeepsTable
         | Mutant::WindowIgnoresEpochs
         | Mutant::WindowStartIgnored
         | Mutant::AsOfIgnoresPeers => witness_and_history_tests(mutant),
@@ -251,6 +254,9 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::FeedNotGated
         | Mutant::CatalogFieldNotGated
         | Mutant::DirectoryNotRaised => upgrades(mutant),
+        // In ten minutes, the leaked files add half to the bytes on disk, but under a tenth to the number of files.
+        Mutant::DeadSegmentKept => longevity(&["level of disk: "]),
+        Mutant::JournalEntryLeaked => longevity(&["level of memory: "]),
     }
 }
 
@@ -625,7 +631,11 @@ fn witness_and_history_tests(mutant: Mutant) -> Vec<Evidence> {
     const STALE: &str = "witness::record::tests::protection_does_not_follow_its_own_end";
     const WITHDRAWAL: &str = "operation::tests::ownership::a_withdrawn_claim_promotes_nobody";
     const WINDOW: &str = "apply::window::tests::the_horizon_follows_the_window_across_epochs";
+    const OUTAGES: &str = "outages::known_outages_end_as_documented";
+    let outage = |expected| file(Layer::Groups, REPLICATION, "regions", OUTAGES, expected);
     vec![match mutant {
+        Mutant::StandbyNotReleased => outage(&["INV-115"]),
+        Mutant::AbandonedClaimKept | Mutant::UnreachableOwnerKeepsTable => outage(&["instead of Writes"]),
         Mutant::LeaseFromResponse => rules(REPLICATION, LEASE, &["the lease outlasts the standby's wait"]),
         Mutant::GrantWhileClaiming => rules(REPLICATION, WAITS, &["a lease was granted after the claim"]),
         Mutant::ClaimSkipsWait => rules(REPLICATION, WAITS, &["promoted during a short lease"]),
@@ -687,6 +697,17 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
     let symptoms = &["wrong readings", "the incremental backup lacks", STATE, WATERMARK];
     tests.insert(1, scenario("series-crashes", symptoms));
     tests
+}
+
+/// The longevity run of ten minutes that CI makes.
+fn longevity(expected: &'static [&'static str]) -> Vec<Evidence> {
+    vec![file(
+        Layer::Servers,
+        "tidemark-nemesis",
+        "profiles",
+        "longevity",
+        expected,
+    )]
 }
 
 fn upgrades(mutant: Mutant) -> Vec<Evidence> {

@@ -12,8 +12,8 @@ use tidemark_runtime::mutants::Mutant;
 
 /// The environment variable that enables a mutant.
 const VARIABLE: &str = "TIDEMARK_MUTANT";
-/// Timeout of any run. The longest take about two minutes on an idle machine, and three times that on a busy one.
-const TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout of any run. The longest is the longevity run, which takes about eleven minutes.
+const TIMEOUT: Duration = Duration::from_secs(1_200);
 /// Seconds to wait for convergence. Regions that lost writes never converge; healthy ones do within seconds.
 const EQUAL_WITHIN_S: &str = "25";
 /// Attempts at a nemesis run that fails with an unexpected message. A run that passes is never retried.

@@ -38,15 +38,15 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
             if link.complete_through_micros >= written_micros {
                 control.note_promise();
             }
-            // A blocked stream reports only a lower bound of its lag.
-            let lag_ms = (link.state() != StreamState::Blocked).then_some(link.lag_ms);
+            let is_blocked = link.state() == StreamState::Blocked;
             let outgoing = Watermark {
                 table: link.table,
                 origin: REGIONS[region].to_owned(),
                 peer: link.peer,
                 call,
                 returned,
-                lag_ms,
+                lag_ms: Some(link.lag_ms),
+                blocked_by: is_blocked.then_some(link.cause),
                 complete_hlc: None,
             };
             if let Ok(complete_ms @ 1..) = u64::try_from(link.complete_through_micros / 1_000) {
@@ -55,6 +55,7 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
                     origin: outgoing.peer.clone(),
                     peer: outgoing.origin.clone(),
                     lag_ms: None,
+                    blocked_by: None,
                     complete_hlc: Some(complete_ms << 16),
                     ..outgoing.clone()
                 }));

@@ -41,7 +41,7 @@ mod essential {
     scenarios! { region_loss owner_killed }
 }
 
-/// Only `./x test --all` runs these.
+/// `./x test` leaves these out. CI runs `series_crashes` for every commit, and the others in a group.
 mod extended {
     use crate::simulate;
 

@@ -8,8 +8,9 @@
 //! repository  loads the files
 //! source      scans a Rust file: code without comments and strings, test sections, functions
 //! layers      allowed dependencies between crates, and on large libraries
-//! manifest    every dependency has a stated reason and one version
+//! manifest    every dependency has a stated reason and one version; those of the Rust client have ranges
 //! lengths     file and function lengths
+//! parameters  tuple patterns as parameters
 //! bans        direct use of clocks and randomness, unbounded channels, placeholders
 //! names       vague or versioned names, machine-specific words
 //! prose       line width, Markdown links, cited rule numbers
@@ -28,6 +29,7 @@ pub mod lengths;
 pub mod manifest;
 pub mod mutants;
 pub mod names;
+pub mod parameters;
 pub mod prose;
 pub mod repository;
 pub mod source;

@@ -4,6 +4,8 @@
 use crate::{Repository, Violation};
 
 const ROOT: &str = "Cargo.toml";
+/// The crates that a user of the Rust client compiles.
+const PUBLISHED: [&str; 4] = ["client/rust", "proto/base", "proto/grpc", "proto/tls"];
 
 /// Each external dependency in the root manifest has a comment directly above it.
 pub fn reasons(repository: &Repository) -> Vec<Violation> {
@@ -44,6 +46,28 @@ pub fn versions(repository: &Repository) -> Vec<Violation> {
     violations
 }
 
+/// No dependency of the Rust client has an exact version. Cargo allows one version of a compatible range in a program,
+/// so a pin would keep every service that uses the client from taking a patch release.
+pub fn client_ranges(repository: &Repository) -> Vec<Violation> {
+    let root = repository.text(ROOT).unwrap_or_default();
+    let mut violations = Vec::new();
+    for directory in PUBLISHED {
+        let text = repository.text(&format!("{directory}/Cargo.toml")).unwrap_or_default();
+        let manifest: toml::Table = text.parse().unwrap_or_default();
+        let Some(dependencies) = manifest.get("dependencies").and_then(toml::Value::as_table) else {
+            continue;
+        };
+        for (at, line) in root.lines().enumerate() {
+            let name = line.split(' ').next().unwrap_or(line);
+            if dependencies.contains_key(name) && line.contains("\"=") {
+                let message = format!("{directory} depends on `{name}`: ask for a range, and let Cargo.lock pin it");
+                violations.push(Violation::at(ROOT, at + 1, message));
+            }
+        }
+    }
+    violations
+}
+
 /// Whether the line starts a key-value entry, rather than being a comment, a blank or a continuation.
 fn starts_entry(line: &str) -> bool {
     line.starts_with(|c: char| c.is_ascii_alphanumeric()) && line.contains('=')
@@ -61,6 +85,17 @@ mod tests {
         assert_eq!(found.iter().map(|b| b.line).collect::<Vec<_>>(), [7, 10]);
         assert!(found[0].message.starts_with("`c`"), "{}", found[0].message);
         assert_eq!(reasons(&Repository::fixture(&[])).len(), 1);
+    }
+
+    #[test]
+    fn a_pinned_dependency_of_the_client_is_found() {
+        let root = "a = \"=1.0.0\"\nb = { version = \"=1.0.0\" }\nc = \"1.0.0\"\nd = \"=1.0.0\"\n";
+        let client = "[dependencies]\na.workspace = true\nb.workspace = true\nc.workspace = true\n";
+        let found = client_ranges(&Repository::fixture(&[
+            (ROOT, root),
+            ("client/rust/Cargo.toml", client),
+        ]));
+        assert_eq!(found.iter().map(|b| b.line).collect::<Vec<_>>(), [1, 2]);
     }
 
     #[test]

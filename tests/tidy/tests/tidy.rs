@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 use tidemark_tidy::{
-    Repository, Violation, bans, decoders, invariants, layers, lengths, manifest, mutants, names, prose,
+    Repository, Violation, bans, decoders, invariants, layers, lengths, manifest, mutants, names, parameters, prose,
 };
 
 static REPOSITORY: LazyLock<Repository> = LazyLock::new(Repository::here);
@@ -35,6 +35,11 @@ fn dependencies_have_a_reason_and_one_version() {
 }
 
 #[test]
+fn the_rust_client_asks_for_version_ranges() {
+    assert_clean(manifest::client_ranges(&REPOSITORY));
+}
+
+#[test]
 fn files_are_short() {
     assert_clean(lengths::files(&REPOSITORY));
 }
@@ -42,6 +47,11 @@ fn files_are_short() {
 #[test]
 fn functions_are_short() {
     assert_clean(lengths::functions(&REPOSITORY));
+}
+
+#[test]
+fn no_new_function_takes_a_tuple_pattern() {
+    assert_clean(parameters::tuples(&REPOSITORY, 149));
 }
 
 #[test]

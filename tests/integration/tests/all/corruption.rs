@@ -207,9 +207,15 @@ async fn wait_for_reseed(cluster: &mut TestCluster, id: u64) -> Result<()> {
     );
     wait_for("the reseed", TIMEOUT, || async {
         let (_, metrics) = http_get(admin, "/metrics").await?;
-        Ok((metrics.contains(ONE_RESEED) && !aside.exists()).then_some(()))
+        ensure!(
+            metrics.contains(ONE_RESEED),
+            "the node has not discarded its replica once"
+        );
+        ensure!(!aside.exists(), "the node still has the damaged files");
+        Ok(Some(()))
     })
     .await
+    .with_context(|| format!("the log of node {id} ends with:\n{}", node.log_tail(40)))
 }
 
 /// The directory of the only tablet.

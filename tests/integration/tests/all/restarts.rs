@@ -1,6 +1,8 @@
 //! Recovery after crashes and restarts, snapshot catch-up, and the flushes that bound log replay.
 
 use anyhow::{Context, Result, ensure};
+use rand::{RngCore, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use tidemark_client::{ScanRequest, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -92,6 +94,106 @@ async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
+}
+
+/// The bytes of snapshots that these nodes have sent.
+async fn sent_snapshot_bytes(cluster: &TestCluster, nodes: [u64; 2]) -> Result<u64> {
+    let mut bytes = 0;
+    for node in nodes {
+        let spec = cluster.world.regions[0].nodes[usize::try_from(node)? - 1].spec();
+        let (_, page) = http_get(&spec.admin, "/metrics").await?;
+        let series = "tidemark_snapshot_bytes_total{direction=\"sent\"} ";
+        let value = page.lines().find_map(|line| line.strip_prefix(series));
+        bytes += value.context("the metric is missing")?.parse::<u64>()?;
+    }
+    Ok(bytes)
+}
+
+/// INV-155, INV-156.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_continues_after_elections_and_after_pauses_and_kills_of_its_receiver() {
+    const VALUE_BYTES: usize = 1 << 20;
+    // The transfer goes on during an election, so the tablet must be large enough to outlast all nine faults.
+    const TABLET_BYTES: u64 = 64 << 20;
+    const BYTES_BETWEEN_FAULTS: u64 = 2 << 20;
+    run_test(async {
+        let settings = format!("{SMALL}[consensus]\nlog_retention = 0\n[cluster]\nsnapshot_rate = \"2MiB\"\n");
+        let mut cluster = TestCluster::one(3, &settings).await?;
+        cluster.create_empty(&[]).await?;
+        let table = cluster.table(0);
+        let receiver = cluster.leader_of(0, b"k").await? % 3 + 1;
+        let senders = [receiver % 3 + 1, (receiver + 1) % 3 + 1];
+        cluster.world.regions[0].node(receiver)?.kill()?;
+        let mut random = ChaCha8Rng::seed_from_u64(1);
+        for row in 0..TABLET_BYTES / VALUE_BYTES as u64 {
+            let mut value = vec![0; VALUE_BYTES];
+            random.fill_bytes(&mut value);
+            table
+                .put(format!("k{row}"), FAMILY, "q", Timestamp::now(), value)
+                .await?;
+        }
+        for node in senders {
+            wait_for("a purge", TIMEOUT, || async {
+                // Zeros lengthen the log, but take next to no space in the snapshot.
+                let zeros = vec![0; VALUE_BYTES];
+                table.put("filler", FAMILY, "q", Timestamp::now(), zeros).await?;
+                Ok((position(&cluster, node, "purged").await? > 10).then_some(()))
+            })
+            .await?;
+        }
+
+        cluster.world.regions[0].node(receiver)?.start()?;
+        for step in 0..9 {
+            let before = sent_snapshot_bytes(&cluster, senders).await?;
+            wait_for("the next part of the snapshot", TIMEOUT, || async {
+                let sent = sent_snapshot_bytes(&cluster, senders).await?;
+                ensure!(
+                    sent >= before + BYTES_BETWEEN_FAULTS,
+                    "{sent} bytes before fault {step}"
+                );
+                Ok(Some(()))
+            })
+            .await?;
+            match step % 3 {
+                0 => force_election(&mut cluster, senders).await?,
+                1 => {
+                    cluster.world.regions[0].node(receiver)?.freeze()?;
+                    let is_down =
+                        || async { Ok((!cluster.clients[0].admin().health().await?.is_healthy()).then_some(())) };
+                    wait_for("the pause to be noticed", TIMEOUT, is_down).await?;
+                    cluster.world.regions[0].node(receiver)?.thaw()?;
+                }
+                _ => {
+                    cluster.world.regions[0].node(receiver)?.kill()?;
+                    cluster.world.regions[0].node(receiver)?.start()?;
+                }
+            }
+        }
+        let end = position(&cluster, senders[0], "applied").await?;
+        let has_caught_up = || async { Ok((position(&cluster, receiver, "applied").await? >= end).then_some(())) };
+        wait_for("the receiver to catch up", TIMEOUT, has_caught_up).await?;
+        let sent = sent_snapshot_bytes(&cluster, senders).await?;
+        eprintln!("sent {sent} bytes for a tablet of {TABLET_BYTES}");
+        let expected = TABLET_BYTES..TABLET_BYTES * 12 / 10;
+        ensure!(expected.contains(&sent), "sent {sent} bytes");
+        Ok(())
+    })
+    .await;
+}
+
+/// Freezes the leader until the other of the two `candidates` has begun a later term.
+async fn force_election(cluster: &mut TestCluster, candidates: [u64; 2]) -> Result<()> {
+    let leader = cluster.leader_of(0, b"k").await?;
+    let other = if leader == candidates[0] {
+        candidates[1]
+    } else {
+        candidates[0]
+    };
+    let term = position(cluster, other, "term").await?;
+    cluster.world.regions[0].node(leader)?.freeze()?;
+    let has_campaigned = || async { Ok((position(cluster, other, "term").await? > term).then_some(())) };
+    wait_for("an election", TIMEOUT, has_campaigned).await?;
+    cluster.world.regions[0].node(leader)?.thaw()
 }
 
 /// The node misses far more than the tail that is always kept, and the leader that saw it leave is restarted meanwhile.

@@ -4,12 +4,14 @@ use anyhow::{Context, Result, ensure};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use tidemark_client::{Client, ClientOptions, Family, RowMutation, ScanRequest, TableSpec, Timestamp};
+use tidemark_client::{Client, ClientOptions, Family, RowMutation, ScanRequest, TableSpec, Timestamp, ValueType};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scan;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cli_and_the_client_see_each_others_writes() {
@@ -109,6 +111,104 @@ async fn dev_mode_serves_without_configuration() {
         }
         checked?;
         ensure!(ended?.success(), "the server did not exit cleanly");
+        Ok(())
+    })
+    .await;
+}
+
+/// A `tidemarkd --dev --sample` that has printed its greeting.
+struct SampleNode {
+    _process: tokio::process::Child,
+    greeting: String,
+}
+
+impl SampleNode {
+    async fn start(dir: &Path, ip: &str) -> Result<SampleNode> {
+        let stderr = dir.join("stderr");
+        let process = tokio::process::Command::new(binary("tidemarkd")?)
+            .args(["--dev", "--sample", "--until-stdin-closes"])
+            .args(["--listen", &format!("{ip}:7311")])
+            .args(["--admin-listen", &format!("{ip}:7312")])
+            .current_dir(dir)
+            .stdin(Stdio::piped())
+            .stderr(std::fs::File::create(&stderr)?)
+            .kill_on_drop(true)
+            .spawn()?;
+        let greeting = wait_for("the greeting", TIMEOUT, || async {
+            let printed = std::fs::read_to_string(&stderr)?;
+            ensure!(printed.contains("get sample pump-1\n"), "{printed}");
+            Ok(Some(printed))
+        })
+        .await?;
+        Ok(SampleNode {
+            _process: process,
+            greeting,
+        })
+    }
+
+    /// Writes one line over HTTP, at the address in the greeting.
+    async fn write_over_http(&self, line: &str) -> Result<()> {
+        let before_path = self.greeting.split("/api/v2/write").next();
+        let address = before_path.and_then(|text| text.rsplit("http://").next());
+        let mut socket = TcpStream::connect(address.context("no address")?).await?;
+        let head = "POST /api/v2/write?bucket=sample HTTP/1.1\r\nHost: node\r\nConnection: close";
+        let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{line}", line.len());
+        socket.write_all(request.as_bytes()).await?;
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await?;
+        ensure!(response.starts_with("HTTP/1.1 204"), "{response}");
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_server_greets_takes_http_writes_and_has_a_live_fleet_without_alarms() {
+    run_test(async {
+        let dir = tempfile::tempdir()?;
+        let net = tidemark_harness::LoopbackNet::claim()?;
+        let ip = net.ip(1);
+        let _influxdb = std::net::TcpListener::bind(format!("{ip}:8086"))?;
+        let node = SampleNode::start(dir.path(), &ip).await?;
+        let greeting = &node.greeting;
+        ensure!(greeting.contains(&format!("http://{ip}:7312/")), "{greeting}");
+        // A busy machine can add warnings.
+        let lines = greeting.lines().filter(|line| !line.contains(" WARN "));
+        ensure!(lines.count() == 6, "{greeting}");
+
+        let client = Client::connect(ClientOptions::single([format!("{ip}:7311")])?).await?;
+        let table = client.table("sample");
+        let pump = table.get("pump-4").await?.context("no pump")?;
+        ensure!(pump.value("meta", "site").is_some_and(|site| site == "oslo"));
+        ensure!(pump.value("meta", "model").is_some_and(|model| model == "P-200"));
+        let loaded = table.count(ScanRequest::all()).await?;
+        ensure!(loaded.rows == 24 && loaded.cells >= 64 * 720, "{loaded:?}");
+        wait_for("new readings", TIMEOUT, || async {
+            Ok((table.count(ScanRequest::all()).await?.cells > loaded.cells).then_some(()))
+        })
+        .await?;
+
+        node.write_over_http("valve open=1").await?;
+        ensure!(table.get("valve").await?.is_some(), "the HTTP write is missing");
+
+        for page in ["/api/overview", "/api/backups"] {
+            let body = http_get(&format!("{ip}:7312"), page).await?.1;
+            let answer: serde_json::Value = serde_json::from_str(&body)?;
+            ensure!(answer["level"] == "excused", "{answer}");
+        }
+
+        // The fleet stays out of a user's table that has its name.
+        client.admin().drop_table("sample").await?;
+        let families = [
+            Family::typed("m", ValueType::Float64),
+            Family::typed("meta", ValueType::String),
+        ];
+        client.admin().create_table(TableSpec::new("sample", families)).await?;
+        wait_for("the fleet's warning", TIMEOUT, || async {
+            let printed = std::fs::read_to_string(dir.path().join("stderr"))?;
+            Ok(printed.contains("the sample fleet cannot write").then_some(()))
+        })
+        .await?;
+        ensure!(client.table("sample").count(ScanRequest::all()).await?.cells == 0);
         Ok(())
     })
     .await;

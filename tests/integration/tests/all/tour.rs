@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Stdio;
 use tempfile::TempDir;
 use tidemark_harness::LoopbackNet;
-use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_integration::cluster::{TIMEOUT, run_test};
 use tokio::process::{Child, Command};
@@ -92,7 +92,10 @@ fn check_tour(tour: &[Finished], west: &str) -> Result<()> {
         ensure!(output.contains(value), "`{text}` did not return {value}: {output}");
         Ok(())
     };
-    for read in ["get telemetry", "scan telemetry", "export telemetry"] {
+    expect("get sample pump-1", true, "P-200")?;
+    expect("scan sample", true, "oslo")?;
+    expect("aggregate sample", true, "mean")?;
+    for read in ["get telemetry", "export telemetry"] {
         expect(read, true, "21.5")?;
     }
     expect("count telemetry", true, r#""rows":2"#)?;
@@ -194,7 +197,7 @@ impl Machine {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Starts a `tidemarkd` command in the background, unless that server is running, and waits until it is ready.
+    /// Starts a `tidemarkd` command in the background, unless that server is running, and waits for its greeting.
     async fn start(&mut self, line: &str) -> Result<()> {
         let admin = line
             .split_whitespace()
@@ -215,11 +218,12 @@ impl Machine {
             .spawn()?;
         // `Child::wait` would close standard input, so poll with `try_wait`.
         let exit = wait_for("the server to be ready", TIMEOUT, || {
-            let (exit, admin) = (server.try_wait(), &admin);
+            let exit = server.try_wait();
+            let printed = std::fs::read_to_string(log.path());
             async move {
                 match exit? {
                     Some(status) => Ok(Some(Some(status))),
-                    None => Ok((http_get(admin, "/readyz").await?.0 == 200).then_some(None)),
+                    None => Ok(printed?.contains("is ready for development").then_some(None)),
                 }
             }
         })

@@ -142,7 +142,7 @@ async fn backups(browser: &Browser, world: &World) -> Result<()> {
     let (history, table) = (west.admin().get_table(TABLE).await?.history, west.table(TABLE));
     let age = Duration::from_secs(9_000);
     retry("a report", || table.record_backup(&history, ("b1", HOSTILE), age)).await?;
-    browser.wait_text(".answer.ok", "at most 3 h old").await?;
+    browser.wait_text(".answer.ok", "at most 3 h ago").await?;
     browser.wait_text("td", "west").await?;
     browser.wait_text("td code", HOSTILE).await?;
     browser.screenshot("backups").await?;

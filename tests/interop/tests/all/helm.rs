@@ -93,7 +93,21 @@ fn the_cron_jobs_have_the_names_that_the_alerts_expect_and_are_no_nodes() {
     let objects = render(ALL_OPTIONS).unwrap();
     let jobs: Vec<&Value> = objects.iter().filter(|object| object["kind"] == "CronJob").collect();
     let names: Vec<&Value> = jobs.iter().map(|job| &job["metadata"]["name"]).collect();
-    assert_eq!(names, ["tidemark-backup", "tidemark-prune", "tidemark-verify"]);
+    assert_eq!(
+        names,
+        [
+            "tidemark-backup",
+            "tidemark-prune",
+            "tidemark-verify",
+            "tidemark-verify-full"
+        ]
+    );
+    let monthly = &jobs[3]["spec"];
+    let container = &monthly["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
+    assert_eq!(monthly["schedule"], "0 6 1 * *");
+    assert_eq!(container["command"][2], "verify-full");
+    assert_eq!(container["env"][2]["name"], "PROGRESS_URL");
+    assert_eq!(container["env"][2]["value"], "s3://backups");
     let pod = &jobs[0]["spec"]["jobTemplate"]["spec"]["template"];
     assert_eq!(pod["spec"]["containers"][0]["env"][1]["value"], "a b");
     assert_ne!(
@@ -160,7 +174,7 @@ fn pod_values_reach_every_workload_and_its_own_section_adds_to_them() {
         assert!(env.contains("\"ALL\""), "{name}");
         assert_eq!(env.contains("\"OWN\""), name == "tidemark-sql", "{name}");
     }
-    assert_eq!(count, 8);
+    assert_eq!(count, 9);
 }
 
 #[test]

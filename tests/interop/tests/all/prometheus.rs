@@ -289,6 +289,8 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
         .into_iter()
         .filter(|name| !name.starts_with("tidemark_job_") && !name.starts_with("tidemark_kafka_"))
         .filter(|name| !name.starts_with("tidemark_archive_"))
+        // No credential of the demo expires soon. The integration test `expiry` scrapes this gauge.
+        .filter(|name| *name != "tidemark_credential_expiry_timestamp_seconds")
     {
         prometheus
             .wait_for_series(&format!("count_over_time({selector}[1h])"))

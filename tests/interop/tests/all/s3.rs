@@ -16,15 +16,16 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const SECRET: &str = "test-secret";
 const URL: &str = "s3://backups/tidemark/east";
 
-/// Starts SeaweedFS with the bucket `backups`. It is killed when the child is dropped.
-async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
+/// Starts a SeaweedFS process in a new directory, and waits until its S3 API responds.
+async fn spawn_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
+    std::fs::create_dir(dir)?;
     let credentials = serde_json::json!([{"accessKey": "test-key", "secretKey": SECRET}]);
     let identity = serde_json::json!({"name": "backup", "credentials": credentials, "actions": ["Admin"]});
     std::fs::write(
         dir.join("s3.json"),
         serde_json::json!({"identities": [identity]}).to_string(),
     )?;
-    let server = Command::new("weed")
+    let mut server = Command::new("weed")
         .args([
             "server",
             "-dir=.",
@@ -52,7 +53,23 @@ async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
     let address = format!("{ip}:8333");
     let ready = || async { Ok((http_get(&address, "/healthz").await?.0 == 200).then_some(())) };
     let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
-    wait_for("SeaweedFS to start", TIMEOUT, ready).await.with_context(log)?;
+    if let Err(error) = wait_for("SeaweedFS to start", TIMEOUT, ready).await {
+        server.kill().await?;
+        return Err(error.context(log()));
+    }
+    Ok(server)
+}
+
+/// Starts SeaweedFS with the bucket `backups`. It is killed when the child is dropped.
+async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
+    // SeaweedFS 4.18 has been seen to log a complete start, and then never to respond on its S3 port.
+    let server = match spawn_seaweedfs(&dir.join("seaweedfs"), ip).await {
+        Ok(server) => server,
+        Err(error) => {
+            eprintln!("starting SeaweedFS again: {error:#}");
+            spawn_seaweedfs(&dir.join("seaweedfs-again"), ip).await?
+        }
+    };
     let script = format!("echo s3.bucket.create -name backups | weed shell -master={ip}:9333");
     let mut shell = Command::new("sh");
     let created = shell

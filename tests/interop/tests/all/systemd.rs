@@ -98,9 +98,13 @@ fn check_gateway(name: &str) -> Result<()> {
 #[test]
 fn the_timer_and_its_unit_are_valid() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    for kind in ["service", "timer"] {
-        let unit = fs::read_to_string(format!("{DEPLOY}/systemd/tidemark-job@.{kind}"))?;
-        let path = dir.path().join(format!("tidemark-job@backup.{kind}"));
+    for name in [
+        "tidemark-job@.service",
+        "tidemark-job@.timer",
+        "tidemark-job@verify-full.timer",
+    ] {
+        let unit = fs::read_to_string(format!("{DEPLOY}/systemd/{name}"))?;
+        let path = dir.path().join(name.replace("@.", "@verify-full."));
         fs::write(&path, unit.replace("/usr/local/bin/tidemark-job", "/bin/true"))?;
         let warnings = run(analyze().arg("verify").arg(&path))?;
         ensure!(!warnings.contains("tidemark-job"), "{warnings}");
@@ -132,6 +136,40 @@ async fn a_job_records_a_success_only_if_every_table_was_backed_up() -> Result<(
             "{outcome:?} {metric}"
         );
         ensure!(dir.path().join("backups").exists());
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_daily_verification_has_a_time_range_and_the_monthly_one_has_none() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let world = World::start(WorldOptions::two(1)).await?;
+    let cli = binary("tidemark")?;
+    let east = world.regions[0].addresses().join(",");
+    let west = world.regions[1].addresses().join(",");
+    for command in [
+        format!("--address {east} peer add west --region-id 2 --addresses {west}"),
+        format!("--address {west} peer add east --region-id 1 --addresses {east}"),
+        format!("--address {east} table create t --family m"),
+        format!("--address {east} put t old m:q=1 --timestamp=-3d"),
+        format!("--address {east} put t new m:q=1 --timestamp=-1d"),
+        format!("--address {east} replication enable t --peer west"),
+    ] {
+        run(Command::new(&cli).args(command.split(' ')))?;
+    }
+    let path = format!("{}:/usr/bin:/bin", cli.parent().context("no directory")?.display());
+    for (task, expected) in [("verify", "compared 1 cells"), ("verify-full", "compared 2 cells")] {
+        let output = Command::new("bash")
+            .args([&format!("{DEPLOY}/helm/tidemark/scripts/job.sh"), task])
+            .current_dir(&dir)
+            .envs([("PATH", &path), ("TIDEMARK_ADDRESS", &east)])
+            .env("PROGRESS_URL", dir.path())
+            .output()?;
+        let messages = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success() && messages.contains(expected) && !messages.contains("warning"),
+            "{messages}"
+        );
     }
     Ok(())
 }

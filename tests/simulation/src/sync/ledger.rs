@@ -155,6 +155,7 @@ impl Ledger {
                 call,
                 returned: time::nanos(),
                 lag_ms: Some(lag_ms),
+                blocked_by: None,
                 complete_hlc: None,
             }));
         };

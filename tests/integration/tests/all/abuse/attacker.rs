@@ -61,10 +61,19 @@ impl Victim {
 
     /// The most memory that the process has ever had resident.
     pub fn peak_memory_mib(&self) -> Result<u64> {
+        self.status_mib("VmHWM:")
+    }
+
+    /// The resident memory that is not backed by a file.
+    pub fn anonymous_memory_mib(&self) -> Result<u64> {
+        self.status_mib("RssAnon:")
+    }
+
+    fn status_mib(&self, name: &str) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kib: u64 = line.context("no VmHWM")?.trim_end_matches("kB").trim().parse()?;
-        Ok(kib >> 10)
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        let kib = line.with_context(|| format!("no {name}"))?.trim_end_matches("kB");
+        Ok(kib.trim().parse::<u64>()? >> 10)
     }
 
     /// Connects to the port that speaks `protocol`.
@@ -110,7 +119,8 @@ impl Victim {
         Ok((text("grpc-status").parse()?, text("grpc-message").replace("%20", " ")))
     }
 
-    async fn caller_with_window(&self, bytes: u32) -> Result<Caller> {
+    /// Opens a gRPC connection that accepts this many bytes of a response before the caller has read any.
+    pub async fn caller_with_window(&self, bytes: u32) -> Result<Caller> {
         let socket = self.connect(Protocol::Http2).await?;
         let mut builder = h2::client::Builder::new();
         let (requests, connection) = builder.initial_window_size(bytes).handshake(socket).await?;

@@ -3,6 +3,7 @@
 mod attacker;
 mod costly;
 mod limits;
+mod slow_readers;
 mod worst_cases;
 
 use anyhow::{Context, Result, ensure};

@@ -1,10 +1,12 @@
 //! Two commands recover from the loss of a region: `dr failover`, and later `dr failback`.
 
 use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows, wait_blocked};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use std::path::Path;
 use tidemark_client::{Filter, ScanRequest, TableInfo};
 use tidemark_harness::WorldOptions;
+use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::CommandOutput;
 
@@ -89,6 +91,7 @@ async fn an_intact_region_gets_back_only_its_own_tables_once_the_late_writes_are
 
         let record = fail_back(&cluster).await?;
         ensure!(record["late_writes"] == 3 && record["resynced"] == false, "{record}");
+        ensure!(record["verified_cells"].is_null(), "nothing could differ: {record}");
         let saved = std::fs::read_to_string(record["late_writes_files"][0].as_str().context("no file")?)?;
         ensure!(saved.matches("\"late-").count() == 3, "{saved}");
         ensure!(west.ok(&["review", "list", TABLE, "--kind", "late"]).await?.is_empty());
@@ -117,7 +120,10 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         ensure!(plan.stdout.contains("resync east from west"), "{plan:?}");
         ensure!(cluster.clients[EAST].admin().list_peers().await?.is_empty());
         let record = fail_back(&cluster).await?;
-        ensure!(record["resynced"] == true, "{record}");
+        ensure!(
+            record["resynced"] == true && record["verified_cells"].is_u64(),
+            "{record}"
+        );
         let (owner, info) = describe(&cluster, EAST, TABLE).await?;
         ensure!(owner == "east" && !info.rpo_throttle, "{info:?}");
         put_rows(&cluster.table(EAST), "after-", 1).await?;
@@ -129,6 +135,56 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         Ok(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failback_that_was_killed_continues_its_verification() {
+    run_test(async {
+        let mut cluster = active_passive(WorldOptions::two(1)).await?;
+        // A page of the verification covers at most four of these tablets.
+        let splits = (1..8).map(|tablet| format!(" --split-at 00{tablet}0"));
+        let create = format!("table create wide --family {FAMILY}{}", String::from_iter(splits));
+        run(&cluster, &create, 0).await?;
+        put_rows(&cluster.clients[EAST].table("wide"), "", 80).await?;
+        run(&cluster, "replication enable wide", 0).await?;
+        run(&cluster, "replication wait --all", 0).await?;
+        cluster.world.regions[EAST].kill_all()?;
+        cluster.world.regions[EAST].node(1)?.wipe()?;
+        run(&cluster, "dr failover --all --yes", 0).await?;
+        start(&mut cluster, EAST).await?;
+
+        // At one byte per second, the verification stands still after its first page.
+        let directory = cluster.world.root().join("late");
+        let failback = format!("dr failback wide --late-writes {} --yes", directory.display());
+        let slow_failback = format!("{failback} --verify-rate 1B");
+        let has_progress = wait_for("saved progress", TIMEOUT, || async {
+            Ok((progress_files(&directory)? > 0).then_some(()))
+        });
+        tokio::select! {
+            ended = run(&cluster, &slow_failback, 0) => bail!("the failback was not interrupted: {ended:?}"),
+            saved = has_progress => saved?,
+        }
+        ensure!(describe(&cluster, WEST, "wide").await?.0 == "west");
+
+        let output = run(&cluster, &failback, 0).await?;
+        ensure!(output.stderr.contains("continuing the comparison"), "{output:?}");
+        let record: Value = serde_json::from_str(&output.stdout)?;
+        ensure!(record["resynced"] == false && record["owner"] == "east", "{record}");
+        ensure!(record["verified_cells"] == 80, "{record}");
+        ensure!(progress_files(&directory)? == 0);
+        Ok(())
+    })
+    .await;
+}
+
+fn progress_files(directory: &Path) -> Result<usize> {
+    let mut count = 0;
+    for entry in std::fs::read_dir(directory)? {
+        if entry?.file_name().to_string_lossy().starts_with(".verify-") {
+            count += 1;
+        }
+    }
+    Ok(count)
 }
 
 /// INV-99.

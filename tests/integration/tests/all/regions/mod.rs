@@ -13,6 +13,7 @@ mod freeze;
 mod identity;
 mod lifecycle;
 mod one_address;
+mod outages;
 mod promotion;
 mod recovery;
 mod resend;

@@ -1,7 +1,8 @@
 //! Upgrades, rollbacks and finalization on real processes (INV-118, INV-119).
 //!
 //! The old release is this build, and the new one is this build acting as its successor. With
-//! `./x interop upgrade --from BINARY`, that is the old release, and this build is the new one.
+//! `./x interop upgrade --from BINARY`, that binary is the old release. It must have the same cluster version as this
+//! build, which still acts as its successor, so that there is a version to finalize.
 
 mod fixtures;
 mod refusals;
@@ -36,7 +37,7 @@ impl Release {
             Some(previous) if self == Release::Old => node.set_binary(&previous),
             _ => node.set_binary(&binary("tidemarkd")?),
         }
-        let is_next = self == Release::New && previous_release().is_none();
+        let is_next = self == Release::New;
         node.add_environment([("TEST_NEXT_RELEASE".into(), u8::from(is_next).to_string())]);
         Ok(())
     }
@@ -198,20 +199,6 @@ async fn wait_upgraded(cluster: &TestCluster, region: usize) -> Result<()> {
     .await
 }
 
-/// Only the previous release lacks change logs.
-async fn ensure_changes_are_refused(cluster: &TestCluster, region: usize) -> Result<()> {
-    if previous_release().is_none() {
-        return Ok(());
-    }
-    ensure_fails(
-        cluster,
-        region,
-        "table alter telemetry --changes 1h",
-        "cluster finalize",
-    )
-    .await
-}
-
 /// Turns the log on, and reads in each region until it has the rows from before and a write from after.
 async fn follow_changes(cluster: &TestCluster) -> Result<()> {
     run(cluster, EAST, "table alter telemetry --changes 1h").await?;
@@ -248,7 +235,6 @@ async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
         roll(&mut regions, EAST, &[0, 1], New).await?;
         change_tables(&regions, EAST, "new").await?;
         ensure_fails(&regions.cluster, EAST, "cluster finalize", "cannot be undone").await?;
-        ensure_changes_are_refused(&regions.cluster, EAST).await?;
 
         replace(&mut regions, Old).await?;
         roll(&mut regions, EAST, &[0, 1], Old).await?;
@@ -258,7 +244,6 @@ async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
         roll(&mut regions, WEST, &[0, 1, 2], New).await?;
         run(&regions.cluster, WEST, "cluster finalize --yes").await?;
         change_tables(&regions, WEST, "green").await?;
-        ensure_changes_are_refused(&regions.cluster, WEST).await?;
         roll(&mut regions, EAST, &[0, 1, 2], New).await?;
         run(&regions.cluster, EAST, "cluster finalize --yes").await?;
         wait_upgraded(&regions.cluster, EAST).await?;

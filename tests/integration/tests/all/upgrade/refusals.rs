@@ -135,10 +135,7 @@ async fn an_older_region_is_not_linked_and_an_older_node_does_not_join() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_records_the_version_of_a_request_first_or_exits() {
     async fn ping_from_finalized_node(node: &NodeProcess) -> Result<()> {
-        let version = match previous_release() {
-            Some(_) => VersionRange::RELEASE.newest,
-            None => VersionRange::RELEASE.newest.next(),
-        };
+        let version = VersionRange::RELEASE.newest.next();
         let header = Some(RequestHeader {
             cluster: node.spec().region.clone(),
             region: node.spec().region_id.into(),
