@@ -36,24 +36,27 @@ BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
 KAFKA_PACKAGES=(libssl-dev zlib1g-dev)
 # For fault injection: network namespaces, partitions and power loss.
 NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
-# There are two builds. Each selects the whole workspace and then names its targets, because fewer packages would have
-# other features and compile everything again (ADR 79).
-# This one serves the demo, all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
+# Each build always selects the same packages and then names its targets, because other packages would have other
+# features and compile everything again (ADR 79).
+# This build serves the demo, all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
-# This one serves installations and measurements.
+# This build serves the programs that we ship. It leaves out the test crates, which would enable test features in them.
+SHIPPED_BUILD=(--locked --package=tidemark-{node,cli,kafka,hbase})
+# This build serves the optimized benchmarks and measuring tools.
 OPTIMIZED_BUILD=(--locked --workspace --profile release)
 # The test targets of `./x test`: storage, Raft, tablets, the catalog, replication, the Rust client, the simulation.
 ESSENTIAL_TESTS=(conformance groups tablets catalog regions client scenarios)
 # How many commits keep their optimized binaries in the cache.
 BASELINES_MAX=10
-INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 azure systemd ansible python spark spark3 kafka
-    pipeline hbase sql archive upgrade dist)
-# tidemark-sql and tidemark-archive are workspaces of their own.
+INTEROP_CHECKS=(prometheus console grpcurl haproxy helm s3 azure systemd python spark spark3 kafka pipeline hbase sql
+    archive upgrade dist ansible helm::clusters)
+# tidemark-sql and tidemark-archive are workspaces of their own. They share our target directory, so that a library
+# with the same features is compiled once.
 SQL_MANIFEST=client/gateways/sql/Cargo.toml
-SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET/sql")
+SQL_BUILD=(--locked --manifest-path "$SQL_MANIFEST" --target-dir "$TARGET")
 ARCHIVER_MANIFEST=client/archive/Cargo.toml
-ARCHIVER_BUILD=(--locked --manifest-path "$ARCHIVER_MANIFEST" --target-dir "$TARGET/archive")
+ARCHIVER_BUILD=(--locked --manifest-path "$ARCHIVER_MANIFEST" --target-dir "$TARGET")
 JDBC_VERSION=42.7.15
 NODE_PG_VERSION=8.23.1
 
@@ -67,7 +70,7 @@ Examples:
   ./x demo                     see two regions survive the loss of a leader, two zones, a region and its disks
   ./x demo --keep              the same, then leave the regions running and print the URL of their web console
   ./x check engine             format, lint and test one crate
-  ./x test                     run the essential tests; --all runs the whole gate
+  ./x test                     run the essential tests; --all runs all Rust tests and lints
   ./x interop pipeline         ingest from Kafka, destroy a region, and check the other with Spark and DuckDB
   ./x install --prefix ~/opt   install tidemarkd and tidemark
 
@@ -90,11 +93,18 @@ Develop
   check advisories
            known vulnerabilities of the dependencies; downloads the RustSec database
   check release
-           the licences of all dependencies, the workflows and the version numbers
+           the licences and features of all dependencies, the workflows and the version numbers
   test     storage, consensus, replication, the Rust client, and a simulated loss of a region; needs no root
+  test --commit
+           what CI adds for every commit: formatting, clippy of all three workspaces, and the other Rust tests except
+           the long ones; prints the time of each stage, the slowest tests, and those skipped for lack of root
+  test --group [NAME]
+           one group of the longer checks, which take turns in CI; by default the group that the commit selects
+           NAME: simulation, faults, ingest, operations, sql, archive
   test --all
-           the gate: formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
-           slowest tests, and those skipped for lack of root
+           all lints and Rust tests, rustdoc and the fast mutants; needs no other program
+  test --release
+           every check, including those that are too heavy for a group; takes many hours and needs root
   fmt      format the code
   docs     regenerate docs/reference from the code, and the Rust client's protobuf code from proto/tidemark
 
@@ -102,7 +112,7 @@ Test for longer
   interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
            NAME: prometheus, console, grpcurl, haproxy, helm, s3, systemd, python, spark, kafka, pipeline, hbase, sql,
-                 archive, spark3, azure, ansible, upgrade, dist
+                 archive, spark3, azure, ansible, upgrade, dist, helm::clusters
   interop ansible --archive FILE
            deploy that release archive, which needs tidemark-sql, on containers with systemd; needs root
   interop helm::clusters --archive FILE
@@ -119,6 +129,9 @@ Test for longer
            P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, topology, mix
   nemesis --profile operator [--seed S] [--count N] [--binaries DIR] [--show-plan]
            run recovery commands and faults in random order, follow the errors' advice and audit; needs no root
+  longevity [--minutes M] [--seed S] [--binaries DIR] [--chart FILE] [--without-root]
+           run a fleet on small nodes with a fault every few minutes, and fail unless all counts are exact and all
+           resources stay level; builds optimized binaries unless DIR has some, and draws target/longevity.svg
   mutants [--mutant NAME] [--layer rules|groups|simulation|servers]... [--json FILE] [--list]
            enable one deliberate bug at a time, and fail unless the tests detect it
   fuzz [TARGET] [--seconds N]
@@ -322,11 +335,18 @@ check_formatting() {
 
 # Builds the named programs into target/release. Those of a clean commit are kept as its baseline.
 build_optimized() {
-    local commit
+    local commit program shipped=() tools=()
+    for program; do
+        case "$program" in
+            tidemarkd | tidemark | tidemark-kafka | tidemark-hbase) shipped+=("--bin=$program") ;;
+            *) tools+=("--bin=$program") ;;
+        esac
+    done
     announce release/tidemarkd 30
     say "building $* with optimizations"
     commit="$(clean_commit)"
-    cargo build "${OPTIMIZED_BUILD[@]}" "${@/#/--bin=}"
+    if ((${#shipped[@]})); then cargo build "${SHIPPED_BUILD[@]}" --profile release "${shipped[@]}"; fi
+    if ((${#tools[@]})); then cargo build "${OPTIMIZED_BUILD[@]}" "${tools[@]}"; fi
     if [[ -n $commit && $commit == "$(clean_commit)" && " $* " == *" tidemarkd tidemark "* ]]; then
         keep_baseline "$commit" "$TARGET/release"
     fi
@@ -371,18 +391,16 @@ run_baseline() {
 # Incremental compilation makes a first test build slower. Set CARGO_INCREMENTAL=1 while you edit.
 select_test_build() { export CARGO_PROFILE_DEV_INCREMENTAL=false; }
 
-# Builds tidemark-sql, and puts it next to the other binaries. Argument: debug or release.
+# Builds tidemark-sql next to the other binaries. Argument: debug or release.
 build_sql() {
     say "building tidemark-sql; the first time, DataFusion takes about as long as the server"
     cargo build "${SQL_BUILD[@]}" --profile "${1/debug/dev}"
-    ln -f "$TARGET/sql/$1/tidemark-sql" "$TARGET/$1/tidemark-sql"
 }
 
 # The same for tidemark-archive.
 build_archiver() {
     say "building tidemark-archive"
-    cargo build "${ARCHIVER_BUILD[@]}" --profile "${1/debug/dev}" &&
-        ln -f "$TARGET/archive/$1/tidemark-archive" "$TARGET/$1/tidemark-archive"
+    cargo build "${ARCHIVER_BUILD[@]}" --profile "${1/debug/dev}"
 }
 
 build_tests() {
@@ -557,47 +575,22 @@ run_essential_tests() {
     summarize "$failed" "$log"
 }
 
-run_all_tests() {
-    local failed=0 logs="$TARGET/nextest/default"
-    announce nextest 50
-    select_test_build
-    stage "tools"
-    setup_for_faults
-    install_nextest
-    stage "formatting"
-    check_formatting
-    stage "clippy"
-    cargo clippy "${TEST_BUILD[@]}" --features interop --all-targets -- --deny warnings
-    stage "minimal client"
-    check_minimal_client
-    stage "rustdoc"
-    RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --no-deps --lib
-    stage "build"
-    build_tests
-    rm -rf "$logs"
-    mkdir -p "$logs"
-    stage "tests"
-    SKIPPED_TESTS_FILE="$(realpath "$logs")/skipped.log" cargo nextest run "${TEST_BUILD[@]}" --tests \
-        --config-file tests/nextest.toml --color never 2>&1 | tee "$logs/tests.log" || failed=1
-    stage "examples in rustdoc"
-    cargo test "${TEST_BUILD[@]}" --doc | tee "$logs/examples.log" || failed=1
-    stage "fast mutants"
-    "$TARGET/debug/tidemark-mutants" --layer rules --layer groups | tee "$logs/mutants.log" || failed=1
-    echo "Slowest tests:"
-    sed -nE 's/^ +[A-Z]+ \[ *([0-9.]+)s\] \([^)]*\)/\1/p' "$logs/tests.log" | sort -rnu |
-        awk 'NR <= 15 { printf "%7d s  %s %s\n", $1, $2, $3 }'
-    print_stages
-    summarize "$failed" "$logs"/*.log
-}
-
 # Lists the skipped tests and prints the totals. A crashed test binary or a broken build counts as a failure, so that
 # the last line never looks better than the exit code.
 summarize() {
     awk -v broken="$1" '
         /^SKIPPED: / { skipped++; print }
-        /^ +Summary \[/ { sub(/.*\] /, ""); passed += $4; failed += $1 - $4 }
+        /^ +Summary \[/ { sub(/.*\] /, ""); passed += $4; failed += $1 - $4; in_nextest = 0 }
         /^[0-9]+ passed, [0-9]+ failed/ { passed += $1; failed += $3 }
-        /^test result:/ { passed += $4; failed += $6 }
+        /^=+ .* in [0-9.]+s/ {
+            for (i = 2; i < NF; i++) {
+                if ($(i + 1) ~ /^passed/) passed += $i
+                if ($(i + 1) ~ /^(failed|error)/) failed += $i
+            }
+        }
+        # nextest repeats the output of a test that it does not capture, and has its own summary.
+        /^ +Starting [0-9]+ tests? across/ { in_nextest = 1 }
+        /^test result:/ && !in_nextest { passed += $4; failed += $6 }
         END {
             if (broken && !failed) failed = 1
             # A test that skips itself counts as passed.
@@ -750,7 +743,10 @@ run_interop() {
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
             helm) packages+=(curl jq openssl iproute2 util-linux) && install_program helm kubernetes-helm "$HELM_VERSION" ;;
             s3) install_program weed seaweedfs "$SEAWEEDFS_VERSION" ;;
-            grpcurl) packages+=(jq) && install_program grpcurl grpcurl "$GRPCURL_VERSION" ;;
+            grpcurl)
+                packages+=(jq protobuf-compiler{,-grpc-java-plugin} protoc-gen-go{,-grpc})
+                install_program grpcurl grpcurl "$GRPCURL_VERSION"
+                ;;
             python) needs_python=1 ;;
             spark) needs_python=1 && install_java ;;
             spark3) install_java ;;
@@ -839,8 +835,11 @@ check_interop() {
         upgrade) run_integration_tests "upgrade::$test" ;;
         dist) check_archive ;;
         helm)
-            [[ $test == clusters ]] || run_interop_tests "helm::$test" || return
-            [[ -n $test && $test != clusters ]] || { ./x dist --sql && (check_chart "$DIST/$ARCHIVE.tar.gz"); }
+            if [[ $test == clusters ]]; then
+                ./x dist --sql && (check_chart "$DIST/$ARCHIVE.tar.gz")
+            else
+                run_interop_tests "helm::$test"
+            fi
             ;;
         ansible) ./x dist --sql && (check_playbook "$DIST/$ARCHIVE.tar.gz") ;;
         spark) run_pytest tests/test_spark.py -k "$test" ;;
@@ -889,6 +888,28 @@ run_test_binary() {
     setup_for_faults
     build_tests
     exec "$TARGET/debug/tidemark-$1" "${@:2}"
+}
+
+# The servers are optimized. The nemesis that drives them needs little CPU, so it comes from the test build.
+run_longevity() {
+    local arguments=() binaries= chart="$TARGET/longevity.svg"
+    while (($#)); do
+        case "$1" in
+            --binaries) binaries="$(absolute "${2:?--binaries needs a directory}")" && shift ;;
+            --binaries=?*) binaries="$(absolute "${1#*=}")" ;;
+            --chart) chart="$(absolute "${2:?--chart needs a file}")" && shift ;;
+            --chart=?*) chart="$(absolute "${1#*=}")" ;;
+            *) arguments+=("$1") ;;
+        esac
+        shift
+    done
+    setup_for_faults
+    build_programs tidemark-nemesis
+    if [[ -z $binaries ]]; then
+        build_optimized tidemarkd tidemark
+        binaries="$TARGET/release"
+    fi
+    exec "$TARGET/debug/tidemark-nemesis" --profile longevity --binaries "$binaries" --chart "$chart" "${arguments[@]}"
 }
 
 # The optimized build pays off for more than a few dozen runs.
@@ -998,6 +1019,7 @@ fuzz_one() {
         -artifact_prefix="$artifacts/"
 }
 
+source tests/tools/ci.sh
 source tests/tools/dist.sh
 
 command="${1:-help}"
@@ -1015,7 +1037,10 @@ case "$command" in
         case "$*" in
             "") run_essential_tests ;;
             --all) run_all_tests ;;
-            *) die "usage: ./x test [--all]" ;;
+            --commit) run_commit_tests ;;
+            --group | "--group "*) run_group "${2:-}" ;;
+            --release) run_release_tests ;;
+            *) die "usage: ./x test [--commit | --group [NAME] | --all | --release]" ;;
         esac
         ;;
     fmt) find_cargo; install_linters; format ;;
@@ -1028,6 +1053,7 @@ case "$command" in
     soak) run_soak "$@" ;;
     simulate) run_simulation "$@" ;;
     nemesis | mutants) run_test_binary "$command" "$@" ;;
+    longevity) run_longevity "$@" ;;
     fuzz) run_fuzz "$@" ;;
     bench) run_benchmarks "$@" ;;
     baseline) run_baseline "$@" ;;

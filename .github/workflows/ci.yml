@@ -4,9 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "7 2 * * *"
-  workflow_call:
 
 permissions:
   contents: read
@@ -27,8 +24,7 @@ jobs:
         with:
           path: ~/.cache/tidemark
           key: ${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'x') }}
-      - name: The gate, and the checks with other programs
-        run: .ci/run
-        env:
-          # The longest tests run every night and before a release.
-          NEXTEST_PROFILE: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 'default' || 'ci' }}
+      - name: The checks of every commit, and one group of the longer checks
+        run: |
+          git config --global --add safe.directory "$PWD"
+          .ci/run

@@ -10,15 +10,28 @@ permissions:
 
 jobs:
   test:
-    uses: ./.github/workflows/ci.yml
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: rust:1.95.0-bookworm
+      # The tests create network namespaces and mount file systems.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The upgrade test builds the previous release.
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Every check
+        run: |
+          git config --global --add safe.directory "$PWD"
+          ./x test --release
 
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
       image: rust:1.95.0-bookworm
-      # The tests create network namespaces and mount file systems.
-      options: --privileged --init
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,8 +40,6 @@ jobs:
         run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: The release notes no longer say "unreleased"
         run: grep -xF "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
-      - run: ./x check advisories
-      - run: ./x interop dist
       - name: The archive, its SBOM, the chart and the wheel
         run: ./x dist --sql
       - uses: actions/upload-artifact@v4

@@ -21,10 +21,23 @@ check_dependencies() {
     done
 }
 
-# Checks the licences, the workflows, and that everything has one version.
+# Fails if a build would enable a feature for tests. Arguments: those of the build.
+refuse_test_features() {
+    local features
+    features="$(cargo tree "$@" --edges normal --prefix none --format '{p} ,{f},')"
+    if grep -E ',(testing|test-util|mutants),' <<<"$features" | sort -u; then
+        die "a release would have the test features of the crates above; enable them only in [dev-dependencies]"
+    fi
+}
+
+# Checks the licences, the features, the workflows, and that everything has one version.
 check_release() {
     local file
+    check_groups
     check_dependencies licenses sources
+    refuse_test_features "${SHIPPED_BUILD[@]}"
+    refuse_test_features --locked --manifest-path "$SQL_MANIFEST"
+    refuse_test_features --locked --manifest-path "$ARCHIVER_MANIFEST"
     install_checker actionlint=1.7.12
     actionlint .github/workflows/*.yml
     for file in "$SQL_MANIFEST" "$ARCHIVER_MANIFEST" client/python/pyproject.toml \
@@ -60,8 +73,7 @@ add_shared_files() {
     # They keep their paths, which the guides name.
     cp -r --parents LICENSE ./*.md docs server/deploy proto/tidemark/v1 client/{rust,python}/README.md "$doc"
     {
-        # The oracle enables features of regex-automata for the whole workspace, and they need another crate.
-        python3 tests/tools/licenses.py "$doc/licenses/crates" Cargo.toml tidemark-{node,cli,kafka,hbase,oracle}
+        python3 tests/tools/licenses.py "$doc/licenses/crates" Cargo.toml tidemark-{node,cli,kafka,hbase}
         python3 tests/tools/licenses.py "$doc/licenses/crates" "$ARCHIVER_MANIFEST" tidemark-archive
         [[ ! -e $1/bin/tidemark-sql ]] ||
             python3 tests/tools/licenses.py "$doc/licenses/crates" "$SQL_MANIFEST" tidemark-sql
