@@ -9,6 +9,7 @@ use crate::{Engine, EntrySpec};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use tidemark_base::{BatchBuilder, FamilyId, Hlc, PackedBatch, RowRange, RowRef, TimestampRange};
 use tidemark_runtime::ManualClock;
 
@@ -27,6 +28,17 @@ fn journal_entries(engine: &RocksEngine) -> usize {
         .db
         .iterator_cf(engine.db.journal_cf(), rocksdb::IteratorMode::Start)
         .count()
+}
+
+/// RocksDB's thread frees the memtables only after the flush has returned. Until then, memory still looks short.
+fn flush_and_release(engine: &RocksEngine) {
+    const EMPTY_MEMTABLES_BYTES_MAX: u64 = 256 << 10;
+    engine.flush().unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while engine.db.shared.memtables_bytes() > engine.series.head_memory().all_bytes + EMPTY_MEMTABLES_BYTES_MAX {
+        assert!(Instant::now() < deadline, "the flushed memtables were never freed");
+        std::thread::yield_now();
+    }
 }
 
 /// INV-106.
@@ -93,7 +105,7 @@ fn a_head_stays_in_memory_while_flushing_its_journal_is_enough() {
         put_rows(&engine, rows, 1, 512);
         let head = engine.series.head_memory().unsealed_bytes;
         if engine.db.shared.memtables_bytes() > BUDGET / 3 * 2 {
-            engine.flush().unwrap();
+            flush_and_release(&engine);
             flushes += 1;
         }
         (engine.series.head_memory().unsealed_bytes == 0).then_some(head)
