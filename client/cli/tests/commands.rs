@@ -5,14 +5,8 @@ use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-/// An address with no listener: the port was free a moment ago.
-fn unused_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener
-        .local_addr()
-        .expect("a bound listener has an address")
-        .to_string()
-}
+/// An address with no listener. The kernel never gives this port to another test.
+const UNUSED_ADDRESS: &str = "127.0.0.1:1";
 
 fn tidemark(arguments: &[&str]) -> Command {
     let mut command = Command::cargo_bin("tidemark").expect("the binary is built with its tests");
@@ -180,7 +174,7 @@ fn usage_errors_are_reported_before_connecting() {
 
 #[test]
 fn an_unreachable_region_exits_with_code_3_a_location_and_a_hint() {
-    let address = unused_address();
+    let address = UNUSED_ADDRESS;
     for arguments in [
         &["table", "list"][..],
         &["get", "t", "r"],
@@ -188,9 +182,9 @@ fn an_unreachable_region_exits_with_code_3_a_location_and_a_hint() {
         &["replication", "wait", "t"],
         &["cluster", "status"],
     ] {
-        let (code, stdout, stderr) = run(&[arguments, &["--address", &address, "--timeout", "200ms"]].concat());
+        let (code, stdout, stderr) = run(&[arguments, &["--address", address, "--timeout", "200ms"]].concat());
         assert_eq!((code, stdout.as_str()), (3, ""), "{arguments:?}: {stderr}");
-        assert!(stderr.starts_with("error: ") && stderr.contains(&address), "{stderr}");
+        assert!(stderr.starts_with("error: ") && stderr.contains(address), "{stderr}");
         assert!(stderr.contains("\nwhere: ") && stderr.contains("\nnext:  "), "{stderr}");
     }
 }
@@ -214,13 +208,13 @@ fn only_a_refused_connection_ends_a_command_before_its_timeout() {
 
 #[test]
 fn the_address_comes_from_the_environment_too() {
-    let address = unused_address();
+    let address = UNUSED_ADDRESS;
     let output = tidemark(&["table", "list", "--timeout", "100ms"])
-        .env("TIDEMARK_ADDRESS", &address)
+        .env("TIDEMARK_ADDRESS", address)
         .output();
     let output = output.expect("the binary runs");
     assert_eq!(output.status.code(), Some(3));
-    assert!(String::from_utf8_lossy(&output.stderr).contains(&address));
+    assert!(String::from_utf8_lossy(&output.stderr).contains(address));
 }
 
 #[test]
@@ -246,7 +240,7 @@ fn import_validates_files_before_connecting() {
         "--time-unit",
         "s",
         "--address",
-        &unused_address(),
+        UNUSED_ADDRESS,
         "--timeout",
         "100ms",
     ];

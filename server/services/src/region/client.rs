@@ -497,18 +497,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_unreachable_region_is_unavailable_and_named_in_the_error() {
-        // Bind and drop a listener to get a closed port.
-        let gone = || {
-            std::net::TcpListener::bind("127.0.0.1:0")
-                .unwrap()
-                .local_addr()
-                .unwrap()
-                .to_string()
-        };
         let peer = PeerRecord {
             name: "west".into(),
             region: RegionId(2),
-            addresses: vec![gone(), gone()],
+            addresses: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()],
             cluster_id: None,
         };
         let clients = RegionClients::new(identity(1), Dialer::system(), SystemClock::shared());

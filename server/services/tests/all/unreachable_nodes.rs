@@ -139,10 +139,7 @@ async fn failed_connects_count_towards_the_leader_search_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_stale_catalog_address_is_reached_at_its_seed_address() {
     let world = World::start(3).await;
-    // Bind and drop a listener to get a closed port.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let gone = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    let gone = "127.0.0.1:1".to_owned();
     for node in &world.nodes {
         let moved = Command::RegisterNode {
             id: node.id,

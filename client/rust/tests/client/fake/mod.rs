@@ -11,7 +11,7 @@ mod transport;
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_base::aggregate::{GroupKey, Stats, pack_groups};
@@ -140,6 +140,17 @@ struct Node {
     gate: watch::Receiver<bool>,
 }
 
+/// A loopback address for one region. On a shared address, a node of another test could take the port of a killed node,
+/// and respond in its place. Only Linux has more than one loopback address by default.
+fn own_loopback() -> Ipv4Addr {
+    if cfg!(target_os = "linux") {
+        let [a, b, c] = [(); 3].map(|()| rand::random_range(2..250));
+        Ipv4Addr::new(127, a, b, c)
+    } else {
+        Ipv4Addr::LOCALHOST
+    }
+}
+
 impl FakeRegion {
     /// Starts nodes on free ports, with table `t` and family `m`. Tablet leaders are assigned round-robin.
     pub fn start(region: &str, nodes: usize, splits: &[&str]) -> FakeRegion {
@@ -168,7 +179,7 @@ impl FakeRegion {
             state: Arc::new(Mutex::new(state)),
             gate: watch::Sender::new(true),
             nodes: (0..nodes).map(|_| None).collect(),
-            addresses: vec![SocketAddr::from(([127, 0, 0, 1], 0)); nodes],
+            addresses: vec![SocketAddr::from((own_loopback(), 0)); nodes],
         };
         for at in 0..nodes {
             this.restart(at);

@@ -10,6 +10,8 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use secure::Security;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -70,6 +72,20 @@ pub struct Node {
     dir: tempfile::TempDir,
 }
 
+/// A loopback address for one region, so that no other test takes the port of a killed node. Only Linux has more than
+/// one loopback address by default.
+fn own_loopback() -> Ipv4Addr {
+    if cfg!(target_os = "linux") {
+        let [a, b, c, ..] = RandomState::new()
+            .hash_one(())
+            .to_le_bytes()
+            .map(|byte| byte.clamp(2, 250));
+        Ipv4Addr::new(127, a, b, c)
+    } else {
+        Ipv4Addr::LOCALHOST
+    }
+}
+
 impl World {
     /// Starts region 1 with `count` registered nodes.
     pub async fn start(count: u64) -> World {
@@ -89,8 +105,9 @@ impl World {
     async fn start_with(security: Option<&Security>, name: &str, region: RegionId, count: u64) -> World {
         let mut listeners = Vec::new();
         let mut seeds = BTreeMap::new();
+        let host = own_loopback();
         for id in 1..=count {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let listener = TcpListener::bind((host, 0)).await.unwrap();
             seeds.insert(NodeId(id), listener.local_addr().unwrap().to_string());
             listeners.push((NodeId(id), listener));
         }
