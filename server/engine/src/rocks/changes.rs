@@ -37,7 +37,9 @@ impl Changes for RocksEngine {
     }
 
     fn drop_changes(&self, through_seq: u64, all: bool) -> Result<(), EngineError> {
-        let (changes, first, last) = (self.db.changes_cf(), [0; 8], through_seq.to_be_bytes());
+        let changes = self.db.changes_cf();
+        let first = [0; 8];
+        let last = through_seq.to_be_bytes();
         let deleted = self.db.delete_file_in_range_cf(changes, first, last);
         deleted.map_err(|e| self.db.error(&e))?;
         if !all

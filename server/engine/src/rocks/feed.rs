@@ -134,7 +134,9 @@ impl RocksEngine {
         };
         // INV-11: the trim must be durable first, because log replay reads the records that it acknowledges.
         self.flush()?;
-        let (feed, from, to) = (self.db.feed_cf(), [0; 8], last.to_be_bytes());
+        let feed = self.db.feed_cf();
+        let from = [0; 8];
+        let to = last.to_be_bytes();
         // Whole files go without being read, and without needing space.
         self.db
             .delete_file_in_range_cf(feed, from, to)

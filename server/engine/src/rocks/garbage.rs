@@ -18,7 +18,8 @@ use tidemark_runtime::Yielder;
 impl RocksEngine {
     /// The first consecutive rows from `start` on that need a sweep, in all series families or in those with a limit.
     pub(super) fn find_garbage(&self, start: Bytes, in_all: bool) -> Result<Option<Target>, EngineError> {
-        let (schema, ranges) = (self.db.schema.load_full(), self.db.ranges.read().clone());
+        let schema = self.db.schema.load_full();
+        let ranges = self.db.ranges.read().clone();
         let families = schema.iter().flat_map(|schema| &schema.families);
         let searched = families.filter(|family| is_series(family) && (in_all || ranges.is_limited(family.id)));
         let mut spec = ReadSpec {

@@ -91,7 +91,8 @@ impl RocksEngine {
     /// True if the node is short of memory, and flushing the memtables alone would not help. The journal takes about as
     /// much as the head, and is never read, while a spilled row costs twice as much to read.
     pub(super) fn needs_spill(&self) -> bool {
-        let (used, budget) = (self.db.shared.memtables_bytes(), self.db.shared.memtables_bytes_max());
+        let used = self.db.shared.memtables_bytes();
+        let budget = self.db.shared.memtables_bytes_max();
         // The node asks for flushes from two thirds of the budget on.
         let Some(excess) = used.checked_sub(budget / 3 * 2) else {
             return false;

@@ -169,7 +169,8 @@ impl<'a> Sweeper<'a> {
             engine.db.check_running().is_ok()
         };
         let iter = iter.cancellable(&should_continue);
-        let (mut edits, seen) = (EditBatch::default(), engine.series.journal_end());
+        let mut edits = EditBatch::default();
+        let seen = engine.series.journal_end();
         let totals = sweep(iter, start, &mut policy, |edit, family, placement| {
             if let (Edit::Delete(key), true) = (&edit, placement.series) {
                 self.edited.extend(partition_of(engine, key, family));

@@ -139,7 +139,8 @@ impl SeriesEditor<'_> {
     fn cut_families(&mut self, now_micros: i64) -> Result<Vec<(FamilyId, bool)>, EngineError> {
         self.store.next_expiry_micros.store(i64::MAX, Ordering::SeqCst);
         // INV-70: no seal adds blocks meanwhile, so none of them was written under a TTL that was raised after this.
-        let (flushed, applied) = (self.db.filter.schema(), self.db.schema.load_full());
+        let flushed = self.db.filter.schema();
+        let applied = self.db.schema.load_full();
         let flushed = mutant!(UnflushedTtlTrusted => applied.clone(), else flushed);
         let mut blocks = self.reader().block_keys(ReadMode::Normal);
         let mut first_from = |key: &[u8]| {
@@ -147,7 +148,8 @@ impl SeriesEditor<'_> {
             let found = blocks.key().map(parse_partition).transpose();
             found.map_err(|e| self.db.corruption(format!("{e}: after {key:02x?}")))
         };
-        let (mut cut, mut next) = (Vec::new(), first_from(&[])?);
+        let mut cut = Vec::new();
+        let mut next = first_from(&[])?;
         while let Some((family, oldest)) = next {
             let live = flushed
                 .as_ref()

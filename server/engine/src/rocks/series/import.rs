@@ -32,7 +32,9 @@ impl SeriesEditor<'_> {
         let mut blocks = self.reader().block_keys(ReadMode::Normal);
         let cycle = self.version().open_cycle;
         let mut runs = RunWriter::new(self);
-        let (mut placed, mut prefix, mut block) = (BTreeSet::new(), Vec::new(), Vec::new());
+        let mut placed = BTreeSet::new();
+        let mut prefix = Vec::new();
+        let mut block = Vec::new();
         for of_row_family in writes.chunk_by(|a, b| (a.row, a.family) == (b.row, b.family)) {
             let row_family = row_family_prefix(of_row_family[0].row, of_row_family[0].family);
             let listed = self.directory_entry(&row_family)?;

@@ -105,7 +105,8 @@ fn partition_bounds(family: FamilyId, start: i64) -> [[u8; PARTITION_PREFIX_BYTE
 impl SeriesStore {
     /// The family and start of the first `limit` partitions that hold blocks, in ascending order. Seeks once for each.
     pub(in crate::rocks) fn partitions(&self, limit: usize) -> Result<Vec<(FamilyId, i64)>, EngineError> {
-        let (mut blocks, mut found) = (self.block_keys(ReadMode::Normal), Vec::new());
+        let mut blocks = self.block_keys(ReadMode::Normal);
+        let mut found = Vec::new();
         blocks.seek(&[])?;
         while let Some(key) = blocks.key().filter(|_| found.len() < limit) {
             let (family, start) = parse_partition(key).map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?;

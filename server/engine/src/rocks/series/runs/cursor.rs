@@ -74,7 +74,9 @@ pub(super) fn for_each_sealed(
     let partition = partition_prefix(run.family, partition_start(run.start, partition_micros(block_micros)));
     let (lower, upper) = key::bounds(&run.rows);
     let upper = [&partition[..], &upper].concat();
-    let (mut prefix, mut row, mut parts) = (Vec::new(), Vec::new(), Parts::default());
+    let mut prefix = Vec::new();
+    let mut row = Vec::new();
+    let mut parts = Parts::default();
     blocks.seek(&[&partition[..], &lower].concat())?;
     while let Some(key) = blocks.key().filter(|key| **key < upper[..]) {
         let malformed = |e: Malformed| db.corruption(format!("{e}: series block {key:02x?}"));

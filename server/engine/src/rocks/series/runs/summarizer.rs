@@ -160,7 +160,8 @@ impl SeriesEditor<'_> {
 
     fn discard_outdated(&self) -> Result<(), EngineError> {
         let outdated = std::mem::take(&mut self.store.summaries.lock().outdated);
-        let (mut runs, mut batch) = (self.reader().run_cursor(), rocksdb::WriteBatch::default());
+        let mut runs = self.reader().run_cursor();
+        let mut batch = rocksdb::WriteBatch::default();
         for reported in outdated {
             let found = runs.seek(reported.family, reported.start, &reported.rows.start)?;
             if let Some(run) = found.filter(|run| (run.family, run.start) == (reported.family, reported.start)) {

@@ -256,7 +256,8 @@ impl SeriesEditor<'_> {
 
     /// Replaces the runs that contain erased rows, or end at one, with pending runs whose bounds are other rows.
     pub(in crate::rocks) fn merge_runs_of(&self, rows: &RowSet) -> Result<(), EngineError> {
-        let (mut runs, mut batch) = (self.reader().run_cursor(), rocksdb::WriteBatch::default());
+        let mut runs = self.reader().run_cursor();
+        let mut batch = rocksdb::WriteBatch::default();
         let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;
         let mut merged_start = None;
         while let Some(mut run) = next {
