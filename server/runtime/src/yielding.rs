@@ -4,56 +4,125 @@
 //! is milliseconds. A thread that yields shortens that wait to 150 µs, and loses nothing while the core is free.
 //!
 //! Yielding alone leaves the cores saturated: a scan feeds threads that encode, send and decode its results, and those
-//! do not yield. While the node has urgent work, which is writes and reads of the latest values, a scan whose core is
-//! wanted therefore also pauses. The pause grows with the time that it ran and with the number of scans, so that their
-//! share of a busy core depends neither on how often they check nor on how many tablets a request reads at a time.
+//! do not yield. Work whose core is wanted therefore also pauses while the node has work that is more urgent.
 //!
-//! Dozens of scans would still leave each request thread a small share of a core. While more of them wait than the
-//! cores can serve, each pauses for so long that together they need no more than the cores.
+//! All of this waiting is paid from one allowance, which the work earns by running. So no work is starved:
+//!
+//! | Work | Pauses for | Waits at most |
+//! |---|---|---|
+//! | A scan or an aggregate | Writes and small reads | As long as it runs, once more for each other waiting scan |
+//! | A seal or a sweep | Small reads | Four times as long as it runs |
+//! | A spill, or a summary of a head | Small reads, and yields for nothing else | Nine times as long as it runs |
+//! | A small read | Nothing | As long as it runs |
 
 use std::sync::LazyLock;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
 
 /// Work that ends within this time never yields.
 const GRACE: Duration = Duration::from_millis(2);
 /// The usual time between two yields.
 const RUN: Duration = Duration::from_micros(150);
-/// After a long wait the thread runs for this fraction of it, so that a saturated node still makes progress on scans.
-const RUN_PER_WAIT_DIVISOR: u32 = 4;
 /// Reading the clock costs as much as reading a cell. While calls are closer than this, most of them skip it.
 const CLOSE_CALLS: Duration = Duration::from_micros(2);
 const SKIPPED_CALLS: u64 = 31;
 
 /// A yield that lasts longer has let another thread run.
 const CONTENDED: Duration = Duration::from_micros(30);
-/// A scan's pause, and the fraction of its whole wait for which it runs afterwards.
-const PAUSE: Duration = Duration::from_millis(3);
-const RUN_PER_PAUSE_DIVISOR: u32 = 16;
-/// The pause is at least this multiple of the run before it, up to a limit: the run may have waited for a client.
-const PAUSE_PER_RUN: u32 = 8;
-const PAUSE_FOR_RUN_MAX: Duration = Duration::from_millis(24);
+/// A shorter pause is not worth the two switches of threads.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// A run earns no more than one of this length, because it may have waited for a client or a disk.
+const EARNING_RUN_MAX: Duration = Duration::from_millis(3);
+/// How many times as long as it runs background work may wait.
+const BACKGROUND_WAIT_PER_RUN: u32 = 4;
+/// Several spills run at once, and each keeps a thread of RocksDB busy. A spill stops yielding when memory is short.
+const SPILL_WAIT_PER_RUN: u32 = 9;
 /// How long after urgent work more of it is expected.
 const URGENT_WORK_EXPECTED: Duration = Duration::from_millis(30);
 
-/// Counts urgent work. It is process-wide because the cores are.
-static URGENT_WORK: AtomicU64 = AtomicU64::new(0);
+/// They count urgent work, and are process-wide because the cores are.
+static WRITES: AtomicU64 = AtomicU64::new(0);
+static SMALL_READS: AtomicU64 = AtomicU64::new(0);
 
 /// The scans that are yielding or pausing. One that waits for its client or its disk does not count.
-static WAITING: AtomicU32 = AtomicU32::new(0);
+static WAITING_SCANS: AtomicU32 = AtomicU32::new(0);
 static CORES: LazyLock<u32> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(2, |cores| cores.get() as u32));
-const CROWDED_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Tells the scans that the node is applying a write or reading latest values.
-pub fn note_urgent_work() {
-    URGENT_WORK.fetch_add(1, Relaxed);
+/// Tells the scans that the node is applying a write.
+pub fn note_write() {
+    WRITES.fetch_add(1, Relaxed);
+}
+
+/// Tells the scans and the background work that the node is reading the latest values of a few rows.
+pub fn note_small_read() {
+    SMALL_READS.fetch_add(1, Relaxed);
+}
+
+/// The rows of the table above.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Work {
+    Scan,
+    Background,
+    Spill,
+    SmallRead,
+}
+
+impl Work {
+    /// A count that grows with all work that this kind pauses for.
+    fn urgent_work(self) -> u64 {
+        match self {
+            Work::Scan => WRITES.load(Relaxed) + SMALL_READS.load(Relaxed),
+            Work::Background | Work::Spill => SMALL_READS.load(Relaxed),
+            Work::SmallRead => 0,
+        }
+    }
+
+    /// How many times as long as it runs it may wait, while this many other scans are waiting.
+    fn wait_per_run(self, waiting_scans: u32) -> u32 {
+        match self {
+            Work::Scan => 1 + waiting_scans,
+            Work::Background => BACKGROUND_WAIT_PER_RUN,
+            Work::Spill => SPILL_WAIT_PER_RUN,
+            Work::SmallRead => 1,
+        }
+    }
+}
+
+/// The time that some work may still wait. It is negative after a wait that was too long. Pure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Allowance {
+    nanos: i64,
+}
+
+impl Allowance {
+    /// An allowance is not saved up beyond what one long run earns, but any run repays a debt.
+    fn earn(&mut self, ran: Duration, wait_per_run: u32) {
+        let nanos_max = (EARNING_RUN_MAX * wait_per_run).as_nanos() as i64;
+        self.nanos = (self.nanos + (ran * wait_per_run).as_nanos() as i64).min(nanos_max);
+    }
+
+    fn spend(&mut self, waited: Duration) {
+        self.nanos -= waited.as_nanos() as i64;
+    }
+
+    /// The pause that it pays for, if that is worth making.
+    fn pause(self) -> Option<Duration> {
+        Some(Duration::from_nanos(self.nanos.max(0) as u64)).filter(|pause| *pause >= PAUSE_MIN)
+    }
+
+    /// How long the work runs before it yields again.
+    fn next_run(self, wait_per_run: u32) -> Duration {
+        let debt = Duration::from_nanos(self.nanos.min(0).unsigned_abs());
+        RUN.max(debt / wait_per_run)
+    }
 }
 
 /// Yields the core at intervals. Create one when the work starts.
 #[derive(Debug)]
 pub struct Yielder {
+    work: Work,
     started: Instant,
     /// When the next yield is due, in nanoseconds since `started`.
     due_nanos: AtomicU64,
@@ -63,38 +132,49 @@ pub struct Yielder {
     skips_left: AtomicU64,
     /// When the last yield ended, in nanoseconds since `started`.
     resumed_nanos: AtomicU64,
-    may_pause: bool,
-    /// The last value of [`URGENT_WORK`] seen, and until when more is expected, in nanoseconds since `started`.
+    allowance_nanos: AtomicI64,
+    /// The last count of urgent work seen, and until when more is expected, in nanoseconds since `started`.
     urgent_work: AtomicU64,
     urgent_until_nanos: AtomicU64,
 }
 
-impl Default for Yielder {
-    fn default() -> Yielder {
+impl Yielder {
+    /// For a read of many cells.
+    pub fn for_scan() -> Yielder {
+        Yielder::new(Work::Scan)
+    }
+
+    /// For work that no request waits for. It does not pause for writes, because it would then fall behind them.
+    pub fn for_background() -> Yielder {
+        Yielder::new(Work::Background)
+    }
+
+    /// For background work that frees the memory that writes need.
+    pub fn for_spill() -> Yielder {
+        Yielder::new(Work::Spill)
+    }
+
+    /// For a read of the latest values of a few rows.
+    pub fn for_small_read() -> Yielder {
+        Yielder::new(Work::SmallRead)
+    }
+
+    fn new(work: Work) -> Yielder {
         Yielder {
+            work,
             started: Instant::now(),
             due_nanos: AtomicU64::new(GRACE.as_nanos() as u64),
             read_nanos: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
             skips_left: AtomicU64::new(0),
             resumed_nanos: AtomicU64::new(0),
-            may_pause: false,
-            urgent_work: AtomicU64::new(URGENT_WORK.load(Relaxed)),
+            allowance_nanos: AtomicI64::new(0),
+            urgent_work: AtomicU64::new(work.urgent_work()),
             urgent_until_nanos: AtomicU64::new(0),
         }
     }
-}
 
-impl Yielder {
-    /// A yielder that also pauses. Not for work that writes depend on, which would fall behind.
-    pub fn for_scan() -> Yielder {
-        Yielder {
-            may_pause: true,
-            ..Yielder::default()
-        }
-    }
-
-    /// Lets waiting threads run, if that is due. Call it often, and without holding a lock.
+    /// Lets waiting threads run, if that is due. Call it often, and without holding a lock that a request needs.
     #[inline]
     pub fn yield_if_due(&self) {
         match self.skips_left.load(Relaxed) {
@@ -104,8 +184,8 @@ impl Yielder {
     }
 
     fn check_clock(&self) {
-        let before = self.started.elapsed();
-        let nanos = before.as_nanos() as u64;
+        let now = self.started.elapsed();
+        let nanos = now.as_nanos() as u64;
         let per_call = nanos.saturating_sub(self.read_nanos.swap(nanos, Relaxed)) / (self.skipped.load(Relaxed) + 1);
         let skips = if per_call < CLOSE_CALLS.as_nanos() as u64 {
             SKIPPED_CALLS
@@ -117,92 +197,100 @@ impl Yielder {
         if nanos < self.due_nanos.load(Relaxed) {
             return;
         }
-        let waiting = WAITING.fetch_add(self.may_pause.into(), Relaxed);
+        if self.work != Work::Spill || self.expects_urgent_work(now, self.work.urgent_work()) {
+            self.wait(now);
+        }
+    }
+
+    fn wait(&self, before: Duration) {
+        let is_scan = self.work == Work::Scan;
+        let waiting_scans = WAITING_SCANS.fetch_add(is_scan.into(), Relaxed);
+        let wait_per_run = self.work.wait_per_run(waiting_scans);
+        let mut allowance = Allowance {
+            nanos: self.allowance_nanos.load(Relaxed),
+        };
+        let resumed = Duration::from_nanos(self.resumed_nanos.load(Relaxed));
+        allowance.earn(before.saturating_sub(resumed), wait_per_run);
         std::thread::yield_now();
-        let after = self.started.elapsed();
-        let ran = Duration::from_nanos(nanos.saturating_sub(self.resumed_nanos.load(Relaxed)));
-        let due = if self.must_pause(before, after, URGENT_WORK.load(Relaxed)) {
-            let pause = urgent_pause(ran, waiting, *CORES);
-            std::thread::sleep(pause);
-            // The part of the pause beyond the usual one earns no longer run.
-            let extra = pause.saturating_sub(PAUSE);
-            next_yield(before + extra, self.started.elapsed(), RUN_PER_PAUSE_DIVISOR)
-        } else if self.may_pause
-            && let Some(pause) = crowded_pause(ran, waiting, *CORES)
+        let mut after = self.started.elapsed();
+        allowance.spend(after - before);
+        // Dozens of scans would leave each request thread a small share of a core, even without urgent work.
+        let is_crowded = is_scan && waiting_scans > 2 * *CORES;
+        if (self.must_pause(before, after, self.work.urgent_work()) || is_crowded)
+            && let Some(pause) = allowance.pause()
         {
             std::thread::sleep(pause);
-            self.started.elapsed() + GRACE
-        } else {
-            next_yield(before, after, RUN_PER_WAIT_DIVISOR)
-        };
-        WAITING.fetch_sub(self.may_pause.into(), Relaxed);
-        self.resumed_nanos
-            .store(self.started.elapsed().as_nanos() as u64, Relaxed);
+            let woken = self.started.elapsed();
+            allowance.spend(woken - after);
+            after = woken;
+        }
+        WAITING_SCANS.fetch_sub(is_scan.into(), Relaxed);
+        self.allowance_nanos.store(allowance.nanos, Relaxed);
+        self.resumed_nanos.store(after.as_nanos() as u64, Relaxed);
+        let due = after + allowance.next_run(wait_per_run);
         self.due_nanos.store(due.as_nanos() as u64, Relaxed);
     }
 
     /// Whether to pause after a yield from `before` to `after`, given the count of `urgent_work`.
     fn must_pause(&self, before: Duration, after: Duration, urgent_work: u64) -> bool {
-        if self.urgent_work.swap(urgent_work, Relaxed) != urgent_work {
-            self.urgent_until_nanos
-                .store((after + URGENT_WORK_EXPECTED).as_nanos() as u64, Relaxed);
-        }
-        let expects_more = (after.as_nanos() as u64) < self.urgent_until_nanos.load(Relaxed);
-        self.may_pause && expects_more && after.saturating_sub(before) > CONTENDED
+        self.expects_urgent_work(after, urgent_work) && after.saturating_sub(before) > CONTENDED
     }
-}
 
-/// The pause for urgent work after a scan has run for `ran`, while `waiting` others yield or pause.
-fn urgent_pause(ran: Duration, waiting: u32, cores: u32) -> Duration {
-    let alone = (ran * PAUSE_PER_RUN).clamp(PAUSE, PAUSE_FOR_RUN_MAX);
-    (alone * (1 + waiting / cores)).min(CROWDED_PAUSE_MAX)
-}
-
-/// The pause after a scan has run for `ran`, if too many others are waiting.
-fn crowded_pause(ran: Duration, waiting: u32, cores: u32) -> Option<Duration> {
-    (waiting > 2 * cores).then(|| (ran * waiting / cores).min(CROWDED_PAUSE_MAX))
-}
-
-/// When to yield again, after a yield that lasted from `before` to `after`.
-fn next_yield(before: Duration, after: Duration, divisor: u32) -> Duration {
-    after + RUN.max(after.saturating_sub(before) / divisor)
+    fn expects_urgent_work(&self, now: Duration, urgent_work: u64) -> bool {
+        if self.urgent_work.swap(urgent_work, Relaxed) != urgent_work {
+            let until = now + URGENT_WORK_EXPECTED;
+            self.urgent_until_nanos.store(until.as_nanos() as u64, Relaxed);
+        }
+        (now.as_nanos() as u64) < self.urgent_until_nanos.load(Relaxed)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_thread_that_waited_long_runs_longer() {
-        let ms = Duration::from_millis;
-        assert_eq!(next_yield(ms(10), ms(10), 4), ms(10) + RUN);
-        assert_eq!(next_yield(ms(10), ms(18), 4), ms(20));
+    /// The share of its time for which work runs if every yield lasts `yielded`, and it pauses whenever it can.
+    fn running_share(wait_per_run: u32, yielded: Duration) -> f64 {
+        let mut allowance = Allowance::default();
+        let mut ran = Duration::ZERO;
+        let mut waited = Duration::ZERO;
+        for _ in 0..10_000 {
+            let run = allowance.next_run(wait_per_run);
+            ran += run;
+            allowance.earn(run, wait_per_run);
+            allowance.spend(yielded);
+            let pause = allowance.pause().unwrap_or_default();
+            allowance.spend(pause);
+            waited += yielded + pause;
+        }
+        ran.div_duration_f64(ran + waited)
     }
 
     #[test]
-    fn a_scan_pauses_only_for_writes_on_a_contended_core() {
-        let (ms, scan) = (Duration::from_millis, Yielder::for_scan());
+    fn work_keeps_its_share_however_long_a_yield_lasts() {
+        for micros in [40, 1_000, 3_000, 50_000] {
+            let share = |work: Work, others| running_share(work.wait_per_run(others), Duration::from_micros(micros));
+            assert!((share(Work::Scan, 0) - 0.5).abs() < 0.01);
+            assert!((share(Work::Scan, 3) - 0.2).abs() < 0.01);
+            assert!((share(Work::Background, 3) - 0.2).abs() < 0.01);
+        }
+    }
+
+    #[test]
+    fn a_wait_for_a_client_earns_no_long_pause() {
+        let mut allowance = Allowance::default();
+        allowance.earn(Duration::from_secs(60), 1);
+        assert_eq!(allowance.pause(), Some(EARNING_RUN_MAX));
+    }
+
+    #[test]
+    fn a_scan_pauses_only_for_urgent_work_on_a_contended_core() {
+        let ms = Duration::from_millis;
+        let scan = Yielder::for_scan();
         let writes = scan.urgent_work.load(Relaxed);
         assert!(!scan.must_pause(ms(10), ms(11), writes), "no writes");
         assert!(!scan.must_pause(ms(12), ms(12), writes + 1), "a free core");
         assert!(scan.must_pause(ms(13), ms(14), writes + 1));
         assert!(!scan.must_pause(ms(99), ms(100), writes + 1), "the writes have ended");
-        assert!(!Yielder::default().must_pause(ms(13), ms(14), writes + 1));
-    }
-
-    #[test]
-    fn longer_runs_and_more_scans_pause_longer_for_urgent_work() {
-        let ms = Duration::from_millis;
-        assert_eq!(urgent_pause(RUN, 0, 2), PAUSE);
-        assert_eq!(urgent_pause(RUN, 3, 2), 2 * PAUSE);
-        assert_eq!(urgent_pause(ms(2), 0, 2), ms(16));
-        assert_eq!(urgent_pause(ms(60_000), 0, 2), PAUSE_FOR_RUN_MAX);
-    }
-
-    #[test]
-    fn many_scans_together_need_no_more_than_the_cores() {
-        let ran = Duration::from_millis(2);
-        assert_eq!(crowded_pause(ran, 4, 2), None);
-        assert_eq!(crowded_pause(ran, 80, 2), Some(40 * ran));
     }
 }

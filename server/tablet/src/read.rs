@@ -99,7 +99,7 @@ pub async fn spawn_latest_read<T: Send + 'static>(
     held: impl Send + 'static,
     work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,
 ) -> tidemark_base::Result<T> {
-    spawn(Yielder::default, held, work).await
+    spawn(Yielder::for_small_read, held, work).await
 }
 
 async fn spawn<T: Send + 'static>(

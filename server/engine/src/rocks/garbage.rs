@@ -39,7 +39,7 @@ impl RocksEngine {
             cut: CommitTs::MAX,
             now_micros: i64::MIN,
         };
-        let yielder = Yielder::default();
+        let yielder = Yielder::for_background();
         let should_continue = || {
             yielder.yield_if_due();
             self.db.check_running().is_ok()

@@ -163,7 +163,7 @@ impl<'a> Sweeper<'a> {
             purge_horizon: self.horizon(),
             pass,
         });
-        let yielder = Yielder::default();
+        let yielder = Yielder::for_background();
         let should_continue = || {
             yielder.yield_if_due();
             engine.db.check_running().is_ok()

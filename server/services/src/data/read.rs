@@ -266,7 +266,7 @@ impl<'a> Part<'a> {
             bytes_max: self.bytes_max,
         };
         if read.is_latest() {
-            tidemark_runtime::yielding::note_urgent_work();
+            tidemark_runtime::yielding::note_small_read();
         }
         if let Some(result) = read.try_row_cache() {
             return Ok(result);

@@ -249,7 +249,7 @@ impl<'a> Sealer<'a> {
             schemas: [store.db.schema.load_full(), store.db.filter.schema()],
             carried_bytes: 0,
             merger: Merger::new(),
-            yielder: Yielder::default(),
+            yielder: Yielder::for_background(),
             carried: SliceWriter::default(),
             key: Vec::new(),
         })

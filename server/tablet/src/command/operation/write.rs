@@ -106,7 +106,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
 }
 
 pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
-    tidemark_runtime::yielding::note_urgent_work();
+    tidemark_runtime::yielding::note_write();
     let check = |client: &ClientBatch| ctx.check_fence(WriteKind::Plain, client.first);
     if ctx.state.schema.is_some()
         && let Err(error) = command.batches.iter().try_for_each(check)
