@@ -154,6 +154,7 @@ fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStat
     };
     tasks.spawn("watchdog", watchdog.run(stop()));
     tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));
+    tasks.spawn("summaries", maintenance::summarize_heads(registry.clone(), stop()));
     tasks.spawn("small files", maintenance::merge_small_files(registry.clone(), stop()));
     tasks.spawn("feeds", maintenance::compact_feeds(registry.clone(), stop()));
     tasks.spawn("expiry", maintenance::drop_expired(registry.clone(), stop()));

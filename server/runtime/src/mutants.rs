@@ -128,6 +128,12 @@ pub enum Mutant {
     PartitionRecordKept,
     /// The summary of a run of rows is kept when one of its cells is overwritten (INV-125).
     StaleSummaryKept,
+    /// A summary keeps the minimum or the maximum of a deleted row (INV-125).
+    DeletedExtremeKept,
+    /// The summary of the head outlives a sweep or an import (INV-159).
+    HeadSummaryKept,
+    /// A read of latest values takes the newest points of a row although a tombstone hides them (INV-160).
+    LatestIgnoresTombstones,
     /// A partition is dropped when its first cell has expired, not its last (INV-70).
     PartitionDroppedEarly,
     /// Partitions expire by a TTL that a crash could still undo (INV-70).

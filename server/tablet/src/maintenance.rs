@@ -27,6 +27,7 @@ impl Tablet {
     #[cfg(any(test, feature = "testing"))]
     pub async fn maintain(&self) {
         self.maintenance_tick().await;
+        self.summarize_head_if_due().await;
         self.seal_head_if_due().await;
         self.drop_expired().await;
         self.merge_small_files().await;
@@ -92,6 +93,24 @@ impl Tablet {
         {
             tracing::debug!(tablet = %shared.descriptor, %error, "replay proposal failed; retrying in the next round");
         }
+    }
+
+    /// Updates what reads of the latest values and of the open time block take from memory (ADR 107).
+    pub fn summarize_head_if_due(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let shared = self.shared();
+            let now = shared.clock.monotonic();
+            let is_due = |engine: &Arc<dyn Engine>| engine.needs_head_summary(now) && !shared.is_retired();
+            let Some(engine) = shared.engine().ok().filter(is_due) else {
+                return;
+            };
+            let descriptor = &shared.descriptor;
+            match tidemark_runtime::spawn_blocking(move || engine.summarize_head(now)).await {
+                Ok(Ok(()) | Err(EngineError::Cancelled)) => {}
+                Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot summarize the recent writes"),
+                Err(error) => tracing::error!(tablet = %descriptor, %error, "summarizing the recent writes panicked"),
+            }
+        })
     }
 
     /// Encodes recent series writes into blocks once their time blocks are finished. Takes about a second for every ten

@@ -216,6 +216,9 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::UnfinishedSealForgotten
         | Mutant::JournalNotReplayed
         | Mutant::StaleSummaryKept
+        | Mutant::DeletedExtremeKept
+        | Mutant::HeadSummaryKept
+        | Mutant::LatestIgnoresTombstones
         | Mutant::PartitionRecordKept
         | Mutant::PartitionDroppedEarly
         | Mutant::UnflushedTtlTrusted => series_tests(mutant),
@@ -659,6 +662,7 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
     const SEAL: &str = "rocks::series::tests::a_seal_encodes_finished_blocks_and_carries_the_current_one";
     const JOURNAL: &str = "rocks::series::head::tests::a_restart_rebuilds_the_head_from_the_journal";
     const RECORD: &str = "rocks::series::head::tests::a_copy_reads_a_partition_only_after_a_change";
+    const DELETED: &str = "rocks::series::runs::tests::a_deleted_maximum_leaves_every_summary";
     let mut tests = match mutant {
         Mutant::SealSkipsDirectory => vec![
             rules(ENGINE, SEAL, &["the seal changed the entries"]),
@@ -682,6 +686,10 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
             let test = "rocks::series::runs::tests::an_overwritten_maximum_leaves_the_summary";
             return vec![rules(ENGINE, test, &["a wrong aggregate"])];
         }
+        Mutant::DeletedExtremeKept | Mutant::HeadSummaryKept => {
+            return vec![rules(ENGINE, DELETED, &["a wrong aggregate"])];
+        }
+        Mutant::LatestIgnoresTombstones => return vec![rules(ENGINE, DELETED, &["wrong latest values"])],
         Mutant::PartitionDroppedEarly => vec![rules(
             ENGINE,
             "rocks::series::expiry::tests::a_partition_is_dropped_as_files_when_its_last_cell_has_expired_for_every_clock",

@@ -5,6 +5,7 @@
 //! not. The window only shrinks, so a group that is still inside it has received every one of its cells.
 
 use super::buckets::Buckets;
+use super::extremes::Extremes;
 use super::number::{Decoding, NumberForm};
 use super::stats::{Stats, Summary};
 use super::table::{ColumnId, GroupTable};
@@ -220,6 +221,28 @@ impl Aggregates {
         self.enter_bucket(timestamp);
         if let Some(slot) = self.slot() {
             self.table.merge(slot, stats);
+        }
+    }
+
+    /// Adds floats of many rows to the selected column, whose decoding is [`Decoding::Float`]. Their timestamps lie in
+    /// one bucket, in any order.
+    pub fn add_unordered_floats(&mut self, timestamps: &[i64], floats: &[f64]) {
+        assert!(!self.spec.by_row, "the floats of many rows cannot be grouped by row");
+        let Some(&any) = timestamps.first() else { return };
+        self.enter_bucket(any);
+        if let Some(slot) = self.slot() {
+            self.table.stats(slot).add_unordered_floats(timestamps, floats);
+        }
+    }
+
+    /// The extremes of `stats` that are known to change nothing in the group that [`Aggregates::add_stats`] would
+    /// choose, without a row. That group must already have cells.
+    pub fn reaches(&mut self, family: FamilyId, qualifier: &[u8], timestamp: i64, stats: &Stats) -> Extremes {
+        self.select(&[], family, qualifier);
+        self.enter_bucket(timestamp);
+        match self.slot() {
+            Some(slot) => self.table.stats(slot).reaches(stats),
+            None => Extremes::ALL,
         }
     }
 

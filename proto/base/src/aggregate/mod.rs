@@ -8,6 +8,7 @@
 //! which covers a [`Window`] of the group order in bounded memory.
 
 mod buckets;
+mod extremes;
 mod groups;
 mod number;
 mod packed;
@@ -20,6 +21,7 @@ mod tests;
 
 pub use crate::value::Number;
 pub use buckets::{Buckets, Interval, time_zone};
+pub use extremes::Extremes;
 pub use groups::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
 pub use number::{Decoding, NumberForm};
 pub use packed::{pack_groups, unpack_groups};

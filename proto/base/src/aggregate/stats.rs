@@ -76,6 +76,18 @@ impl Sum {
         }
     }
 
+    pub(super) fn subtract(mut self, other: &Sum) -> Sum {
+        let negate = |floats: FloatSum| FloatSum {
+            sum: -floats.sum,
+            error: -floats.error,
+        };
+        self.merge(&Sum {
+            integers: other.integers.saturating_neg(),
+            floats: other.floats.map(negate),
+        });
+        self
+    }
+
     #[inline]
     fn merge(&mut self, other: &Sum) {
         self.integers = self.integers.saturating_add(other.integers);
@@ -106,7 +118,7 @@ pub struct Sample {
 impl Sample {
     /// Orders by timestamp. Rows can share a timestamp, so the value breaks ties.
     #[inline]
-    fn total_cmp(&self, other: &Sample) -> Ordering {
+    pub(super) fn total_cmp(&self, other: &Sample) -> Ordering {
         let by_value = || match (&self.value, &other.value) {
             (SampleValue::Number(a), SampleValue::Number(b)) => a.total_cmp(*b),
             (SampleValue::String(a), SampleValue::String(b)) => a.cmp(b),
@@ -171,11 +183,17 @@ impl Stats {
         if let Some(sum) = &other.sum {
             self.sum.get_or_insert_default().merge(sum);
         }
-        if let (Some(min), Some(max)) = (other.min, other.max) {
-            self.update_extremes(min, max);
+        if let Some(min) = other.min {
+            self.update_min(min);
         }
-        if let (Some(first), Some(last)) = (&other.first, &other.last) {
-            self.update_ends(first, last);
+        if let Some(max) = other.max {
+            self.update_max(max);
+        }
+        if let Some(first) = &other.first {
+            self.update_first(first);
+        }
+        if let Some(last) = &other.last {
+            self.update_last(last);
         }
     }
 
@@ -198,10 +216,12 @@ impl Stats {
             Some(number) => {
                 self.count += 1;
                 self.sum.get_or_insert_default().add(number);
-                self.update_extremes(number, number);
+                self.update_min(number);
+                self.update_max(number);
                 let value = SampleValue::Number(number);
                 let sample = Sample { timestamp, value };
-                self.update_ends(&sample, &sample);
+                self.update_first(&sample);
+                self.update_last(&sample);
             }
         }
     }
@@ -210,7 +230,8 @@ impl Stats {
         self.count += 1;
         let value = SampleValue::String(String::from_utf8_lossy(text).into_owned());
         let sample = Sample { timestamp, value };
-        self.update_ends(&sample, &sample);
+        self.update_first(&sample);
+        self.update_last(&sample);
     }
 
     /// Adds at least one float. The timestamps strictly increase.
@@ -241,6 +262,28 @@ impl Stats {
             max: Number::Float(max),
             first: end(0),
             last: end(floats.len() - 1),
+        });
+    }
+
+    /// Adds at least one float. The timestamps are in any order, and may repeat.
+    pub(super) fn add_unordered_floats(&mut self, timestamps: &[i64], floats: &[f64]) {
+        let (sum, min, max) = fold_floats(floats);
+        let samples = timestamps.iter().copied().zip(floats.iter().copied());
+        if !sum.sum.is_finite() {
+            samples.for_each(|(timestamp, float)| self.add_number(timestamp, Some(Number::Float(float))));
+            return;
+        }
+        let order = |a: &(i64, f64), b: &(i64, f64)| a.0.cmp(&b.0).then_with(|| a.1.total_cmp(&b.1));
+        let (Some(first), Some(last)) = (samples.clone().min_by(order), samples.max_by(order)) else {
+            return;
+        };
+        self.add_summary(&Summary {
+            count: floats.len() as u64,
+            sum: Sum::from_parts(Number::Float(sum.sum), sum.error),
+            min: Number::Float(min),
+            max: Number::Float(max),
+            first: (first.0, Number::Float(first.1)),
+            last: (last.0, Number::Float(last.1)),
         });
     }
 
@@ -278,37 +321,53 @@ impl Stats {
     pub(super) fn add_summary(&mut self, summary: &Summary) {
         self.count += summary.count;
         self.sum.get_or_insert_default().merge(&summary.sum);
-        self.update_extremes(summary.min, summary.max);
+        self.update_min(summary.min);
+        self.update_max(summary.max);
         let sample = |(timestamp, number)| Sample {
             timestamp,
             value: SampleValue::Number(number),
         };
-        self.update_ends(&sample(summary.first), &sample(summary.last));
+        self.update_first(&sample(summary.first));
+        self.update_last(&sample(summary.last));
     }
 
     #[inline]
-    fn update_extremes(&mut self, least: Number, greatest: Number) {
-        // Adding zero turns -0.0 into 0.0. Otherwise the result would depend on which came first.
-        let [least, greatest] = [least, greatest].map(|number| match number {
-            Number::Float(float) => Number::Float(float + 0.0),
-            integer => integer,
-        });
-        if self.min.is_none_or(|min| least.total_cmp(min).is_lt()) {
-            self.min = Some(least);
-        }
-        if self.max.is_none_or(|max| greatest.total_cmp(max).is_gt()) {
-            self.max = Some(greatest);
+    fn update_min(&mut self, number: Number) {
+        let number = without_negative_zero(number);
+        if self.min.is_none_or(|min| number.total_cmp(min).is_lt()) {
+            self.min = Some(number);
         }
     }
 
     #[inline]
-    fn update_ends(&mut self, oldest: &Sample, newest: &Sample) {
-        if self.first.as_ref().is_none_or(|first| oldest.total_cmp(first).is_lt()) {
-            self.first = Some(oldest.clone());
+    fn update_max(&mut self, number: Number) {
+        let number = without_negative_zero(number);
+        if self.max.is_none_or(|max| number.total_cmp(max).is_gt()) {
+            self.max = Some(number);
         }
-        if self.last.as_ref().is_none_or(|last| newest.total_cmp(last).is_gt()) {
-            self.last = Some(newest.clone());
+    }
+
+    #[inline]
+    fn update_first(&mut self, sample: &Sample) {
+        if self.first.as_ref().is_none_or(|first| sample.total_cmp(first).is_lt()) {
+            self.first = Some(sample.clone());
         }
+    }
+
+    #[inline]
+    fn update_last(&mut self, sample: &Sample) {
+        if self.last.as_ref().is_none_or(|last| sample.total_cmp(last).is_gt()) {
+            self.last = Some(sample.clone());
+        }
+    }
+}
+
+/// Turns -0.0 into 0.0. Otherwise a minimum would depend on which of the two came first.
+#[inline]
+fn without_negative_zero(number: Number) -> Number {
+    match number {
+        Number::Float(float) => Number::Float(float + 0.0),
+        integer => integer,
     }
 }
 

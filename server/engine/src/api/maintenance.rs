@@ -76,6 +76,17 @@ pub trait Maintenance {
     /// The memory of the memtables and the head that accept writes, and that plus what is being written out. May block.
     fn memtable_bytes(&self) -> (u64, u64);
 
+    /// True if [`Self::summarize_head`] has work to do at the monotonic time `now`. Does not block.
+    fn needs_head_summary(&self, _now: Duration) -> bool {
+        false
+    }
+
+    /// Adds the recent series writes to the summary of the head, if that is due. It changes no read, and blocks for
+    /// about a second for every 200,000 rows.
+    fn summarize_head(&self, _now: Duration) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// True if [`Self::seal_head`] has work to do at the monotonic time `now`. Does not block.
     fn needs_sealing(&self, _now: Duration) -> bool {
         false

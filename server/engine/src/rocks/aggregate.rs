@@ -4,9 +4,9 @@
 //! The conformance suite checks that the results are those of a scan (INV-71).
 
 use super::iterator::CellIterator;
-use super::read::{listed_times, needed_times, windows};
+use super::read::{Versions, listed_times, needed_times, windows};
 use super::series::SeriesReader;
-use super::series::{RocksRowFamilies, RunCursor};
+use super::series::{RocksRowFamilies, RunScope, Summaries};
 use super::tablet::RocksEngine;
 use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, CellCursor, EngineError};
@@ -80,7 +80,7 @@ impl RocksEngine {
         scope: &WalkScope<'_>,
         should_continue: CancelCheck<'a>,
     ) -> RocksSource<'a> {
-        self.walk_source_with(scope, should_continue, |_| ()).0
+        self.walk_source_with(scope, should_continue, |_, _| ()).0
     }
 
     /// Also calls `open`, for a further cursor of the same snapshot.
@@ -88,7 +88,7 @@ impl RocksEngine {
         &'a self,
         scope: &WalkScope<'_>,
         should_continue: CancelCheck<'a>,
-        open: impl FnOnce(&SeriesReader<'a, '_>) -> T,
+        open: impl FnOnce(&SeriesReader<'a, '_>, &ReadView<'_>) -> T,
     ) -> (RocksSource<'a>, T) {
         let lower = scope.rows.first().map(|range| key::row_prefix(&range.start));
         let upper = scope.rows.last().and_then(|range| range.end.as_deref());
@@ -120,7 +120,7 @@ impl RocksEngine {
             },
             should_continue,
         };
-        (source, open(&series))
+        (source, open(&series, &view))
     }
 
     /// Implements `Engine::aggregate` and `Engine::aggregate_in_memory`.
@@ -140,7 +140,8 @@ impl RocksEngine {
             return if in_memory {
                 Err(not_in_memory())
             } else {
-                aggregate_cursor(&mut self.bulk_scanner(spec, now_micros, should_continue)?, out)
+                let mut cells = self.bulk_scanner(spec, Versions::wanted_by(spec), now_micros, should_continue)?;
+                aggregate_cursor(&mut cells, out)
             };
         }
         let scope = WalkScope {
@@ -160,7 +161,7 @@ impl RocksEngine {
         };
         let has_many_rows = spec.ranges.len() <= SUMMARIZED_RANGES_MAX && !names_few_rows(spec);
         if has_many_rows && plan.ignores_rows_and_values() && aggregation.out.across_rows().is_some() {
-            let (source, runs) = self.walk_source_with(&scope, should_continue, |series| series.run_cursor());
+            let (source, runs) = self.walk_source_with(&scope, should_continue, |series, view| series.summaries(view));
             return aggregation.run_by_family(spec, source, runs);
         }
         let source = self.walk_source(&scope, should_continue);
@@ -185,7 +186,7 @@ impl Aggregation<'_> {
         &mut self,
         spec: &ReadSpec,
         mut source: RocksSource<'a>,
-        mut runs: RunCursor<'a>,
+        mut runs: Summaries<'a>,
     ) -> Result<(), EngineError> {
         let schema = source.schema.clone();
         let with_families = |families: Vec<FamilyId>| {
@@ -210,9 +211,16 @@ impl Aggregation<'_> {
             let window = TimeWindow::live(&family, length, spec.filter.timestamps, source.now_micros);
             let (spec, plan) = with_families(vec![family.id])?;
             let mut rest = Vec::new();
-            if let Some(out) = self.out.across_rows() {
+            if let (Some(out), Some(schema)) = (self.out.across_rows(), &schema) {
                 for rows in ranges {
-                    rest.extend(runs.aggregate(&mut source, (&plan, rows, window), out)?);
+                    let plan = &plan;
+                    let scope = RunScope {
+                        schema,
+                        plan,
+                        rows,
+                        window,
+                    };
+                    rest.extend(runs.aggregate(&mut source, scope, out)?);
                 }
             }
             let mut walk = Walk::new(source, (spec, plan), None)?;

@@ -371,7 +371,7 @@ impl RocksEngine {
         self.db.check()?;
         let is_import = !batch.imported.bytes().is_empty();
         let mut editor = is_import.then(|| self.series.edit());
-        let has_new_partition = match &editor {
+        let has_new_partition = match &mut editor {
             Some(editor) => editor.place_blocks(&batch.imported, &mut batch.batch, &mut batch.writes)?,
             None => false,
         };

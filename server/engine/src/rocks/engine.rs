@@ -14,6 +14,7 @@
 use super::aggregate::WalkScope;
 use super::batch::{RocksBatch, state_key};
 use super::error::io;
+use super::read::Versions;
 use super::tablet::RocksEngine;
 use super::tablet_iterator::TabletIterator;
 use super::view::ReadMode;
@@ -190,19 +191,21 @@ impl RowReader for RocksEngine {
             Access::Blocking => Box::new(self.scanner(spec, now_micros, ReadMode::Normal)?),
             Access::Cancellable(should_continue) => {
                 let cancellable = |iter: TabletIterator<'a>| iter.cancellable(should_continue);
-                Box::new(self.scanner_with(spec, now_micros, ReadMode::Normal, cancellable)?)
+                let versions = Versions::wanted_by(spec);
+                Box::new(self.scanner_with(spec, versions, now_micros, ReadMode::Normal, cancellable)?)
             }
             Access::InMemory => Box::new(self.scanner(spec, now_micros, ReadMode::MemoryOnly)?),
             Access::Undo(undone, should_continue) => {
                 let cancellable = |iter: TabletIterator<'a>| iter.cancellable(should_continue);
                 Box::new(
-                    self.scanner_with(spec, now_micros, ReadMode::Normal, cancellable)?
+                    self.scanner_with(spec, Versions::All, now_micros, ReadMode::Normal, cancellable)?
                         .with_undone(undone),
                 )
             }
-            Access::AsOf(cut, should_continue) => {
-                Box::new(self.bulk_scanner(spec, now_micros, should_continue)?.with_cut(cut))
-            }
+            Access::AsOf(cut, should_continue) => Box::new(
+                self.bulk_scanner(spec, Versions::All, now_micros, should_continue)?
+                    .with_cut(cut),
+            ),
         })
     }
 
@@ -384,6 +387,14 @@ impl Maintenance for RocksEngine {
 
     fn memtable_bytes(&self) -> (u64, u64) {
         self.measure_memtables()
+    }
+
+    fn needs_head_summary(&self, now: Duration) -> bool {
+        self.series.is_head_summary_due(now)
+    }
+
+    fn summarize_head(&self, now: Duration) -> Result<(), EngineError> {
+        self.series.summarize_head_if_due(now)
     }
 
     fn needs_sealing(&self, now: Duration) -> bool {

@@ -69,6 +69,7 @@ impl RocksEngine {
         // A seal or a spill must not copy foreign rows to where they have already been deleted.
         let _no_spills = self.series.exclude_spills();
         let mut editor = self.series.edit();
+        editor.discard_head_summary();
         let mut batch = rocksdb::WriteBatch::default();
         for (cf, prefix) in editor.row_ordered_ranges()? {
             for (from, to) in outside(rows) {

@@ -2,7 +2,7 @@
 
 use super::db::SnapshotGuard;
 use super::iterator::CellIterator;
-use super::series::{Newest, SeriesReader};
+use super::series::{LatestScope, RocksRowFamilies};
 use super::tablet::RocksEngine;
 use super::tablet_iterator::TabletIterator;
 use super::view::{ReadMode, ReadView};
@@ -14,7 +14,6 @@ use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::scanner::Scanner;
-use crate::row_cache::is_cacheable_read;
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
 use crate::series::record_key::row_family_prefix;
@@ -26,6 +25,25 @@ use tidemark_base::{FamilyId, FamilySettings, ReadSpec, RowRange, TableSchema, T
 /// The most bytes that an in-memory read may visit, counting some twice: about 3 ms with short cells.
 const MEMORY_VISIT_MAX: u64 = 1 << 20;
 
+/// The cells that the iterator of a scanner must have.
+#[derive(Clone, Copy)]
+pub(super) enum Versions {
+    /// The newest visible cell of each column, as of now.
+    Latest,
+    All,
+}
+
+impl Versions {
+    /// For a scanner that is given neither a cut nor an undo.
+    pub(super) fn wanted_by(spec: &ReadSpec) -> Versions {
+        if spec.filter.latest == Some(1) && spec.filter.as_of.is_none() {
+            Versions::Latest
+        } else {
+            Versions::All
+        }
+    }
+}
+
 impl RocksEngine {
     pub(super) fn scanner(
         &self,
@@ -33,24 +51,14 @@ impl RocksEngine {
         now_micros: i64,
         mode: ReadMode,
     ) -> Result<Scanner<TabletIterator<'_>>, EngineError> {
-        self.open_scanner((spec, is_cacheable_read(spec)), now_micros, mode, |iter| iter)
+        self.scanner_with(spec, Versions::wanted_by(spec), now_micros, mode, |iter| iter)
     }
 
     /// Opens a scanner over the iterator that `wrap` returns.
     pub(super) fn scanner_with<'a, S: EntryIterator>(
         &'a self,
         spec: &ReadSpec,
-        now_micros: i64,
-        mode: ReadMode,
-        wrap: impl FnOnce(TabletIterator<'a>) -> S,
-    ) -> Result<Scanner<S>, EngineError> {
-        self.open_scanner((spec, false), now_micros, mode, wrap)
-    }
-
-    /// With `is_latest`, the scanner returns the newest visible cell of each column, and may lack older ones.
-    fn open_scanner<'a, S: EntryIterator>(
-        &'a self,
-        (spec, is_latest): (&ReadSpec, bool),
+        versions: Versions,
         now_micros: i64,
         mode: ReadMode,
         wrap: impl FnOnce(TabletIterator<'a>) -> S,
@@ -78,14 +86,20 @@ impl RocksEngine {
             };
             let mut cells = self.cell_iterator(&view);
             let series = self.series.reader(&ranges);
-            let newest = if is_latest && self.db.uses_series() {
-                series.newest_points(&view, &mut cells, &ranges)?
-            } else {
-                Newest::default()
+            let needed = needed_times(&windows);
+            let latest_scope = || LatestScope {
+                cells: Box::new(self.cell_iterator(&view)),
+                ranges: ranges.clone(),
+                through: spec.filter.timestamps.to,
             };
-            let listed = listed_times(needed_times(&windows), spec.filter.timestamps, &mut cells);
+            let row_families = match versions {
+                _ if !self.db.uses_series() => None,
+                Versions::Latest => Some(series.latest_row_families(&view, needed, latest_scope)?),
+                Versions::All => Some(series.row_families(&view, needed)),
+            };
+            let listed = listed_times(needed, spec.filter.timestamps, &mut cells);
             (
-                self.with_series(cells, &series, view, windows, limits, &newest),
+                with_series(cells, row_families, windows, limits),
                 listed,
                 ranges.clone(),
             )
@@ -105,10 +119,11 @@ impl RocksEngine {
     pub(super) fn bulk_scanner<'a>(
         &'a self,
         spec: &ReadSpec,
+        versions: Versions,
         now_micros: i64,
         should_continue: CancelCheck<'a>,
     ) -> Result<Scanner<Cancellable<'a, TabletIterator<'a>>>, EngineError> {
-        self.scanner_with(spec, now_micros, ReadMode::Bulk, |iter| {
+        self.scanner_with(spec, versions, now_micros, ReadMode::Bulk, |iter| {
             iter.cancellable(should_continue)
         })
     }
@@ -231,38 +246,29 @@ impl RocksEngine {
         snapshot_guard: &SnapshotGuard<'_>,
     ) -> TabletIterator<'_> {
         let series = self.series.reader(snapshot_guard);
-        self.with_series(
-            self.cell_iterator(&view),
-            &series,
-            view,
-            windows,
-            limits,
-            &Newest::default(),
-        )
-    }
-
-    /// Adds the series cells to an iterator over cell records of the same snapshot.
-    fn with_series<'a>(
-        &'a self,
-        cells: CellIterator<'a>,
-        series: &SeriesReader<'a, '_>,
-        view: ReadView<'_>,
-        windows: Vec<TimeWindow>,
-        limits: BufferLimits,
-        newest: &Newest,
-    ) -> TabletIterator<'a> {
-        if !self.db.uses_series() {
-            return TabletIterator::Cells(cells);
-        }
-        let row_families = series.row_families_after(&view, needed_times(&windows), newest);
-        let series = SeriesIterator::within(row_families, limits, windows);
-        TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
+        let open = || series.row_families(&view, needed_times(&windows));
+        let row_families = self.db.uses_series().then(open);
+        with_series(self.cell_iterator(&view), row_families, windows, limits)
     }
 
     pub(super) fn cell_iterator(&self, view: &ReadView<'_>) -> CellIterator<'_> {
         let open = |at| (at, self.db.raw_iterator_cf_opt(self.db.entries_cf(at), view.options()));
         CellIterator::new(self, self.db.cell_cfs_in_use().map(open))
     }
+}
+
+/// Adds the series cells, if there are any, to an iterator over cell records of the same snapshot.
+fn with_series<'a>(
+    cells: CellIterator<'a>,
+    row_families: Option<RocksRowFamilies<'a>>,
+    windows: Vec<TimeWindow>,
+    limits: BufferLimits,
+) -> TabletIterator<'a> {
+    let Some(row_families) = row_families else {
+        return TabletIterator::Cells(cells);
+    };
+    let series = SeriesIterator::within(row_families, limits, windows);
+    TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
 }
 
 /// The timestamps of each series family that a read needs.

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::schema::Compression;
-use tidemark_runtime::ByteBudget;
+use tidemark_runtime::{ByteBudget, Yielder};
 
 /// The column families for cells and tombstones. The names are persisted and must not change meaning.
 pub(super) const ENTRY_CFS: [(&str, Compression); ENTRY_CF_COUNT] = [
@@ -128,6 +128,8 @@ pub struct RocksShared {
     pub(super) result_memory: ByteBudget,
     /// The memory of all heads.
     pub(super) head_bytes: Arc<AtomicU64>,
+    /// The memory of all summaries of heads.
+    pub(super) summary_bytes: Arc<AtomicU64>,
     pub(super) lent_heads: LentHeads,
     /// The number of running settles.
     settling: (Mutex<i32>, Condvar),
@@ -203,6 +205,7 @@ impl RocksShared {
             row_cache: RowCacheBudget::new(settings.row_cache_bytes),
             result_memory: ByteBudget::new(settings.result_bytes),
             head_bytes: Arc::default(),
+            summary_bytes: Arc::default(),
             lent_heads: LentHeads::default(),
             settling: Default::default(),
             claimed: Default::default(),
@@ -210,9 +213,17 @@ impl RocksShared {
         }))
     }
 
-    /// Bytes held by the memtables and heads of all tablets.
+    /// Bytes held by the memtables, the heads and the summaries of the heads of all tablets.
     pub fn memtables_bytes(&self) -> u64 {
-        self.write_buffers.get_usage() as u64 + self.head_bytes.load(Ordering::Relaxed)
+        let series_bytes = self.head_bytes.load(Ordering::Relaxed) + self.summary_bytes.load(Ordering::Relaxed);
+        self.write_buffers.get_usage() as u64 + series_bytes
+    }
+
+    /// Lets small reads run, unless the memtables are about to throttle the writes.
+    pub(super) fn yield_unless_short(&self, yielder: &Yielder) {
+        if self.memtables_bytes() < self.memtables_bytes_max() / 12 * 11 {
+            yielder.yield_if_due();
+        }
     }
 
     /// Runs a settle once fewer are running than there are compaction threads. All of a table's are due at once.

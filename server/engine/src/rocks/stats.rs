@@ -39,6 +39,8 @@ pub struct RocksStats {
     pub head_bytes: u64,
     /// The part of them that is overdue for sealing.
     pub sealing_backlog_bytes: u64,
+    /// The memory of the summaries of the heads. It is a part of `memtable_bytes`.
+    pub summary_bytes: u64,
     /// The most level-0 files of any column family.
     pub level0_files_max: u64,
     /// Tablets whose writes are delayed or stopped now.
@@ -66,6 +68,7 @@ impl RocksShared {
             row_cache_bytes: self.row_cache_bytes(),
             memtable_bytes: self.memtables_bytes(),
             memtable_limit_bytes: self.memtables_bytes_max(),
+            summary_bytes: self.summary_bytes.load(Ordering::Relaxed),
             ..RocksStats::default()
         };
         // The debt of an engine that has stopped compacting must not throttle the others.

@@ -200,7 +200,9 @@ impl<'a> Sweeper<'a> {
         }
         // INV-125: a compaction may have dropped cells that were expired before the TTL was raised.
         for tombstone in obsolete.tombstones.iter().filter(|tombstone| tombstone.is_expiry()) {
-            engine.series.edit().discard_summaries(tombstone)?;
+            let mut editor = engine.series.edit();
+            editor.discard_head_summary();
+            editor.discard_summaries(tombstone)?;
         }
         engine.db.wait_for_write_stall()?;
         let mut current = engine.db.ranges.write();

@@ -66,6 +66,14 @@ impl RocksEngine {
         self.series.seal_partly()
     }
 
+    /// Updates the summary of the head now, as if the writes of every family were at `timestamp`.
+    pub fn summarize_head_at(&self, timestamp: i64) -> Result<(), crate::EngineError> {
+        let schema = self.db.schema.load_full();
+        let families = schema.iter().flat_map(|schema| &schema.families);
+        let current = families.map(|family| (family.id, timestamp)).collect();
+        self.series.update_head_summary(&self.series.exclude_spills(), &current)
+    }
+
     /// Moves all heads in memory to disk, where the next flush makes them durable.
     pub fn spill_all(&self) -> Result<(), crate::EngineError> {
         self.series.spill(true)

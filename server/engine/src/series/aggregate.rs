@@ -129,6 +129,17 @@ impl Target<'_> {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    static ADDED_POINTS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// The points of all parts that this thread has aggregated, for tests of what a read costs.
+#[cfg(test)]
+pub(crate) fn added_points() -> u64 {
+    ADDED_POINTS.get()
+}
+
 /// Aggregates time blocks. Reuse it to avoid reallocating its buffers.
 #[derive(Default)]
 pub(crate) struct BlockAggregator {
@@ -159,6 +170,8 @@ impl BlockAggregator {
                 Ok(())
             })?;
         }
+        #[cfg(test)]
+        ADDED_POINTS.set(added_points() + units.iter().map(|unit| unit.size().0 as u64).sum::<u64>());
         if units.len() == 1 || units.iter().map(|unit| unit.cells_bound()).sum::<usize>() <= CELLS_MAX {
             return self.add_units(&units, target);
         }

@@ -79,13 +79,22 @@ impl ColumnList {
         self.index.get(qualifier).copied()
     }
 
-    /// Adds the columns of some parts of the time block that begins at `start`, without decoding values.
-    pub(super) fn add_parts<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>, start: i64) -> Result<(), Malformed> {
+    /// Adds the selected columns of some parts of the time block that begins at `start`, without decoding values.
+    pub(super) fn add_parts<'a>(
+        &mut self,
+        parts: impl Iterator<Item = &'a [u8]>,
+        start: i64,
+        is_selected: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), Malformed> {
         let mut listed = None;
         let mut add = |value: &'a [u8]| {
             if value.first() == Some(&BLOCK) {
                 return block::for_each_segment(value, |segment| {
-                    for column in segment.columns() {
+                    for column in segment
+                        .columns()
+                        .iter()
+                        .filter(|column| is_selected(column.qualifier()))
+                    {
                         self.add(column.qualifier(), start, start);
                     }
                     Ok(())
@@ -94,7 +103,10 @@ impl ColumnList {
             let points = Points::parse(value)?;
             if listed.replace(points.shape) != Some(points.shape) {
                 for column in points.columns() {
-                    self.add(column?.0, start, start);
+                    let (qualifier, _) = column?;
+                    if is_selected(qualifier) {
+                        self.add(qualifier, start, start);
+                    }
                 }
             }
             Ok(())

@@ -32,6 +32,12 @@ impl<'a> Write<'a> {
         }
     }
 
+    /// The timestamp of a point, or the start of a block's time block.
+    pub(crate) fn timestamp(&self) -> i64 {
+        let of_point = self.body.first_chunk().filter(|_| self.is_point());
+        of_point.map_or(self.start, |bytes| i64::from_le_bytes(*bytes))
+    }
+
     pub(crate) fn is_point(&self) -> bool {
         super::joined::is_points(self.header)
     }

@@ -27,8 +27,10 @@
 //!           head/             recent writes in memory
 //!           slicing           divides a spill into slices of time, and encodes their records
 //!           seal_policy       decides when the head is sealed
-//!           column_names      the columns of a slice
+//!           summary_policy    decides when the head is summarized
+//!           newest_points     the points that hold the newest cell of each column
 //!           run_summary       the statistics of a time block of many rows
+//!           point_batches     adds the raw points of many rows to those statistics
 //!           additions         what late parts add to a sealed time block
 //!           gaps              where the rows of a run lack points
 //!           gc                rewrites records for the GC sweep
@@ -70,7 +72,6 @@ mod aggregate_tests;
 mod block;
 pub(crate) mod builder;
 mod column_list;
-pub(crate) mod column_names;
 mod columns;
 pub(crate) mod cursor;
 mod decoded;
@@ -86,11 +87,13 @@ pub(crate) mod journal;
 pub mod limits;
 pub(crate) mod lone_point;
 pub(crate) mod merging_iterator;
+pub(crate) mod newest_points;
 mod open_column;
 pub(crate) mod overwrites;
 pub(crate) mod parts;
 pub(crate) mod pieces;
 mod point;
+mod point_batches;
 pub(crate) mod record_key;
 mod regular;
 pub(crate) mod row_family;
@@ -99,6 +102,7 @@ pub(crate) mod seal_policy;
 mod segment;
 pub(crate) mod slicing;
 mod summary;
+pub(crate) mod summary_policy;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time_spans;

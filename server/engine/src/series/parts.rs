@@ -72,15 +72,3 @@ pub(super) fn newest_points<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Result
     newest.retain(|raw| Some(raw.timestamp()) > in_blocks);
     Ok(newest)
 }
-
-/// Sorted names of columns.
-type Qualifiers = Vec<Vec<u8>>;
-
-/// The timestamp and the qualifiers of the [`newest_points`], if there are any.
-pub(crate) fn newest_columns(parts: &Parts) -> Result<Option<(i64, Qualifiers)>, Malformed> {
-    let points = newest_points(parts.iter())?;
-    let columns = points.iter().flat_map(|point| point.columns());
-    let mut names = (columns.map(|column| Ok(column?.0.to_vec()))).collect::<Result<Vec<_>, Malformed>>()?;
-    names.sort_unstable();
-    Ok(points.first().map(|point| (point.timestamp(), names)))
-}

@@ -28,7 +28,7 @@ pub(crate) enum Unit<'a> {
 
 impl Unit<'_> {
     /// Its points and its columns.
-    fn size(self) -> (usize, usize) {
+    pub(super) fn size(self) -> (usize, usize) {
         match self {
             Unit::Points(points) => (points.len(), points.columns().take_while(Result::is_ok).count()),
             Unit::Segment(bytes) => {

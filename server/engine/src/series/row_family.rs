@@ -297,7 +297,10 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             return Ok(());
         };
         if let Some(columns) = directory.columns() {
-            columns.for_each(|(qualifier, bounds)| self.columns.add_sealed(qualifier, bounds));
+            let is_selected = column_filter(self.selection.as_ref(), self.family);
+            for (qualifier, bounds) in columns.filter(|(qualifier, _)| is_selected(qualifier)) {
+                self.columns.add_sealed(qualifier, bounds);
+            }
             return Ok(());
         }
         // The row family has too many columns for the directory. Unless the read names some, only the blocks can list
@@ -375,10 +378,11 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
     }
 
     fn list_parts(&mut self, start: i64, parts: Option<Range<usize>>, tier: Tier) -> Result<(), Failure> {
+        let is_selected = column_filter(self.selection.as_ref(), self.family);
         match parts {
-            Some(parts) => Ok(self.columns.add_parts(self.parts.get(parts), start)?),
+            Some(parts) => Ok(self.columns.add_parts(self.parts.get(parts), start, is_selected)?),
             None => read_again(&mut self.cursor, start, tier, |part| {
-                self.columns.add_parts([part].into_iter(), start)
+                self.columns.add_parts([part].into_iter(), start, &is_selected)
             }),
         }
     }

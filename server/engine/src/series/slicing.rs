@@ -4,20 +4,18 @@
 //! timestamps in the head   .   .      .  .||||||||||||||||||||||||||||||            .
 //! slices                   stray ........ |-- first ----|-- second ----| ...... stray
 //! ```
-//! A read opens only the slices that hold its timestamps. Late points, fast clocks and the few rows with other columns
-//! go to a slice of their own, so that they do not make every read open the large ones.
+//! A read opens only the slices that hold its timestamps. Late points and fast clocks go to a slice of their own,
+//! so that they do not make every read open the large ones.
 
 use super::Merger;
-use super::column_names::ColumnNames;
 use super::head::MemoryHead;
 use super::joined::{is_points, join};
 use super::parts::Parts;
 use super::pieces::for_each_unit;
 use super::point::Points;
 use super::record_key::{time_block, time_block_end};
-use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::TimestampRange;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{FamilyId, TimestampRange};
 
 /// A slice covers about this fraction of a time block, unless that needs more slices than this.
 const SLICES_PER_BLOCK: u64 = 4;
@@ -25,31 +23,23 @@ const SLICES_PER_BLOCK: u64 = 4;
 const ENCODED_POINTS_MIN: usize = 3;
 /// The timestamps that are sampled of each run of raw points.
 const SAMPLED_POINTS: usize = 16;
-/// Columns are usual if at least one record in this many has exactly them, and such records are nine in ten.
-const USUAL_DIVISOR: usize = 20;
 
 /// What most records of a head hold.
 #[derive(Default)]
 pub(crate) struct HeadSample {
     timestamps: Vec<i64>,
     records: usize,
-    shapes: BTreeMap<(FamilyId, Vec<Vec<u8>>), usize>,
 }
 
 impl HeadSample {
     pub(crate) fn of(head: &MemoryHead) -> HeadSample {
         let mut sample = HeadSample::default();
-        head.for_each_sample(|family, parts| {
+        head.for_each_sample(|parts| {
             sample.records += 1;
-            let runs = Vec::from_iter(parts.iter().filter_map(|part| Points::parse(part).ok()));
-            for points in &runs {
+            for points in parts.iter().filter_map(|part| Points::parse(part).ok()) {
                 let sampled = points.iter().step_by(points.len().div_ceil(SAMPLED_POINTS));
                 sample.timestamps.extend(sampled.map(|point| point.timestamp()));
             }
-            let columns = runs.iter().flat_map(|points| points.columns().map_while(Result::ok));
-            let names = BTreeSet::from_iter(columns.map(|(name, _)| name));
-            let shape = (family, names.into_iter().map(<[u8]>::to_vec).collect());
-            *sample.shapes.entry(shape).or_default() += 1;
         });
         sample
     }
@@ -60,16 +50,9 @@ impl HeadSample {
         self.timestamps.get(self.timestamps.len() / 2).copied()
     }
 
-    /// The columns of the main slices; `None` if the records have little in common.
-    pub(crate) fn usual_columns(&self) -> Option<ColumnNames> {
-        let (mut usual, mut records) = (ColumnNames::default(), 0);
-        for ((family, names), count) in &self.shapes {
-            if count * USUAL_DIVISOR >= self.records && !names.is_empty() {
-                names.iter().for_each(|name| usual.insert(*family, name));
-                records += count;
-            }
-        }
-        (records * 10 >= self.records * 9).then_some(usual)
+    /// True if five records have six points or more, on average.
+    pub(crate) fn do_rows_repeat(&self) -> bool {
+        self.records > 0 && 5 * self.timestamps.len() >= 6 * self.records
     }
 
     /// The timestamps of the main slices: adjacent ranges in ascending order, and at least one.

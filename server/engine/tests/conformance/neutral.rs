@@ -23,6 +23,8 @@ enum Step {
     /// True: the whole head. False: one more record of an unfinished seal.
     Seal(bool),
     Spill,
+    /// Updates the summary of the head, with the current writes at this timestamp.
+    Summarize(i64),
     Expire,
     /// Flushes, runs the steps and loses whatever they have not flushed.
     Crash(Vec<Step>),
@@ -47,6 +49,7 @@ fn any_step(entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) ->
     let background = || prop_oneof![1 => Just(Step::Seal(true)), 2 => Just(Step::Seal(false)), 1 => Just(Step::Spill), 1 => Just(Step::Expire)];
     prop_oneof![
         8 => background(),
+        8 => prop_oneof![8 => NOW - 6..NOW + 2, 1 => Just(NOW - 100)].prop_map(Step::Summarize),
         3 => (0u64..40).prop_map(Step::CollectAsLarge),
         10 => proptest::collection::vec(entry, 1..8).prop_map(Step::Write),
         2 => Just(Step::Flush),
@@ -134,6 +137,11 @@ impl Run {
             Step::Seal(true) => self.world.seal(),
             Step::Seal(false) => _ = self.world.rocks_engine().map(|engine| engine.seal_partly().unwrap()),
             Step::Spill => _ = self.world.rocks_engine().map(|engine| engine.spill_all().unwrap()),
+            Step::Summarize(timestamp) => {
+                if let Some(engine) = self.world.rocks_engine() {
+                    engine.summarize_head_at(*timestamp).unwrap();
+                }
+            }
             Step::Expire => _ = self.world.engine().drop_expired(LATEST_NOW).unwrap(),
             Step::Crash(steps) => {
                 self.world.engine().flush().unwrap();
@@ -179,7 +187,24 @@ impl Run {
         if matches!(self.world, World::Rocks { series: true, .. }) {
             crate::blocks::check(&self.world, CommitTs::MAX, &shown);
         }
+        self.check_latest(&shown, after)?;
         self.check_row_cache(&shown, after)
+    }
+
+    /// INV-160: a scan of latest values has the newest visible cell of each column, also up to an earlier time.
+    fn check_latest(&self, shown: &[VisibleCell], after: &Step) -> Result<(), TestCaseError> {
+        for through in [i64::MAX, NOW - 2, NOW - 4] {
+            let mut newest = Vec::from_iter(shown.iter().filter(|cell| cell.timestamp <= through).cloned());
+            newest.dedup_by(|older, newer| {
+                (&older.row, older.family, &older.qualifier) == (&newer.row, newer.family, &newer.qualifier)
+            });
+            let mut spec = ReadSpec::default();
+            spec.filter.latest = Some(1);
+            spec.filter.timestamps.to = through;
+            let found = read_engine(self.world.engine(), &spec, NOW).unwrap();
+            prop_assert_eq!(found, newest, "latest values through {} after {:?}", through, after);
+        }
+        Ok(())
     }
 
     /// INV-12: rows cached in an earlier step match a read now. Then reads each row, which may cache it.

@@ -42,7 +42,7 @@ const NODE_GAUGES: [Declaration<NodeMetrics, Option<u64>>; 5] = [
     ),
 ];
 
-const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 9] = [
+const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 10] = [
     (
         "tidemark_rocksdb_block_cache_bytes",
         "Bytes in the block cache",
@@ -75,6 +75,11 @@ const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 9] = [
         "tidemark_series_sealing_backlog_bytes",
         "Bytes of series writes that are overdue for encoding into blocks",
         |stats| stats.sealing_backlog_bytes,
+    ),
+    (
+        "tidemark_series_summary_bytes",
+        "Memory of the newest points of each row and of the statistics of the open time blocks",
+        |stats| stats.summary_bytes,
     ),
     (
         "tidemark_rocksdb_level0_files_max",

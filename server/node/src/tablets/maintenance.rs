@@ -107,6 +107,12 @@ pub(crate) async fn seal_heads(registry: Arc<TabletRegistry>, shutdown: Cancella
     for_each_tablet((registry, shutdown), (TABLET_INTERVAL, cores().div_ceil(4)), job).await;
 }
 
+/// Updates the summaries of the heads. The seals of a node take minutes, so this does not wait for them.
+pub(crate) async fn summarize_heads(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
+    let job = |tablet: Tablet| async move { tablet.summarize_head_if_due().await };
+    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, cores().div_ceil(4)), job).await;
+}
+
 /// Merges the small files that restores, copies and frequent flushes leave.
 pub(crate) async fn merge_small_files(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.merge_small_files().await };

@@ -3,6 +3,7 @@
 use super::tests::commit_ts;
 use crate::api::{Maintenance, RowReader};
 use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
+use crate::series::aggregate::added_points;
 use crate::{Engine, EntrySpec, FingerprintCursor, FingerprintRead};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use std::path::Path;
@@ -193,7 +194,7 @@ fn the_last_five_minutes_read_one_slice_and_no_slice_is_compacted() {
 }
 
 #[test]
-fn a_latest_value_opens_no_slice_that_newer_points_supersede() {
+fn the_latest_values_of_one_device_open_no_slice() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let odd = |name: &'static str, timestamp: i64| CellRef {
@@ -227,11 +228,162 @@ fn a_latest_value_opens_no_slice_that_newer_points_supersede() {
     engine.flush().unwrap();
     drop(engine);
     let engine = open(dir.path());
+    engine.summarize_head_at(39 * MINUTE).unwrap();
     let latest_minutes = |row: &str| latest_minutes(&engine, row);
     assert_eq!(latest_minutes("device-00001"), [39; 10]);
     assert_eq!(with_bytes_read(|| latest_minutes("device-00090")), (vec![39; 10], 0));
     assert_eq!(latest_minutes("device-00007"), [&[39; 10][..], &[0]].concat());
     assert_eq!(latest_minutes("device-00008"), [9; 10]);
+}
+
+/// A fleet in which a third of the devices have no `c0`. One in a hundred has been silent since the history ended, and
+/// one in a hundred is two hours late with every reading.
+fn put_mixed_minute(engine: &RocksEngine, devices: i64, minute: i64) {
+    let mut batch = engine.write_batch();
+    for device in 0..devices {
+        let delay = match noise(device, 0) % 100 {
+            0 if minute >= 0 => continue,
+            1 => 120,
+            _ if noise(device, minute).is_multiple_of(100) => continue,
+            _ => 0,
+        };
+        let late = noise(device, minute - 7).is_multiple_of(100).then_some(minute - 7);
+        for of_minute in [minute - delay].into_iter().chain(late.filter(|_| delay == 0)) {
+            let first = usize::from(device % 3 == 0);
+            for (metric, name) in (0..).zip(&METRICS[first..]) {
+                let value = (2_000 + noise(device * 10 + metric, of_minute) % 200) as f64 / 100.0;
+                batch.put_cell(CellRef {
+                    row: format!("device-{device:05}").as_bytes(),
+                    family: FamilyId::derive("m", 0),
+                    qualifier: name.as_bytes(),
+                    timestamp: of_minute * MINUTE + device % 60 * 1_000_000,
+                    commit_ts: commit_ts((minute + 10_000) as u64),
+                    value: &value.to_be_bytes(),
+                });
+            }
+        }
+    }
+    batch.commit().unwrap();
+}
+
+/// The number of devices whose latest `c0` a scan returns.
+fn count_latest(engine: &RocksEngine) -> u64 {
+    let mut spec = ReadSpec::default();
+    spec.filter.latest = Some(1);
+    spec.filter.qualifier = QualifierFilter::Exact(vec![METRICS[0].into()]);
+    let mut cursor = engine.read(&spec, 0).unwrap();
+    std::iter::from_fn(|| cursor.advance().unwrap().then_some(())).count() as u64
+}
+
+/// The maintenance runs once a minute, and memory is short every 13 minutes.
+#[test]
+fn the_present_of_a_fleet_costs_the_same_at_every_minute() {
+    const DEVICES: i64 = 900;
+    let dir = tempfile::tempdir().unwrap();
+    let settings = RocksSettings {
+        block_cache_bytes: 0,
+        ..RocksSettings::default()
+    };
+    let engine = open_in(dir.path(), &RocksShared::new(settings).unwrap());
+    (-3_000..-2_940).for_each(|minute| put_mixed_minute(&engine, DEVICES, minute));
+    engine.seal_all().unwrap();
+    let devices_with_c0 = count_latest(&engine);
+    for minute in 0..80 {
+        put_mixed_minute(&engine, DEVICES, minute);
+        engine.summarize_head(Duration::from_secs(60) * minute as u32).unwrap();
+        engine.seal_head(Duration::ZERO).unwrap();
+        if minute % 13 == 12 {
+            engine.spill_all().unwrap();
+        }
+        if ![12, 38, 51, 58, 60, 61, 64, 77].contains(&minute) {
+            continue;
+        }
+        engine.flush().unwrap();
+        let (devices, bytes) = with_bytes_read(|| count_latest(&engine));
+        assert_eq!(devices, devices_with_c0);
+        assert!(
+            bytes <= 300 * DEVICES as u64,
+            "{bytes} bytes for the latest values at minute {minute}"
+        );
+        let from = minute / 60 * HOUR;
+        let hour = TimestampRange {
+            from,
+            to: from + HOUR - 1,
+        };
+        let before = added_points();
+        let samples = count(&engine, hour, false);
+        let decoded = added_points() - before;
+        assert_eq!(samples, count(&engine, hour, true));
+        assert!(
+            decoded <= 10 * DEVICES as u64,
+            "{decoded} points for the chart at minute {minute}"
+        );
+    }
+}
+
+/// A device's history is trimmed. The sweep of that history must not make the open hour slow.
+#[test]
+fn a_sweep_of_old_readings_keeps_the_summary_of_the_head() {
+    const DEVICES: i64 = 100;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    put(&engine, (0..DEVICES).map(|device| (device, -24 * HOUR)), 1);
+    engine.seal_all().unwrap();
+    (0..20).for_each(|minute| put_minute(&engine, DEVICES, minute));
+    engine.summarize_head_at(19 * MINUTE).unwrap();
+    let mut batch = engine.write_batch();
+    batch.put_tombstone(TombstoneRef {
+        row: b"device-00007",
+        scope: Scope::Row,
+        timestamps: TimestampRange {
+            from: i64::MIN,
+            to: -HOUR,
+        },
+        commit_ts: commit_ts(30),
+    });
+    batch.commit().unwrap();
+    engine.settle(30, commit_ts(30)).unwrap();
+    let hour = TimestampRange { from: 0, to: HOUR - 1 };
+    let before = added_points();
+    let samples = count(&engine, hour, false);
+    assert_eq!(added_points() - before, 0);
+    assert_eq!(samples, count(&engine, hour, true));
+}
+
+/// A tenth of a per cent of the devices are deleted or trimmed. Their values tie with the extremes of their runs.
+#[test]
+fn retired_devices_leave_the_summaries_of_the_others() {
+    const DEVICES: i64 = 4_000;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let points = (0..DEVICES).flat_map(|device| (0..8).map(move |n| (device, n * 15 * MINUTE)));
+    put(&engine, points, 1);
+    engine.seal_all().unwrap();
+    let mut batch = engine.write_batch();
+    for (device, to) in [(500, i64::MAX), (1_500, i64::MAX), (2_500, HOUR), (3_500, HOUR)] {
+        batch.put_tombstone(TombstoneRef {
+            row: format!("device-{device:05}").as_bytes(),
+            scope: Scope::Row,
+            timestamps: TimestampRange { from: i64::MIN, to },
+            commit_ts: commit_ts(2),
+        });
+    }
+    batch.commit().unwrap();
+    let decoded_by = |work: &dyn Fn()| {
+        let before = added_points();
+        work();
+        added_points() - before
+    };
+    let chart = || assert_eq!(count(&engine, TimestampRange::ALL, false), DEVICES as u64 * 8 - 26);
+    let collect = || {
+        engine.settle(2, commit_ts(2)).unwrap();
+        engine.seal_all().unwrap();
+    };
+    let decoded = [decoded_by(&chart), decoded_by(&collect), decoded_by(&chart)];
+    assert!(
+        decoded.iter().all(|points| points * 20 <= DEVICES as u64 * 8),
+        "{decoded:?}"
+    );
 }
 
 /// INV-75.

@@ -9,6 +9,7 @@ use crate::read::iterator::Placement;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::Merger;
 use crate::series::gc::{Edits, Rewrite};
+use crate::series::parts::Parts;
 use crate::series::record_key::{
     RecordKey, family_of, head_key, partition_micros, partition_start, push_block_prefix, row_family_len,
 };
@@ -94,7 +95,13 @@ impl SeriesStore {
         if edits.dropped.iter().any(is_unpurged) || is_in_memory()? {
             self.spill(true)?;
         }
-        self.edit().write_sweep_edits(edits)
+        // An update of the head's summary that is running could copy a cell that these edits remove.
+        let _no_updates = self.exclude_spills();
+        let mut editor = self.edit();
+        if edits.dropped.iter().any(is_unpurged) || editor.reader().is_in_head_summary(edits.series.prefixes())? {
+            editor.discard_head_summary();
+        }
+        editor.write_sweep_edits(edits)
     }
 }
 
@@ -103,22 +110,37 @@ impl SeriesEditor<'_> {
         edits.dropped.iter().try_for_each(|family| self.purge_family(*family))?;
         let mut merger = Merger::new();
         let mut runs = RunWriter::new(self);
+        let mut old = Parts::default();
+        let mut new = Parts::default();
         for record in edits.series.prefixes() {
             let mut has_changed_blocks = false;
+            old.clear();
+            new.clear();
             self.for_each_part(record, |cf, key, value| {
-                match edits.series.rewrite(&mut merger, record, record, value)? {
-                    Rewrite::Unchanged => return Ok(()),
-                    Rewrite::Replace(value) => edits.batch.put_cf(cf, key, value),
-                    Rewrite::Delete => edits.batch.delete_cf(cf, key),
+                let rewrite = edits.series.rewrite(&mut merger, record, record, value)?;
+                let rest = match &rewrite {
+                    Rewrite::Unchanged => Some(value),
+                    Rewrite::Replace(rest) => {
+                        edits.batch.put_cf(cf, key, rest);
+                        Some(&rest[..])
+                    }
+                    Rewrite::Delete => {
+                        edits.batch.delete_cf(cf, key);
+                        None
+                    }
+                };
+                if std::ptr::eq(cf, self.blocks_cf()) {
+                    has_changed_blocks |= rewrite != Rewrite::Unchanged;
+                    old.push(value);
+                    rest.into_iter().for_each(|rest| new.push(rest));
                 }
-                has_changed_blocks |= std::ptr::eq(cf, self.blocks_cf());
                 Ok(())
             })?;
             if has_changed_blocks {
-                runs.discard_record(record)?;
+                runs.replace(record, &old, &new)?;
             }
         }
-        runs.finish(&mut edits.batch);
+        runs.finish(&mut edits.batch)?;
         self.db.write_edits(edits.batch)
     }
 

@@ -1,15 +1,20 @@
 //! [`Head`]: reads the slices on disk and the heads in memory through one kind of cursor.
 
+use super::head_summary::state::Position;
 use super::store::SeriesReader;
 use super::version::Slice;
 use crate::api::EngineError;
+use crate::rocks::db::Database;
 use crate::rocks::keys::Keys;
 use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::head::{HeadCursor, MemoryHead};
 use crate::series::joined::for_each_value;
+use crate::series::newest_points::extend_span;
 use crate::series::parts::Parts;
 use crate::series::time_spans::TimeSpans;
+use std::ops::Range;
 use std::sync::Arc;
+use tidemark_base::TimestampRange;
 
 /// A cursor over a slice on disk, with its timestamps, or over a head in memory.
 pub(super) enum Head<'a> {
@@ -39,6 +44,37 @@ impl Head<'_> {
         }
     }
 
+    pub(super) fn next(&mut self) -> Result<(), EngineError> {
+        match self {
+            Head::Disk(keys, _) => keys.next(),
+            Head::Memory(cursor) => {
+                cursor.next();
+                Ok(())
+            }
+        }
+    }
+
+    /// False if it is known to have no cell within `times`.
+    pub(super) fn may_hold(&self, times: TimestampRange) -> bool {
+        match self {
+            Head::Disk(_, spans) => spans.overlaps(times),
+            Head::Memory(_) => true,
+        }
+    }
+
+    /// The timestamps of a row family in a head of raw points; `None` if it has none.
+    pub(super) fn span_of(&mut self, row_family: &[u8], db: &Database) -> Result<Option<TimestampRange>, EngineError> {
+        let mut span = None;
+        self.seek(row_family)?;
+        while self.key().is_some_and(|key| key.starts_with(row_family)) {
+            let mut extended = Ok(());
+            self.for_each_part(&mut |part| extended = extended.and(extend_span(&mut span, part)));
+            extended.map_err(|e| db.corruption(format!("{e}: series records at {row_family:02x?}")))?;
+            self.next()?;
+        }
+        Ok(span)
+    }
+
     /// Calls `each` with the parts of the current record.
     pub(super) fn for_each_part(&mut self, each: &mut dyn FnMut(&[u8])) {
         match self {
@@ -57,25 +93,22 @@ pub(super) fn first_key(heads: &[Head<'_>], key: &mut Vec<u8>) -> bool {
 /// Moves the heads past the record at [`first_key`]. Replaces `parts`, if given, with its blocks and runs of points.
 pub(super) fn take_record(
     heads: &mut [Head<'_>],
-    key: &mut Vec<u8>,
+    key: &[u8],
     mut parts: Option<&mut Parts>,
 ) -> Result<(), EngineError> {
-    let length = key.len();
-    key.push(0);
     if let Some(parts) = &mut parts {
         parts.clear();
     }
-    for head in heads.iter_mut().filter(|head| head.key() == Some(&key[..length])) {
+    for head in heads.iter_mut().filter(|head| head.key() == Some(key)) {
         if let Some(parts) = &mut parts {
             head.for_each_part(&mut |part| push_values(parts, part));
         }
-        head.seek(key)?;
+        head.next()?;
     }
-    key.pop();
     Ok(())
 }
 
-fn push_values(parts: &mut Parts, part: &[u8]) {
+pub(super) fn push_values(parts: &mut Parts, part: &[u8]) {
     let pushed = for_each_value(part, |value| {
         parts.push(value);
         Ok(())
@@ -89,6 +122,28 @@ fn push_values(parts: &mut Parts, part: &[u8]) {
 impl<'a> SeriesReader<'a, '_> {
     /// A cursor over the tablet's own rows in a head.
     pub(super) fn memory_cursor(&self, head: &Arc<MemoryHead>, view: &ReadView<'_>) -> Head<'a> {
+        Head::Memory(self.head_cursor(head, view))
+    }
+
+    /// Cursors over the commits to the heads in memory that lie between two positions.
+    pub(super) fn memory_cursors(&self, view: &ReadView<'_>, between: Range<Position>) -> Vec<Head<'a>> {
+        let mut cursors = Vec::new();
+        for head in &self.version.heads {
+            let commits = between.start.commits_of(head.keys.start)..between.end.commits_of(head.keys.start);
+            if commits.start < commits.end.min(head.memory.commits()) {
+                cursors.push(Head::Memory(self.head_cursor(&head.memory, view).within(commits)));
+            }
+        }
+        cursors
+    }
+
+    /// Cursors over the slices that may have cells within `times`.
+    pub(super) fn slice_cursors(&self, view: &ReadView<'_>, times: TimestampRange) -> Vec<Head<'a>> {
+        let slices = self.version.slices.iter().filter(|slice| slice.times.overlaps(times));
+        slices.map(|slice| self.slice_cursor(slice, view)).collect()
+    }
+
+    fn head_cursor(&self, head: &Arc<MemoryHead>, view: &ReadView<'_>) -> HeadCursor {
         let own = &self.version.rows;
         let mut lower = view.lower.unwrap_or_default();
         let mut upper = view.upper.into_iter().chain(own.upper.as_deref()).min();
@@ -100,7 +155,7 @@ impl<'a> SeriesReader<'a, '_> {
             }
         }
         let may_wait = view.mode != ReadMode::MemoryOnly;
-        Head::Memory(HeadCursor::new(head.clone(), (Some(lower), upper), only_row, may_wait))
+        HeadCursor::new(head.clone(), (Some(lower), upper), only_row, may_wait)
     }
 
     pub(super) fn slice_cursor(&self, slice: &Slice, view: &ReadView<'_>) -> Head<'a> {

@@ -19,12 +19,13 @@ impl SeriesEditor<'_> {
     /// Adds imported blocks to `batch` as sealed parts. One whose time block has a sealed part goes to `head` instead,
     /// so that a seal merges the two. Returns true if it starts a partition.
     pub(in crate::rocks) fn place_blocks(
-        &self,
+        &mut self,
         imported: &Writes,
         batch: &mut rocksdb::WriteBatch,
         head: &mut Writes,
     ) -> Result<bool, EngineError> {
         self.store.imports.fetch_add(1, Ordering::Relaxed);
+        self.discard_head_summary();
         let mut writes = Vec::new();
         let malformed = |e: Malformed| EngineError::Invalid(format!("invalid entry batch: {e}"));
         for_each_write(imported.bytes(), |write| writes.push(write)).map_err(malformed)?;
@@ -62,7 +63,7 @@ impl SeriesEditor<'_> {
                 runs.discard(&place)?;
             }
         }
-        runs.finish(batch);
+        runs.finish(batch)?;
         writer.finish(batch)
     }
 

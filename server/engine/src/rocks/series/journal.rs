@@ -42,6 +42,7 @@ impl SeriesStore {
     pub(in crate::rocks) fn append_to_head(&self, _guard: &CommitGuard<'_>, writes: &[u8]) -> Result<(), EngineError> {
         self.journal_end.fetch_add(1, Ordering::AcqRel);
         let mut load = self.load.lock();
+        let mut summary_policy = self.summary_policy.lock();
         let mut family = FamilyId(0);
         let mut block_micros = 1;
         let appended = self.version().open_head().memory.append(writes, |write| {
@@ -51,6 +52,7 @@ impl SeriesStore {
             }
             let bytes = write.row.len() + write.header.len() + write.body.len();
             load.record(family, block_micros, write.start, bytes as u64);
+            summary_policy.record(family, block_micros, write.timestamp(), bytes as u64);
             load.sample(write.row, write.family, write.start, usize::from(write.is_point()));
         });
         appended.map_err(|e| self.db.poison(format!("a journal entry is malformed: {e}")))
@@ -124,6 +126,7 @@ impl SeriesEditor<'_> {
             .iter()
             .filter(|head| keys.contains(&head.keys.start))
         {
+            assert!(self.version().is_covered(head), "INV-159: recent writes leave memory");
             batch.delete_range_cf(
                 db.journal_cf(),
                 head.keys.start.to_be_bytes(),

@@ -21,7 +21,7 @@
 //! runs/        keeps and reads the summaries
 //! head         a cursor over a slice or over a head in memory
 //! row_families the cursor that all reads use
-//! latest       skips slices for latest values
+//! head_summary/ the newest points and the statistics of the open time block, in memory
 //! edits        rewrites parts for a GC sweep
 //! expiry       drops and examines whole partitions
 //! erase        drops what an erasure cannot search
@@ -41,9 +41,9 @@ mod erase;
 mod expiry;
 mod files;
 mod head;
+mod head_summary;
 mod import;
 mod journal;
-mod latest;
 pub(super) mod lending;
 mod open;
 pub(super) mod options;
@@ -61,7 +61,7 @@ mod tests;
 mod version;
 
 pub(super) use edits::EditBatch;
-pub(super) use latest::Newest;
+pub(super) use head_summary::latest::LatestScope;
 pub(super) use row_families::RocksRowFamilies;
-pub(super) use runs::cursor::RunCursor;
+pub(super) use runs::aggregate::{RunScope, Summaries};
 pub(super) use store::{SeriesReader, SeriesStore};

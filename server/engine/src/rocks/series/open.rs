@@ -8,7 +8,6 @@ use crate::rocks::db::{CYCLES_KEY, LENT_KEY, SLICE_PREFIX, SPARSE_KEY};
 use crate::rocks::keys::Keys;
 use crate::rocks::shared::SERIES_CF_INDEX;
 use crate::rocks::view::ReadMode;
-use crate::series::column_names::ColumnNames;
 use crate::series::journal::Write;
 use crate::series::slicing::HeadSample;
 use crate::series::time_spans::TimeSpans;
@@ -61,7 +60,6 @@ impl SeriesStore {
             Ok(Slice {
                 number: u64::from_be_bytes(Reader::new(&key[1..]).array()?),
                 times: Arc::new(TimeSpans::decode(r.slice(value.len(), "too many time spans")?)?),
-                columns: Arc::new(ColumnNames::decode(&mut r)?),
             })
         };
         let first = slice_key(first_slice(oldest));

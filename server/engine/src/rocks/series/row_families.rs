@@ -8,7 +8,8 @@
 //! cursor asks the partitions of the range for their next row, and moves the directory there.
 
 use super::head::Head;
-use super::latest::Newest;
+use super::head_summary::latest::{LatestRead, LatestScope};
+use super::head_summary::state::Position;
 use super::partitions::{PartitionRecord, PartitionRecords, partition_records};
 use super::store::SeriesReader;
 use crate::api::{CancelCheck, EngineError};
@@ -36,6 +37,10 @@ pub(in crate::rocks) struct RocksRowFamilies<'a> {
     pub(in crate::rocks) should_continue: CancelCheck<'a>,
     /// One per slice and per head in memory.
     pub(super) heads: Vec<Head<'a>>,
+    /// Set if `heads` has the newest points in place of the covered writes.
+    latest: Option<LatestRead<'a>>,
+    /// Whether the current row family needs the covered writes after all; `None` until that is known.
+    needs_covered: Option<bool>,
     directory: Keys<'a>,
     /// One per partition that the read is expected to need. Further partitions share the last.
     blocks: Vec<Keys<'a>>,
@@ -63,33 +68,48 @@ pub(in crate::rocks) struct RocksRowFamilies<'a> {
 impl<'a> SeriesReader<'a, '_> {
     /// Opens a cursor that may lack the time blocks outside `times`.
     pub(in crate::rocks) fn row_families(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksRowFamilies<'a> {
-        self.row_families_after(view, times, &Newest::default())
+        let mut heads = self.slice_cursors(view, times);
+        heads.extend(self.memory_cursors(view, Position::default()..self.version.end()));
+        self.row_families_over(view, times, heads)
     }
 
-    /// Like [`SeriesReader::row_families`], but the cursor may also lack the cells that `newest` supersedes.
-    pub(in crate::rocks) fn row_families_after(
+    /// Like [`SeriesReader::row_families`], for a read of the newest visible cell of each column. The cursor may also
+    /// lack older cells.
+    pub(in crate::rocks) fn latest_row_families(
         &self,
         view: &ReadView<'_>,
         times: TimestampRange,
-        newest: &Newest,
+        scope: impl FnOnce() -> LatestScope<'a>,
+    ) -> Result<RocksRowFamilies<'a>, EngineError> {
+        let Some(summary) = &self.version.summary else {
+            return Ok(self.row_families(view, times));
+        };
+        let mut heads = self.memory_cursors(view, summary.position..self.version.end());
+        heads.push(self.memory_cursor(&summary.newest, view));
+        let mut cursor = self.row_families_over(view, times, heads);
+        cursor.latest = Some(self.latest_read(summary, view, times, scope())?);
+        Ok(cursor)
+    }
+
+    /// A cursor over the sealed blocks and these parts of the head.
+    pub(super) fn row_families_over(
+        &self,
+        view: &ReadView<'_>,
+        times: TimestampRange,
+        heads: Vec<Head<'a>>,
     ) -> RocksRowFamilies<'a> {
         let is_needed = |(_, start): &&(FamilyId, i64)| (times.from..=times.to).contains(start);
         let iterators = match view.only_row() {
             Some(_) => 1,
             None => 1 + self.version.partitions.iter().filter(is_needed).count(),
         };
-        let slices = &self.version.slices;
-        let on_disk = slices
-            .iter()
-            .filter(|slice| slice.times.overlaps(times) && !newest.supersedes(slice));
-        let in_memory = self.version.heads.iter().filter(|head| head.memory.bytes() > 0);
         RocksRowFamilies {
             db: self.db,
             mode: view.mode,
             should_continue: &|| true,
-            heads: (on_disk.map(|slice| self.slice_cursor(slice, view)))
-                .chain(in_memory.map(|head| self.memory_cursor(&head.memory, view)))
-                .collect(),
+            heads,
+            latest: None,
+            needs_covered: None,
             directory: self.directory_keys(view),
             blocks: (0..iterators).map(|_| self.block_keys(view.mode)).collect(),
             assigned: HashMap::new(),
@@ -136,6 +156,7 @@ impl<'a> RocksRowFamilies<'a> {
         let key = if is_greatest { keys.max() } else { keys.min() };
         self.row_family.clear();
         self.is_entry_current = false;
+        self.needs_covered = None;
         if let Some(key) = key {
             let length = row_family_len(key).map_err(|e| self.db.corruption(format!("{e}: {key:02x?}")))?;
             self.row_family.extend_from_slice(&key[..length]);
@@ -212,22 +233,39 @@ impl<'a> RocksRowFamilies<'a> {
         self.corruption(format!("{error}: series records at {:02x?}", self.row_family))
     }
 
-    /// The start of the time block that a head iterator is at, if that belongs to the current row family.
-    fn head_start(&self, head: &Head<'_>) -> Result<Option<i64>, EngineError> {
-        let tail = head.key().and_then(|key| key.strip_prefix(&self.row_family[..]));
-        tail.map(record_start).transpose().map_err(|e| self.malformed(e))
+    /// The head iterators of the current row family.
+    fn heads_in_use(&mut self) -> impl Iterator<Item = &mut Head<'a>> {
+        let latest = self.latest.as_mut().filter(|_| self.needs_covered == Some(true));
+        let covered = latest.map_or(&mut [][..], |latest| &mut latest.covered);
+        self.heads.iter_mut().chain(covered)
     }
 
     /// Moves the head iterators to their newest time blocks at or before `last`, and returns the newest of those.
     fn find_in_head(&mut self, last: i64) -> Result<Option<i64>, EngineError> {
-        self.target.clone_from(&self.row_family);
-        push_start(&mut self.target, last);
-        let mut newest = None;
-        for at in 0..self.heads.len() {
-            self.heads[at].seek(&self.target)?;
-            newest = newest.max(self.head_start(&self.heads[at])?);
+        let mut target = std::mem::take(&mut self.target);
+        target.clone_from(&self.row_family);
+        push_start(&mut target, last);
+        let row_family = &target[..self.row_family.len()];
+        let mut newest = Ok(None);
+        for head in self.heads_in_use() {
+            head.seek(&target)?;
+            if let Some(tail) = head.key().and_then(|key| key.strip_prefix(row_family)) {
+                newest = newest.and_then(|newest| Ok(newest.max(Some(record_start(tail)?))));
+            }
         }
-        Ok(newest)
+        self.target = target;
+        newest.map_err(|e| self.malformed(e))
+    }
+
+    /// Visits the parts of a time block in the head, after [`Self::find_in_head`] has found it.
+    fn visit_head(&mut self, start: i64, each: &mut dyn FnMut(&[u8])) {
+        let mut key = std::mem::take(&mut self.target);
+        key.clone_from(&self.row_family);
+        push_start(&mut key, start);
+        for head in self.heads_in_use().filter(|head| head.key() == Some(&key)) {
+            head.for_each_part(each);
+        }
+        self.target = key;
     }
 
     /// Finds the newest sealed time block in `starts` that is not older than the one `in_head`. Returns its start and
@@ -239,6 +277,12 @@ impl<'a> RocksRowFamilies<'a> {
         };
         let family = family_of(&self.row_family);
         let mut last = last.min(newest);
+        let latest = self.latest.as_ref().filter(|_| self.needs_covered == Some(false));
+        if let Some(complete) = latest.and_then(|latest| latest.complete_blocks(family))
+            && complete.contains(&last)
+        {
+            last = complete.start().saturating_sub(1);
+        }
         let mut misses = 0;
         while let Some(partition) = self.entry.partition_at_or_before(last).filter(|_| last >= first) {
             if self.entry.partition_end(partition) < first {
@@ -375,6 +419,9 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
             return Ok(None);
         }
         self.check_cancelled()?;
+        if let (Some(latest), None) = (&mut self.latest, self.needs_covered) {
+            self.needs_covered = Some(latest.needs_covered(&self.row_family)?);
+        }
         let (first, last) = starts.into_inner();
         let in_head = match tier {
             Tier::Sealed => None,
@@ -388,10 +435,8 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
         if let Some((_, at)) = sealed {
             self.visit_sealed(at, each)?;
         }
-        for at in (0..self.heads.len()).filter(|_| in_head.is_some() && in_head == newest) {
-            if self.head_start(&self.heads[at])? == newest {
-                self.heads[at].for_each_part(each);
-            }
+        if let Some(start) = in_head.filter(|_| in_head == newest) {
+            self.visit_head(start, each);
         }
         Ok(newest)
     }

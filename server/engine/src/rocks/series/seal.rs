@@ -116,6 +116,7 @@ impl SeriesStore {
         };
         let is_resumed = self.version().has_closed_cycle();
         let cycle = self.close_cycle()?;
+        self.cover_frozen_heads(&self.exclude_spills())?;
         let mut sealer = Sealer::new(self, cycle, &plan, records_max)?;
         sealer.is_resumed = is_resumed;
         let mut from = Some(Vec::new());
@@ -293,7 +294,7 @@ impl<'a> Sealer<'a> {
             && self.records_left > 0
             && first_key(&heads, &mut key)
         {
-            take_record(&mut heads, &mut key, Some(&mut parts))?;
+            take_record(&mut heads, &key, Some(&mut parts))?;
             read += key.len() + parts.bytes();
             self.record(&mut batch, &key, &mut parts)?;
             self.records_left -= 1;
@@ -412,7 +413,7 @@ impl<'a> Sealer<'a> {
 impl SealBatch<'_> {
     fn finish(mut self) -> Result<rocksdb::WriteBatch, EngineError> {
         self.writer.finish(&mut self.writes)?;
-        self.runs.finish(&mut self.writes);
+        self.runs.finish(&mut self.writes)?;
         Ok(self.writes)
     }
 }

@@ -3,9 +3,8 @@
 //! ```text
 //! slice number := cycle (40 bits) | index in the cycle (24 bits)
 //! ```
-//! A slice records the timestamps and the columns that it may hold, in the same write as its records (INV-109). A read
-//! of other times skips it, and so does a read of latest values if the head in memory has newer ones of all its
-//! columns. A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
+//! A slice records the timestamps that it may hold, in the same write as its records, and a read of other times skips
+//! it (INV-109). A spill only copies, like a seal (INV-69): the head in memory is dropped after its last slice.
 
 use super::head::{first_key, take_record};
 use super::store::{SeriesEditor, SeriesStore};
@@ -13,10 +12,9 @@ use super::version::{JournaledHead, Slice, first_slice};
 use crate::api::EngineError;
 use crate::rocks::db::SLICE_PREFIX;
 use crate::rocks::view::{ReadMode, ReadView};
-use crate::series::column_names::ColumnNames;
 use crate::series::head::MemoryHead;
 use crate::series::parts::Parts;
-use crate::series::record_key::{RecordKey, head_key};
+use crate::series::record_key::head_key;
 use crate::series::slicing::{HeadSample, RecordPacker};
 use crate::series::time_spans::TimeSpans;
 use rocksdb::WriteBatch;
@@ -25,12 +23,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::TimestampRange;
 use tidemark_base::codec::{Malformed, put_slice};
+use tidemark_runtime::Yielder;
 
 /// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
 const SPILL_FLUSH_DIVISOR: u64 = 6;
 pub(super) const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
 /// A spill releases the editor after reading this much, even if it has little to write.
 const BATCH_READ_BYTES: usize = 4 << 20;
+
+/// Ends the record of a slice. Release 0.2.0 lists the slice's columns there, and takes this for all columns.
+const ANY_COLUMNS: u8 = 0;
 
 /// The key of a slice's record in the state keyspace.
 pub(super) fn slice_key(number: u64) -> Vec<u8> {
@@ -50,7 +52,6 @@ pub(super) struct SliceWriter {
     /// Assigned with the first record, in the cycle that is open then.
     number: Option<u64>,
     times: TimeSpans,
-    columns: ColumnNames,
     has_added: bool,
     packer: RecordPacker,
 }
@@ -75,12 +76,6 @@ impl SliceWriter {
         });
         batch.put_cf(editor.db.head_cf(), head_key(number, key), value);
         self.times.add(times);
-        let family = RecordKey::parse(key)?.family;
-        for part in parts.iter() {
-            for name in self.columns.missing(family, part)? {
-                self.columns.insert(family, name);
-            }
-        }
         self.has_added = true;
         Ok(())
     }
@@ -92,12 +87,11 @@ impl SliceWriter {
         };
         let mut record = Vec::new();
         put_slice(&mut record, &self.times.encode());
-        self.columns.encode(&mut record);
+        record.push(ANY_COLUMNS);
         batch.put_cf(editor.db.state_cf(), slice_key(number), record);
         let slice = Slice {
             number,
             times: Arc::new(self.times.clone()),
-            columns: Arc::new(self.columns.clone()),
         };
         editor.publish(
             |next| match next.slices.iter_mut().find(|known| known.number == number) {
@@ -112,7 +106,7 @@ impl SeriesStore {
     /// Moves the heads in memory to disk, where the next flush makes them durable. Unless `is_whole`, it leaves those
     /// that a seal is about to drop. It takes an editor for each batch.
     pub(in crate::rocks) fn spill(&self, is_whole: bool) -> Result<(), EngineError> {
-        let _one = self.exclude_spills();
+        let no_spills = self.exclude_spills();
         self.db.check()?;
         let mut editor = self.edit();
         editor.freeze_head(WriteBatch::default(), |_| {})?;
@@ -123,6 +117,9 @@ impl SeriesStore {
         heads.retain(|head| frozen.contains(&head.keys.start));
         drop(version);
         drop(editor);
+        if !heads.is_empty() {
+            self.cover_frozen_heads(&no_spills)?;
+        }
         heads.into_iter().try_for_each(|head| self.spill_head(head))
     }
 
@@ -133,7 +130,6 @@ impl SeriesStore {
         let families = schema.iter().flat_map(|schema| &schema.families);
         let block_micros = families.filter_map(|family| family.layout.block_micros()).min();
         let sample = HeadSample::of(&head);
-        let mut usual = sample.usual_columns();
         let slices = sample.main_slices(block_micros.unwrap_or(i64::MAX));
         let main = slices.iter().copied().reduce(TimestampRange::hull);
         let main = main.unwrap_or(TimestampRange::ALL);
@@ -142,13 +138,11 @@ impl SeriesStore {
         for slice in slices {
             strays.clear();
             self.spill_slice(&head, None, &mut unflushed, |writer, editor, batch, record| {
-                let has_strays = Cell::new(is_unusual(&mut usual, record)?);
-                if !has_strays.get() {
-                    writer.put(editor, batch, record, |timestamp| {
-                        has_strays.set(has_strays.get() || !main.contains(timestamp));
-                        slice.contains(timestamp)
-                    })?;
-                }
+                let has_strays = Cell::new(false);
+                writer.put(editor, batch, record, |timestamp| {
+                    has_strays.set(has_strays.get() || !main.contains(timestamp));
+                    slice.contains(timestamp)
+                })?;
                 if has_strays.get() {
                     strays.push(record.key.to_vec());
                 }
@@ -156,8 +150,7 @@ impl SeriesStore {
             })?;
         }
         self.spill_slice(&head, Some(&strays), &mut unflushed, |writer, editor, batch, record| {
-            let is_whole = is_unusual(&mut usual, record)?;
-            writer.put(editor, batch, record, |timestamp| is_whole || !main.contains(timestamp))
+            writer.put(editor, batch, record, |timestamp| !main.contains(timestamp))
         })?;
         self.edit().drop_heads(keys, WriteBatch::default(), |_| {})
     }
@@ -178,6 +171,7 @@ impl SeriesStore {
         let mut parts = Parts::default();
         let mut writer = SliceWriter::default();
         let mut has_more = true;
+        let yielder = Yielder::for_spill();
         while has_more {
             self.db.check_running()?;
             let mut editor = self.edit();
@@ -200,8 +194,9 @@ impl SeriesStore {
                 }
                 has_more = has_more && first_key(&cursor, &mut key);
                 if has_more {
-                    take_record(&mut cursor, &mut key, Some(&mut parts))?;
+                    take_record(&mut cursor, &key, Some(&mut parts))?;
                     read += parts.bytes();
+                    self.db.shared.yield_unless_short(&yielder);
                     let added = put(
                         &mut writer,
                         &editor,
@@ -227,16 +222,4 @@ impl SeriesStore {
         }
         Ok(())
     }
-}
-
-/// True if a record has other columns than the `usual` ones.
-fn is_unusual(usual: &mut Option<ColumnNames>, record: Record<'_>) -> Result<bool, Malformed> {
-    let Some(usual) = usual else { return Ok(false) };
-    let family = RecordKey::parse(record.key)?.family;
-    for part in record.parts.iter() {
-        if !usual.missing(family, part)?.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

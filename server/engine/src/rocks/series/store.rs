@@ -7,7 +7,8 @@
 //! Work takes the locks of a tablet in this order, and may leave out any of them:
 //!
 //! ```text
-//! a seal or a sweep -> a spill -> the editor -> the database's writer -> a commit guard or a snapshot guard
+//! a seal or a sweep -> a spill or an update of the head's summary -> the editor -> the database's writer
+//!                   -> a commit guard or a snapshot guard
 //! ```
 
 use super::runs::run::SummaryWork;
@@ -20,6 +21,7 @@ use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::head::MemoryHead;
 use crate::series::record_key::{RECORD_TAIL_BYTES, head_key};
 use crate::series::seal_policy::HeadLoad;
+use crate::series::summary_policy::SummaryPolicy;
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{ColumnFamily, WriteBatch};
@@ -28,6 +30,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use tidemark_base::{FamilyId, RowRange};
+
+/// A head is summarized after this many bytes for each row of a run: 64 KiB by default.
+const SUMMARY_BYTES_PER_RUN_ROW: u64 = 32;
 
 /// The series data of one tablet.
 pub(in crate::rocks) struct SeriesStore {
@@ -41,6 +46,7 @@ pub(in crate::rocks) struct SeriesStore {
     /// The key of the next journal entry.
     pub(super) journal_end: AtomicU64,
     pub(super) load: Mutex<HeadLoad>,
+    pub(super) summary_policy: Mutex<SummaryPolicy>,
     /// Counts the edits that may have imported blocks.
     pub(super) imports: AtomicU64,
     /// See [`crate::Maintenance::next_expiry_micros`].
@@ -71,6 +77,7 @@ impl SeriesStore {
             heads: vec![empty_head(&db, 0)],
             ..SeriesVersion::default()
         };
+        let summary_bytes_min = db.shared.settings.run_rows as u64 * SUMMARY_BYTES_PER_RUN_ROW;
         SeriesStore {
             db,
             current: ArcSwap::from_pointee(first),
@@ -79,6 +86,7 @@ impl SeriesStore {
             spilling: Mutex::default(),
             journal_end: AtomicU64::default(),
             load: Mutex::default(),
+            summary_policy: Mutex::new(SummaryPolicy::new(summary_bytes_min)),
             imports: AtomicU64::default(),
             next_expiry_micros: AtomicI64::default(),
             closed_bytes: AtomicU64::default(),

@@ -1,6 +1,6 @@
 //! [`SeriesVersion`]: where a tablet's series data is at one moment. Pure.
 
-use crate::series::column_names::ColumnNames;
+use super::head_summary::state::{HeadSummary, Position};
 use crate::series::head::MemoryHead;
 use crate::series::time_spans::TimeSpans;
 use std::ops::Range;
@@ -31,6 +31,9 @@ pub(super) struct SeriesVersion {
     pub(super) partitions: Arc<[(FamilyId, i64)]>,
     /// Which column family has the blocks.
     pub(super) is_sparse: bool,
+    pub(super) summary: Option<Arc<HeadSummary>>,
+    /// Counts the edits that have discarded the summary of the head, or would have if there had been one.
+    pub(super) summary_discards: u64,
 }
 
 impl SeriesVersion {
@@ -52,6 +55,27 @@ impl SeriesVersion {
         unsealed.map(|head| &*head.memory)
     }
 
+    /// The position after the commits so far.
+    pub(super) fn end(&self) -> Position {
+        let open = self.open_head();
+        Position {
+            head: open.keys.start,
+            commits: open.memory.commits(),
+        }
+    }
+
+    /// True unless the summary of the head lacks a write of a frozen head.
+    pub(super) fn are_frozen_heads_covered(&self) -> bool {
+        let frozen = &self.heads[..self.heads.len() - 1];
+        frozen.iter().all(|head| self.is_covered(head))
+    }
+
+    /// True unless the summary of the head lacks a write of this head.
+    pub(super) fn is_covered(&self, head: &JournaledHead) -> bool {
+        let summary = self.summary.as_ref();
+        summary.is_none_or(|summary| summary.position.commits_of(head.keys.start) >= head.memory.commits())
+    }
+
     /// The first journal key that a head in memory may hold.
     pub(super) fn journal_start(&self) -> u64 {
         self.heads.first().map_or(0, |head| head.keys.start)
@@ -71,7 +95,6 @@ pub(super) struct JournaledHead {
 pub(super) struct Slice {
     pub(super) number: u64,
     pub(super) times: Arc<TimeSpans>,
-    pub(super) columns: Arc<ColumnNames>,
 }
 
 impl Slice {

@@ -1,16 +1,17 @@
 //! [`HeadCursor`]: visits one snapshot of a [`MemoryHead`] in the order of record keys.
 
-use super::{Content, MemoryHead};
+use super::{Content, MemoryHead, PartBuffers, READ_AHEAD_ROWS, Record};
 use crate::api::error::EngineError;
 use crate::series::record_key::{RECORD_TAIL_BYTES, record_tail};
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tidemark_base::codec::compare_names;
 
 /// A cursor over the records between two keys.
 pub(crate) struct HeadCursor {
     head: Arc<MemoryHead>,
-    commits: u32,
+    /// The commits that the cursor sees.
+    commits: Range<u32>,
     lower: Vec<u8>,
     upper: Option<Vec<u8>>,
     /// The length of the row in `lower`, if the bounds hold no other.
@@ -21,7 +22,7 @@ pub(crate) struct HeadCursor {
     row: LoadedRow,
     /// The current one of `row.records`; `None` at the end.
     at: Option<usize>,
-    stack: Vec<u32>,
+    buffers: PartBuffers,
 }
 
 #[derive(Default)]
@@ -36,14 +37,18 @@ struct LoadedRow {
 }
 
 impl LoadedRow {
-    fn load(&mut self, content: &Content, order: &[u32], position: usize, commits: u32) {
+    fn load(&mut self, content: &Content, order: &[u32], position: usize, commits: &Range<u32>) {
         let row = order[position];
         if self.len > 0 && self.position == position {
             return;
         }
+        if self.len > 0 && position == self.position + 1 && position.is_multiple_of(READ_AHEAD_ROWS) {
+            content.read_ahead(&order[position..]);
+        }
         content.key(row).clone_into(&mut self.key);
         (self.position, self.len) = (position, self.key.len());
-        let visible = content.records_of(row).filter(|(_, record)| record.commit < commits);
+        let is_visible = |record: &Record| record.first_commit < commits.end && commits.start <= record.last_commit;
+        let visible = content.records_of(row).filter(|(_, record)| is_visible(record));
         self.records.clear();
         (self.records).extend(visible.map(|(at, record)| (record_tail(record.family, record.start), at)));
         self.records.sort_unstable();
@@ -85,7 +90,7 @@ impl HeadCursor {
         may_wait: bool,
     ) -> HeadCursor {
         HeadCursor {
-            commits: head.commits.load(Ordering::Acquire),
+            commits: 0..head.commits(),
             head,
             lower: lower.unwrap_or_default().to_vec(),
             upper: upper.map(<[u8]>::to_vec),
@@ -94,8 +99,14 @@ impl HeadCursor {
             order: None,
             row: LoadedRow::default(),
             at: None,
-            stack: Vec::new(),
+            buffers: PartBuffers::default(),
         }
+    }
+
+    /// Hides the other commits from a new cursor. A record may then turn out to have no parts.
+    pub(crate) fn within(mut self, commits: Range<u32>) -> HeadCursor {
+        self.commits = commits.start..commits.end.min(self.commits.end);
+        self
     }
 
     /// The key of the current record; `None` at the end.
@@ -108,7 +119,7 @@ impl HeadCursor {
         let Some(at) = self.at else { return };
         let (content, records) = (self.head.content.read(), &self.row.records[at..]);
         for (_, record) in records.iter().take_while(|(tail, _)| *tail == records[0].0) {
-            content.for_each_part(*record, self.commits, &mut self.stack, each);
+            content.for_each_part(*record, &self.commits, &mut self.buffers, each);
         }
     }
 
@@ -119,12 +130,28 @@ impl HeadCursor {
         let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
         let content = self.head.content.read();
         let found = (self.row.locate(&content, order, target)..order.len()).find_map(|position| {
-            self.row.load(&content, order, position, self.commits);
+            self.row.load(&content, order, position, &self.commits);
             Some(self.row.before(target)).filter(|at| *at < self.row.records.len())
         });
         drop(content);
         self.arrive(found);
         Ok(())
+    }
+
+    /// Moves to the next record.
+    pub(crate) fn next(&mut self) {
+        let Some(at) = self.at else { return };
+        let records = &self.row.records;
+        let mut found = (at..records.len()).find(|next| records[*next].0 != records[at].0);
+        if found.is_none() {
+            let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
+            let content = self.head.content.read();
+            found = (self.row.position + 1..order.len()).find_map(|position| {
+                self.row.load(&content, order, position, &self.commits);
+                (!self.row.records.is_empty()).then_some(0)
+            });
+        }
+        self.arrive(found);
     }
 
     /// Moves to the last record before `target`, or to the last of all.
@@ -135,7 +162,7 @@ impl HeadCursor {
         let content = self.head.content.read();
         let end = target.map_or(usize::MAX, |target| self.row.locate(&content, order, target) + 1);
         let found = (0..end.min(order.len())).rev().find_map(|position| {
-            self.row.load(&content, order, position, self.commits);
+            self.row.load(&content, order, position, &self.commits);
             let before = target.map_or(self.row.records.len(), |target| self.row.before(target));
             let (last, _) = self.row.records[before.checked_sub(1)?];
             self.row.records.iter().position(|(tail, _)| *tail == last)

@@ -19,6 +19,8 @@ pub(crate) use cursor::HeadCursor;
 use super::journal::{Write, for_each_write};
 use super::limits::HEAD_RECORD_BYTES_TARGET;
 use super::parts::Parts;
+use crate::key;
+use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::{Mutex, RwLock};
 use std::hash::BuildHasher;
@@ -42,6 +44,12 @@ const SAMPLED_RECORDS: usize = 512;
 /// Rows sorted per acquisition of the lock that the writer needs: a few milliseconds of work.
 const SORTED_ROWS_PER_LOCK: usize = 8 << 10;
 
+/// A scan reads ahead for this many rows at a time: the last lines of the newest chunks of each.
+const READ_AHEAD_ROWS: usize = 16;
+const READ_AHEAD_CHUNKS: usize = 2;
+const READ_AHEAD_LINES: usize = 6;
+const CACHE_LINE_BYTES: usize = 64;
+
 /// Where some bytes are.
 #[derive(Clone, Copy)]
 struct Span {
@@ -61,8 +69,9 @@ struct Record {
     start: i64,
     family: FamilyId,
     previous: u32,
-    /// The commit that created it.
-    commit: u32,
+    /// The commit that created it, and the latest commit that has added to it.
+    first_commit: u32,
+    last_commit: u32,
     /// The newest.
     chunk: u32,
     bytes: u32,
@@ -75,6 +84,14 @@ struct Chunk {
     width: u32,
     points: u16,
     capacity: u16,
+}
+
+/// Reused from one record to the next.
+#[derive(Default)]
+struct PartBuffers {
+    chunks: Vec<u32>,
+    /// A chunk's header, followed by its later points.
+    tail: Vec<u8>,
 }
 
 #[derive(Default)]
@@ -136,6 +153,29 @@ impl MemoryHead {
         self.is_frozen.store(true, Ordering::Relaxed);
     }
 
+    /// The number of commits so far. They are numbered from 0.
+    pub(crate) fn commits(&self) -> u32 {
+        self.commits.load(Ordering::Acquire)
+    }
+
+    /// The number of rows.
+    pub(crate) fn rows(&self) -> usize {
+        self.content.read().rows.len()
+    }
+
+    /// Sorts the rows now, so that no read has to.
+    pub(crate) fn sort(&self) {
+        self.sorted_rows(true);
+    }
+
+    /// Sorts the rows, and returns those that begin the second and each later group of `length` rows.
+    pub(crate) fn divide_rows(&self, length: usize) -> Vec<Bytes> {
+        let order = self.sorted_rows(true).unwrap_or_default();
+        let content = self.content.read();
+        let first_rows = order.iter().step_by(length).skip(1);
+        first_rows.map(|row| key::unescaped(content.key(*row))).collect()
+    }
+
     /// The memory that it takes; 0 if it is empty.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
@@ -146,16 +186,17 @@ impl MemoryHead {
         self.is_oversized.load(Ordering::Relaxed)
     }
 
-    /// Calls `each` with the family and the parts of some records, which are like all.
-    pub(crate) fn for_each_sample(&self, mut each: impl FnMut(FamilyId, &Parts)) {
+    /// Calls `each` with the parts of some records, which are like all.
+    pub(crate) fn for_each_sample(&self, mut each: impl FnMut(&Parts)) {
         let content = self.content.read();
-        let (mut stack, mut parts) = (Vec::new(), Parts::default());
+        let mut buffers = PartBuffers::default();
+        let mut parts = Parts::default();
         // An odd step does not keep meeting the same family of each row.
         let step = (content.records.len() / SAMPLED_RECORDS) | 1;
-        for (at, record) in (0..).zip(&content.records).step_by(step) {
+        for at in (0..content.records.len() as u32).step_by(step) {
             parts.clear();
-            content.for_each_part(at, u32::MAX, &mut stack, &mut |part| parts.push(part));
-            each(record.family, &parts);
+            content.for_each_part(at, &(0..u32::MAX), &mut buffers, &mut |part| parts.push(part));
+            each(&parts);
         }
     }
 
@@ -254,7 +295,8 @@ impl Content {
             start: write.start,
             family: write.family,
             previous: std::mem::replace(&mut self.rows[row as usize].record, at as u32),
-            commit,
+            first_commit: commit,
+            last_commit: commit,
             chunk: NONE,
             bytes: 0,
         });
@@ -290,6 +332,7 @@ impl Content {
         data[points * COMMIT_BYTES..][..COMMIT_BYTES].copy_from_slice(&commit.to_le_bytes());
         data[first + points * width..][..width].copy_from_slice(write.body);
         chunk.points += 1;
+        record.last_commit = commit;
         record.bytes = record.bytes.saturating_add(width as u32);
         record.bytes as usize
     }
@@ -300,19 +343,63 @@ impl Content {
         &data[chunk.header_at()..][..chunk.data.len as usize + points * chunk.width as usize]
     }
 
-    /// Calls `each` with what the first `commits` commits wrote to a record, oldest first.
-    fn for_each_part(&self, record: u32, commits: u32, stack: &mut Vec<u32>, each: &mut dyn FnMut(&[u8])) {
+    /// Brings the newest points of some rows into the processor's cache. A scan follows five pointers for each row, in
+    /// the order of the keys and not of memory. Following them one level at a time lets the cache misses overlap.
+    fn read_ahead(&self, rows: &[u32]) {
+        let mut next = [NONE; READ_AHEAD_ROWS];
+        let mut touched = 0;
+        for (next, row) in next.iter_mut().zip(rows) {
+            *next = self.rows[*row as usize].record;
+        }
+        for (next, row) in next.iter_mut().zip(rows) {
+            touched ^= self.key(*row)[0];
+            *next = self.records[*next as usize].chunk;
+        }
+        for _ in 0..READ_AHEAD_CHUNKS {
+            let chunks = next.map(|at| self.chunks.get(at as usize));
+            next = chunks.map(|chunk| chunk.map_or(NONE, |chunk| chunk.previous));
+            for chunk in chunks.into_iter().flatten() {
+                let part = self.part(chunk, usize::from(chunk.points));
+                touched ^= self.commits_of(chunk)[0][0];
+                let lines = part.iter().rev().step_by(CACHE_LINE_BYTES).take(READ_AHEAD_LINES);
+                touched ^= lines.fold(part[0], |all, byte| all ^ byte);
+            }
+        }
+        std::hint::black_box(touched);
+    }
+
+    /// The commit number of each point of a chunk.
+    fn commits_of(&self, chunk: &Chunk) -> &[[u8; COMMIT_BYTES]] {
+        let data = &self.pages[chunk.data.page as usize][chunk.data.at as usize..];
+        data[..usize::from(chunk.points) * COMMIT_BYTES].as_chunks().0
+    }
+
+    /// Calls `each` with what these commits wrote to a record, oldest first.
+    fn for_each_part(&self, record: u32, commits: &Range<u32>, buffers: &mut PartBuffers, each: &mut dyn FnMut(&[u8])) {
         let mut at = self.records[record as usize].chunk;
         while let Some(chunk) = self.chunks.get(at as usize) {
-            stack.push(std::mem::replace(&mut at, chunk.previous));
-        }
-        while let Some(chunk) = stack.pop().map(|at| &self.chunks[at as usize]) {
-            let data = &self.pages[chunk.data.page as usize][chunk.data.at as usize..];
-            let (numbers, _) = data[..usize::from(chunk.points) * COMMIT_BYTES].as_chunks();
-            let newest = numbers.iter().rposition(|commit| u32::from_le_bytes(*commit) < commits);
-            if let Some(newest) = newest {
-                each(self.part(chunk, newest + 1));
+            buffers.chunks.push(at);
+            at = chunk.previous;
+            if commits.start > 0 && u32::from_le_bytes(self.commits_of(chunk)[0]) < commits.start {
+                break;
             }
+        }
+        while let Some(chunk) = buffers.chunks.pop().map(|at| &self.chunks[at as usize]) {
+            let numbers = self.commits_of(chunk);
+            let before = |end: u32| numbers.partition_point(|commit| u32::from_le_bytes(*commit) < end);
+            let points = before(commits.start)..before(commits.end);
+            if points.is_empty() {
+                continue;
+            }
+            let part = self.part(chunk, points.end);
+            if points.start == 0 {
+                each(part);
+                continue;
+            }
+            self.part(chunk, 0).clone_into(&mut buffers.tail);
+            let skipped = self.part(chunk, points.start).len();
+            buffers.tail.extend_from_slice(&part[skipped..]);
+            each(&buffers.tail);
         }
     }
 

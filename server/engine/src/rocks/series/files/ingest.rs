@@ -77,6 +77,7 @@ impl SeriesStore {
             let row = &key[..key::escaped_len(key).map_err(|e| invalid(e.0))?];
             row_cache.delete(&key::unescaped(row), Some(family_of(key)));
         }
+        editor.discard_head_summary();
         let has_new_partition = editor.write_index(&index)?;
         self.db.begin_step()?;
         let mut options = IngestExternalFileOptions::default();
@@ -134,7 +135,7 @@ impl SeriesEditor<'_> {
                 runs.discard(&Place::of_sealed(key, i64::from_le_bytes(*start), 1))?;
             }
         }
-        runs.finish(&mut batch);
+        runs.finish(&mut batch)?;
         let has_new_partition = writer.finish(&mut batch)?;
         let bytes = batch.size_in_bytes() as u64;
         self.db.wait_for_write_stall()?;

@@ -15,7 +15,7 @@ use tidemark_base::FamilyId;
 use tidemark_base::codec::Malformed;
 
 /// Reads the runs of one snapshot.
-pub(in crate::rocks) struct RunCursor<'a> {
+pub(super) struct RunCursor<'a> {
     pub(super) store: &'a SeriesStore,
     keys: Keys<'a>,
 }
@@ -52,7 +52,7 @@ impl RunCursor<'_> {
 }
 
 impl<'a> SeriesReader<'a, '_> {
-    pub(in crate::rocks) fn run_cursor(&self) -> RunCursor<'a> {
+    pub(super) fn run_cursor(&self) -> RunCursor<'a> {
         let iterator = self
             .db
             .raw_iterator_cf_opt(self.db.runs_cf(), ReadMode::Normal.options());

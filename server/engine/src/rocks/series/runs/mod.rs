@@ -13,16 +13,19 @@
 //! summarizer   builds the summaries of pending runs from their blocks
 //! late         compares a late record with its sealed time block
 //! plan         decides which runs an aggregate can use
+//! source       gives an aggregate the runs of sealed blocks, or those of the summary of the head
 //! aggregate    reads those, the head, and the blocks of the rest
 //! ```
 //! INV-125: the runs of a time block that has sealed blocks cover all rows, and a summary equals the aggregate of the
-//! sealed blocks of its run. It knows nothing of the head, of tombstones or of the TTL; an aggregate looks at those.
+//! sealed blocks of its run, apart from the extremes that it marks as bounds. It knows nothing of the head, of
+//! tombstones or of the TTL; an aggregate looks at those.
 
-mod aggregate;
+pub(super) mod aggregate;
 pub(super) mod cursor;
 mod late;
 mod plan;
 pub(super) mod run;
+mod source;
 mod summarizer;
 #[cfg(test)]
 mod tests;

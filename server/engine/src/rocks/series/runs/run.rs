@@ -1,7 +1,7 @@
 //! [`Run`]: the record of one time block of consecutive rows, and its keys. Pure.
 
 use crate::series::record_key::{PARTITION_PREFIX_BYTES, parse_partition, partition_prefix, time_block_end};
-use crate::series::run_summary::{self, Level};
+use crate::series::run_summary::{Groups, Level};
 use bytes::Bytes;
 use rocksdb::MergeOperands;
 use std::collections::BTreeSet;
@@ -113,7 +113,7 @@ pub(in crate::rocks::series) fn merge(
     let values = existing.into_iter().chain(operands.iter());
     match key.first() {
         Some(&KIND_GAPS) => Some(Vec::from_iter(values).concat()),
-        _ => run_summary::merge(values).ok(),
+        _ => Some(Groups::unpack(values).ok()?.pack().into()),
     }
 }
 

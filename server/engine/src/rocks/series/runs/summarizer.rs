@@ -18,11 +18,11 @@ use crate::series::gaps::{self, GapWriter};
 use crate::series::limits::POINTS_MAX;
 use crate::series::parts::Parts;
 use crate::series::pieces::columns_bound;
-use crate::series::run_summary::{Level, SummaryBuilder};
+use crate::series::run_summary::{Cells, Level, Steps, SummaryBuilder};
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 use tidemark_base::read::ReadFilter;
-use tidemark_base::{FamilyId, FamilySettings, TableSchema};
+use tidemark_base::{FamilyId, TableSchema, TimestampRange};
 use tidemark_runtime::Yielder;
 
 /// One call reads about this much, so that the seals of other tablets wait for a few seconds at most.
@@ -41,7 +41,7 @@ const OUTDATED_MAX: usize = 4_096;
 
 /// The rows at the start of a pending run that become a run of their own.
 struct Step<'a> {
-    family: (&'a FamilySettings, &'a Plan),
+    cells: Cells<'a>,
     summary: Option<SummaryBuilder>,
     gaps: GapWriter,
     rows: usize,
@@ -78,7 +78,7 @@ impl Step<'_> {
             (self.gaps).add_gaps(row, timestamps, block_times(run.start, block_micros));
         }
         // The run stays plain, and the read that takes its blocks reports what is wrong.
-        if (self.summary.as_mut()).is_some_and(|summary| summary.add(parts, self.family, &mut self.blocks).is_err()) {
+        if (self.summary.as_mut()).is_some_and(|summary| summary.add(parts, self.cells, &mut self.blocks).is_err()) {
             self.summary = None;
         }
     }
@@ -119,7 +119,7 @@ impl SeriesStore {
         self.fit_files_to_partitions()?;
         self.edit().discard_outdated()?;
         let plan = Plan::new(&ReadFilter::default(), Some(&schema))?;
-        let yielder = Yielder::default();
+        let yielder = Yielder::for_background();
         // The time block of the last step, and the row from which it has not been searched.
         let mut position = (None, Bytes::new());
         let mut bytes = 0;
@@ -200,9 +200,10 @@ impl SeriesEditor<'_> {
         if let Some(family) = schema.family(run.family)
             && let Some(length) = family.layout.block_micros()
         {
+            let times = TimestampRange::ALL;
             let mut step = Step {
-                family: (family, plan),
-                summary: Some(SummaryBuilder::new(schema, length)),
+                cells: Cells { family, plan, times },
+                summary: Some(SummaryBuilder::new(schema, Steps::sealed(length))),
                 gaps: GapWriter::default(),
                 rows: 0,
                 bytes: 0,
@@ -245,13 +246,11 @@ impl SeriesEditor<'_> {
     fn put_summaries(&self, batch: &mut rocksdb::WriteBatch, run: &mut Run, step: Step<'_>) {
         let ratio = self.db.shared.settings.run_rows / SIZE_RATIO_DIVISOR;
         let is_small = |record: &[u8]| record.len() * ratio <= step.bytes;
-        let Some(summaries) = step
-            .summary
-            .and_then(|summary| summary.finish(step.family.0, run.start))
-        else {
+        let Some(groups) = step.summary.and_then(|summary| summary.finish(step.cells.family)) else {
             return;
         };
-        for (level, summary) in [Level::Coarse, Level::Fine].into_iter().zip(summaries) {
+        for level in [Level::Coarse, Level::Fine] {
+            let summary = groups.at_level(level, run.start).pack();
             if !is_small(&summary) {
                 break;
             }

@@ -162,6 +162,8 @@ impl World {
                 times,
             ),
             Step::Spill => self.engine().spill_all().unwrap(),
+            Step::Summarize(timestamp) => self.engine().summarize_head_at(timestamp).unwrap(),
+            Step::SealPartly => self.engine().seal_partly().unwrap(),
             Step::Seal => self.engine().seal_all().unwrap(),
             Step::CrashInSeal(step) => {
                 self.engine().interrupt_at(step);
@@ -189,19 +191,33 @@ impl World {
         }
     }
 
-    /// INV-109: the latest values of single rows, which skip slices, are those of a scan.
-    fn check_latest(&self) {
-        let cells = |mut spec: ReadSpec| {
-            spec.filter.latest = Some(1);
-            let mut cursor = self.engine().read(&spec, END).unwrap();
+    /// INV-160: the latest values are the first cell of each column in a plain scan, in any direction and by row.
+    fn check_latest(&self, read: &ReadSpec) {
+        let cells = |spec: &ReadSpec| {
+            let mut cursor = self.engine().read(spec, END).unwrap();
             let mut cells = Vec::new();
             while cursor.advance().unwrap() {
-                cells.push(format!("{:?}", cursor.cell()));
+                let cell = cursor.cell();
+                cells.push(((cell.row.to_vec(), cell.qualifier.to_vec()), format!("{cell:?}")));
             }
             cells
         };
-        let by_row = Vec::from_iter((0..=ROWS).flat_map(|row| cells(ReadSpec::row(&[row]))));
-        assert_eq!(by_row, cells(ReadSpec::default()));
+        let mut expected = cells(read);
+        expected.dedup_by(|older, newer| older.0 == newer.0);
+        let mut latest = read.clone();
+        latest.filter.latest = Some(1);
+        assert_eq!(cells(&latest), expected, "wrong latest values: {read:?}");
+        latest.reverse = true;
+        let mut reversed = cells(&latest);
+        reversed.sort();
+        assert_eq!(reversed, expected, "wrong latest values in reverse: {read:?}");
+        latest.reverse = false;
+        let mut by_row = Vec::new();
+        for row in (0..=ROWS).filter(|row| read.ranges.iter().all(|rows| rows.contains(&[*row]))) {
+            latest.ranges = vec![RowRange::row(&[row])];
+            by_row.extend(cells(&latest));
+        }
+        assert_eq!(by_row, expected, "wrong latest values by row: {read:?}");
     }
 
     fn check(&self, read: &ReadSpec, spec: &AggregateSpec) {
@@ -240,6 +256,9 @@ enum Step {
     DeleteRow(u8, TimestampRange),
     DeleteRows(u8, TimestampRange),
     Spill,
+    /// Updates the summary of the head, with the current writes at this timestamp.
+    Summarize(i64),
+    SealPartly,
     Seal,
     CrashInSeal(u64),
     Crash,
@@ -251,7 +270,8 @@ enum Step {
 }
 
 fn any_timestamp() -> impl Strategy<Value = i64> {
-    prop_oneof![4 => (0..END / 10).prop_map(|n| n * 10), 1 => 0..END]
+    let in_last_blocks = 4 * BLOCK / 10..END / 10;
+    prop_oneof![2 => (0..END / 10).prop_map(|n| n * 10), 3 => in_last_blocks.prop_map(|n| n * 10), 1 => 0..END]
 }
 
 fn any_times() -> impl Strategy<Value = TimestampRange> {
@@ -285,10 +305,13 @@ fn any_step() -> impl Strategy<Value = Step> {
         16 => (0..=ROWS, any_timestamp()).prop_map(|(row, timestamp)| Step::Late(row, timestamp)),
         8 => cell.prop_map(|(row, column, timestamp, value)| Step::Odd(row, column, timestamp, value)),
         1 => (0..=ROWS, any_timestamp()).prop_map(|(row, timestamp)| Step::Import(row, timestamp)),
+        1 => (0..ROWS).prop_map(|row| Step::DeleteRow(row, TimestampRange::ALL)),
         2 => (0..ROWS, any_times()).prop_map(|(row, times)| Step::DeleteRow(row, times)),
         1 => (0..ROWS, any_times()).prop_map(|(row, times)| Step::DeleteRows(row, times)),
         3 => Just(Step::Spill),
-        6 => Just(Step::Seal),
+        12 => prop_oneof![5 => 4 * BLOCK + 100..END, 1 => any_timestamp()].prop_map(Step::Summarize),
+        1 => Just(Step::SealPartly),
+        4 => Just(Step::Seal),
         2 => (1..12u64).prop_map(Step::CrashInSeal),
         1 => Just(Step::Crash),
         3 => Just(Step::Sweep),
@@ -306,7 +329,7 @@ fn any_query() -> impl Strategy<Value = (ReadSpec, AggregateSpec)> {
         proptest::option::weighted(0.3, 0..COLUMNS.len()),
         proptest::option::weighted(0.1, 0..40u64),
     );
-    let bucket = proptest::option::of(prop::sample::select(&[7, 10, 30, BLOCK, 2 * BLOCK, 250][..]));
+    let bucket = proptest::option::of(prop::sample::select(&[7, 2, 10, 30, BLOCK, 2 * BLOCK, 250][..]));
     let form = prop_oneof![4 => Just(NumberForm::Text), 1 => Just(NumberForm::Float)];
     (read, bucket, form).prop_map(|((rows, times, column, as_of), bucket, form)| {
         let mut read = ReadSpec {
@@ -335,12 +358,14 @@ proptest! {
         let mut world = World::new();
         [0, 1, 3, 4].into_iter().for_each(|block| world.put_block(block));
         world.engine().seal_all().unwrap();
+        world.put_block(5);
         world.engine().flush().unwrap();
         for (step, (read, spec)) in &steps {
             world.apply(step);
             world.check(&ReadSpec::default(), &AggregateSpec::default());
             world.check(read, spec);
-            world.check_latest();
+            world.check_latest(&ReadSpec::default());
+            world.check_latest(read);
         }
     }
 }
@@ -364,6 +389,22 @@ fn an_overwritten_maximum_leaves_the_summary() {
         for _ in 0..2 {
             world.check(&ReadSpec::default(), &AggregateSpec::default());
             world.engine().seal_all().unwrap();
+        }
+    }
+}
+
+/// Row 4 has the only maximum of a summarized time block, which is then deleted and swept.
+#[test]
+fn a_deleted_maximum_leaves_every_summary() {
+    for summarize in [Step::Seal, Step::Summarize(0)] {
+        let mut world = World::new();
+        world.put_block(0);
+        world.put([(4, 0, 21, 1e3f64.to_be_bytes().to_vec())]);
+        let delete = Step::DeleteRow(4, TimestampRange { from: 21, to: BLOCK });
+        for step in [summarize, Step::Spill, delete, Step::Sweep] {
+            world.apply(&step);
+            world.check(&ReadSpec::default(), &AggregateSpec::default());
+            world.check_latest(&ReadSpec::default());
         }
     }
 }

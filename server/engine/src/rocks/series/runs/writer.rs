@@ -3,6 +3,7 @@
 //! ```text
 //! the first block of a time block    creates one pending run of all rows
 //! a late part that only adds cells   is merged into the summaries
+//! a sweep's edit of a row            is subtracted from them
 //! any other change                   deletes the summaries, and leaves the run pending
 //! ```
 
@@ -21,7 +22,7 @@ use crate::series::aggregate::BlockAggregator;
 use crate::series::gaps::GapWriter;
 use crate::series::parts::Parts;
 use crate::series::record_key::{RecordKey, family_of, row_family_len};
-use crate::series::run_summary::{Level, SummaryBuilder};
+use crate::series::run_summary::{Cells, Groups, Level, Steps, SummaryBuilder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::read::ReadFilter;
@@ -32,15 +33,50 @@ use tidemark_runtime::mutant;
 struct Touched {
     run: Run,
     is_changed: bool,
-    /// What the batch adds to its summaries and takes from its gaps.
-    added: Option<Box<(SummaryBuilder, GapWriter)>>,
+    edit: Option<Box<SummaryEdit>>,
+}
+
+/// What a batch changes in the summaries and the gaps of a run.
+struct SummaryEdit {
+    added: SummaryBuilder,
+    removed: SummaryBuilder,
+    filled: GapWriter,
+}
+
+impl SummaryEdit {
+    fn new(schema: &TableSchema, block_micros: i64) -> Box<SummaryEdit> {
+        Box::new(SummaryEdit {
+            added: SummaryBuilder::new(schema, Steps::sealed(block_micros)),
+            removed: SummaryBuilder::new(schema, Steps::sealed(block_micros)),
+            filled: GapWriter::default(),
+        })
+    }
+}
+
+/// The schema of a batch, and a plan that selects everything.
+struct Everything {
+    schema: Arc<TableSchema>,
+    plan: Plan,
+}
+
+impl Everything {
+    /// The cells of a series family, and the length of its time blocks.
+    fn of(&self, family: FamilyId) -> Option<(Cells<'_>, i64)> {
+        let family = self.schema.family(family)?;
+        let cells = Cells {
+            family,
+            plan: &self.plan,
+            times: TimestampRange::ALL,
+        };
+        Some((cells, family.layout.block_micros()?))
+    }
 }
 
 impl Touched {
     fn discard(&mut self) {
         self.is_changed |= self.run.state != State::Pending;
         self.run.state = State::Pending;
-        self.added = None;
+        self.edit = None;
     }
 }
 
@@ -49,8 +85,8 @@ pub(in crate::rocks::series) struct RunWriter<'a> {
     editor: &'a SeriesEditor<'a>,
     /// Opened on first use.
     runs: Option<RunCursor<'a>>,
-    /// The schema of the batch, and a plan that selects everything.
-    schema: Option<(Arc<TableSchema>, Plan)>,
+    /// Loaded when the batch first meets a summary.
+    everything: Option<Everything>,
     touched: BTreeMap<(FamilyId, i64), Vec<Touched>>,
     row: Vec<u8>,
     late: LateRecords,
@@ -63,7 +99,7 @@ impl<'a> RunWriter<'a> {
         RunWriter {
             editor,
             runs: None,
-            schema: None,
+            everything: None,
             touched: BTreeMap::new(),
             row: Vec::new(),
             late: LateRecords::default(),
@@ -83,6 +119,15 @@ impl<'a> RunWriter<'a> {
         let runs = self.runs.get_or_insert_with(|| self.editor.reader().run_cursor());
         let stored = runs.seek(family, start, &self.row)?;
         let stored = stored.filter(|run| (run.family, run.start) == (family, start));
+        if stored
+            .as_ref()
+            .is_some_and(|run| matches!(run.state, State::Summarized(_)))
+            && self.everything.is_none()
+            && let Some(schema) = self.editor.db.schema.load_full()
+        {
+            let plan = Plan::new(&ReadFilter::default(), Some(&schema))?;
+            self.everything = Some(Everything { schema, plan });
+        }
         touched.push(Touched {
             is_changed: stored.is_none(),
             run: stored.unwrap_or(Run {
@@ -93,27 +138,47 @@ impl<'a> RunWriter<'a> {
                 state: State::Pending,
                 room: 0,
             }),
-            added: None,
+            edit: None,
         });
         Ok(touched.len() - 1)
     }
 
-    fn discard_at(&mut self, row_family: &[u8], start: i64) -> Result<(), EngineError> {
-        let at = self.touch(row_family, start)?;
-        self.touched.entry((family_of(row_family), start)).or_default()[at].discard();
+    /// For a block that is added without being compared.
+    pub(in crate::rocks::series) fn discard(&mut self, place: &Place<'_>) -> Result<(), EngineError> {
+        let at = self.touch(place.row_family, place.start)?;
+        let block = (family_of(place.row_family), place.start);
+        self.touched.entry(block).or_default()[at].discard();
         Ok(())
     }
 
-    /// For a block that is added without being compared.
-    pub(in crate::rocks::series) fn discard(&mut self, place: &Place<'_>) -> Result<(), EngineError> {
-        self.discard_at(place.row_family, place.start)
-    }
-
-    /// For a change of the sealed parts of the time block with this record key.
-    pub(in crate::rocks::series) fn discard_record(&mut self, record: &[u8]) -> Result<(), EngineError> {
-        let parsed = row_family_len(record).and_then(|length| Ok((length, RecordKey::parse(record)?.start)));
-        let (length, start) = parsed.map_err(|e| self.editor.db.corruption(format!("{e}: {record:02x?}")))?;
-        self.discard_at(&record[..length], start)
+    /// For a sweep that replaces all sealed parts of the time block with this record key.
+    pub(in crate::rocks::series) fn replace(
+        &mut self,
+        record: &[u8],
+        old: &Parts,
+        new: &Parts,
+    ) -> Result<(), EngineError> {
+        let parsed = row_family_len(record).and_then(|length| Ok((length, RecordKey::parse(record)?)));
+        let (length, key) = parsed.map_err(|e| self.editor.db.corruption(format!("{e}: {record:02x?}")))?;
+        let at = self.touch(&record[..length], key.start)?;
+        let touched = &mut self.touched.entry((key.family, key.start)).or_default()[at];
+        let (State::Summarized(_), Some(everything)) = (touched.run.state, &self.everything) else {
+            touched.discard();
+            return Ok(());
+        };
+        let Some((cells, block_micros)) = everything.of(key.family) else {
+            touched.discard();
+            return Ok(());
+        };
+        touched.is_changed = true;
+        let new_edit = || SummaryEdit::new(&everything.schema, block_micros);
+        let edit = touched.edit.get_or_insert_with(new_edit);
+        let removed = edit.removed.add(old, cells, &mut self.blocks);
+        // The read that takes the blocks instead reports what is wrong.
+        if removed.is_err() || edit.added.add(new, cells, &mut self.blocks).is_err() {
+            touched.discard();
+        }
+        Ok(())
     }
 
     /// For `parts` that are about to be sealed at `place`. `blocks` shows the blocks from before the batch.
@@ -126,19 +191,11 @@ impl<'a> RunWriter<'a> {
         let at = self.touch(place.row_family, place.start)?;
         let id = family_of(place.row_family);
         let touched = &mut self.touched.entry((id, place.start)).or_default()[at];
-        if !matches!(touched.run.state, State::Summarized(_)) {
+        let (State::Summarized(_), Some(everything)) = (touched.run.state, &self.everything) else {
             touched.discard();
             return Ok(());
-        }
-        if let (None, Some(schema)) = (&self.schema, self.editor.db.schema.load_full()) {
-            let plan = Plan::new(&ReadFilter::default(), Some(&schema))?;
-            self.schema = Some((schema, plan));
-        }
-        let settings = self.schema.as_ref().and_then(|(schema, plan)| {
-            let family = schema.family(id)?;
-            Some((schema, plan, family, family.layout.block_micros()?))
-        });
-        let (Some((schema, plan, family, length)), Some(runs)) = (settings, &mut self.runs) else {
+        };
+        let (Some((cells, length)), Some(runs)) = (everything.of(id), &mut self.runs) else {
             touched.discard();
             return Ok(());
         };
@@ -156,10 +213,10 @@ impl<'a> RunWriter<'a> {
             touched.discard();
             return Ok(());
         };
-        let new = || Box::new((SummaryBuilder::new(schema, length), GapWriter::default()));
-        let (summary, gaps) = &mut **touched.added.get_or_insert_with(new);
+        let new_edit = || SummaryEdit::new(&everything.schema, length);
+        let edit = touched.edit.get_or_insert_with(new_edit);
         let times = TimestampRange { from: *from, to: *to };
-        gaps.fill(&self.row, times, block_times(place.start, length));
+        edit.filled.fill(&self.row, times, block_times(place.start, length));
         let [first, last] = &mut touched.run.held;
         if self.row[..] < first[..] {
             *first = self.row.clone().into();
@@ -169,36 +226,66 @@ impl<'a> RunWriter<'a> {
         touched.run.room = room;
         touched.is_changed = true;
         // The read that takes the blocks instead reports what is wrong.
-        if summary.add(&self.added, (family, plan), &mut self.blocks).is_err() {
+        if edit.added.add(&self.added, cells, &mut self.blocks).is_err() {
             touched.discard();
         }
         Ok(())
     }
 
     /// Completes the batch.
-    pub(in crate::rocks::series) fn finish(self, batch: &mut rocksdb::WriteBatch) {
-        let schema = self.schema.map(|(schema, _)| schema);
-        let touched = self.touched.into_values().flatten();
-        for Touched { mut run, added, .. } in touched.filter(|touched| touched.is_changed) {
-            let family = schema.as_ref().and_then(|schema| schema.family(run.family));
-            let added = added.zip(family).and_then(|(added, family)| {
-                let (summary, gaps) = *added;
-                Some((summary.finish(family, run.start)?, gaps))
-            });
-            let (State::Summarized(finest), Some((summaries, gaps))) = (run.state, added) else {
+    pub(in crate::rocks::series) fn finish(mut self, batch: &mut rocksdb::WriteBatch) -> Result<(), EngineError> {
+        let touched = std::mem::take(&mut self.touched).into_values().flatten();
+        for Touched { mut run, edit, .. } in touched.filter(|touched| touched.is_changed) {
+            let is_kept = match edit {
+                Some(edit) => self.put_edit(batch, &run, *edit)?,
+                None => false,
+            };
+            if is_kept {
+                batch.put_cf(self.editor.db.runs_cf(), run.key(KIND_RUN), run.encode());
+            } else {
                 run.state = State::Pending;
                 self.editor.put_unsummarized(batch, &run);
-                continue;
-            };
-            let cf = self.editor.db.runs_cf();
-            for (level, summary) in [Level::Coarse, Level::Fine].into_iter().zip(summaries) {
-                if level <= finest && !summary.is_empty() {
-                    batch.merge_cf(cf, run.key(level as u8), summary);
-                }
             }
-            batch.merge_cf(cf, run.key(KIND_GAPS), gaps.bytes());
-            batch.put_cf(cf, run.key(KIND_RUN), run.encode());
         }
+        Ok(())
+    }
+
+    /// Returns false if the summaries must be built again, after which the batch must delete them.
+    fn put_edit(&mut self, batch: &mut rocksdb::WriteBatch, run: &Run, edit: SummaryEdit) -> Result<bool, EngineError> {
+        let cells = self
+            .everything
+            .as_ref()
+            .and_then(|everything| everything.of(run.family));
+        let (State::Summarized(finest), Some((cells, _)), Some(runs)) = (run.state, cells, &mut self.runs) else {
+            return Ok(false);
+        };
+        let (Some(added), Some(removed)) = (edit.added.finish(cells.family), edit.removed.finish(cells.family)) else {
+            return Ok(false);
+        };
+        let cf = self.editor.db.runs_cf();
+        for level in [Level::Coarse, Level::Fine]
+            .into_iter()
+            .filter(|level| *level <= finest)
+        {
+            let added = added.at_level(level, run.start);
+            // Additions need not read the summary.
+            if removed.is_empty() {
+                if !added.is_empty() {
+                    batch.merge_cf(cf, run.key(level as u8), added.pack());
+                }
+                continue;
+            }
+            let stored = Groups::unpack(runs.get(run, level as u8)?).ok();
+            let removed = removed.at_level(level, run.start);
+            let Some(groups) = stored.and_then(|stored| stored.replace(removed, added)) else {
+                return Ok(false);
+            };
+            batch.put_cf(cf, run.key(level as u8), groups.pack());
+        }
+        if !edit.filled.bytes().is_empty() {
+            batch.merge_cf(cf, run.key(KIND_GAPS), edit.filled.bytes());
+        }
+        Ok(true)
     }
 }
 
