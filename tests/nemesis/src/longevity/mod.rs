@@ -4,6 +4,7 @@
 //! schedule ─> faults    injects a fault every few minutes, and waits until health is green
 //!             fleet     writes readings ─> ledger: what each time window must hold
 //!             counts    compares both regions with the ledger      changes, rollup: the same for those features
+//!             present   compares the latest values and the open time block with plain scans
 //!             jobs      backup, prune and verify                   caches: keeps each node's caches full
 //!             figures   samples memory, disk, files and lag ─> level: have they grown?    chart: draws them
 //!             budgets   reports which budgets the run has reached
@@ -23,6 +24,7 @@ mod fleet;
 mod jobs;
 mod ledger;
 mod level;
+mod present;
 mod rollup;
 mod schedule;
 
@@ -188,6 +190,7 @@ impl<'a> Rig<'a> {
             fleet::write(self).boxed_local(),
             counts::settle(self).boxed_local(),
             counts::compare(self).boxed_local(),
+            present::compare(self).boxed_local(),
             changes::follow(self).boxed_local(),
             jobs::back_up(self).boxed_local(),
             jobs::verify(self).boxed_local(),
@@ -233,6 +236,7 @@ impl<'a> Rig<'a> {
             }
         }
         counts::require_coverage(self);
+        present::require_coverage(self);
         changes::require_coverage(self);
         jobs::require_coverage(self);
         budgets::require_reached(self);
