@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 use tidemark_bench::fleet::HOUR;
 use tidemark_compare::arrivals::METRICS;
 
-const DEFAULT_DEVICES: u64 = 125_000;
+pub(crate) const DEFAULT_DEVICES: u64 = 125_000;
 const HISTORY_DEVICES: u64 = 20_000;
 /// The `node.memory` for [`FULL_DEVICES`].
 const FULL_MIB: u64 = 16 << 10;
 /// The unit of a tablet's sealed files.
 const PARTITION: i64 = 4 * HOUR;
-const NONE_FROZEN: Range<i64> = 0..0;
+pub(crate) const NONE_FROZEN: Range<i64> = 0..0;
 const LATEST_LENGTH: Duration = Duration::from_secs(5);
 /// More than two cores can read in that time.
 const LATEST_READS_MAX: usize = 500_000;
@@ -38,7 +38,7 @@ const STEADY_CORES_MAX: f64 = 0.8;
 const STEADY_READ_BYTES: f64 = 200e3;
 const SEAL_TIMEOUT: Duration = Duration::from_secs(1_800);
 const HEAD_BYTES: &str = "tidemark_series_head_bytes";
-const SEALS: &str = "tidemark_series_seals_total";
+pub(crate) const SEALS: &str = "tidemark_series_seals_total";
 
 impl Run<'_> {
     pub(crate) fn fleet(&self) -> Result<Vec<Row>> {
@@ -126,10 +126,15 @@ impl Run<'_> {
         ])
     }
 
-    /// Measures this build, and then the baseline if there is one, on one node whose memory suits the devices.
-    fn on_both_builds<T>(&self, devices: u64, measure: impl Fn(&Setup) -> Result<T>) -> Result<(T, Option<T>)> {
+    /// One node with default settings, whose memory suits the devices.
+    pub(crate) fn fleet_setup(&self, devices: u64) -> Setup {
         let mib = (FULL_MIB * devices / FULL_DEVICES).max(SCALE_MODEL_MIB.into());
-        let setup = self.setup.single().with_defaults().with_memory(&format!("{mib}MiB"));
+        self.setup.single().with_defaults().with_memory(&format!("{mib}MiB"))
+    }
+
+    /// Measures this build, and then the baseline if there is one.
+    fn on_both_builds<T>(&self, devices: u64, measure: impl Fn(&Setup) -> Result<T>) -> Result<(T, Option<T>)> {
+        let setup = self.fleet_setup(devices);
         let ours = measure(&setup)?;
         Ok((ours, setup.baseline(self.options).as_ref().map(measure).transpose()?))
     }
@@ -173,16 +178,16 @@ struct History {
 }
 
 /// A node with a fleet's table.
-struct Node {
-    table: FleetTable,
-    cluster: Cluster,
+pub(crate) struct Node {
+    pub(crate) table: FleetTable,
+    pub(crate) cluster: Cluster,
     /// The server's CPU for reads so far, which is no part of ingest.
     read_cpu_seconds: f64,
 }
 
 impl Node {
     /// The fleet starts with a partition, early enough for `hours` and one more to be in the past.
-    fn start(setup: &Setup, devices: u64, tablets: u64, hours: i64) -> Result<Node> {
+    pub(crate) fn start(setup: &Setup, devices: u64, tablets: u64, hours: i64) -> Result<Node> {
         let start = (this_hour() - (hours + 1) * HOUR) / PARTITION * PARTITION;
         let cluster = setup.start()?;
         Ok(Node {
@@ -302,7 +307,7 @@ impl Node {
     }
 
     /// The cost of `operation`, less the CPU of a steady load.
-    fn net_cost(&self, steady_cores: f64, operation: impl FnOnce() -> Result<()>) -> Result<Counters> {
+    pub(crate) fn net_cost(&self, steady_cores: f64, operation: impl FnOnce() -> Result<()>) -> Result<Counters> {
         let started = Instant::now();
         let mut cost = Counters::during(&self.cluster, operation)?;
         cost.cpu_seconds = (cost.cpu_seconds - steady_cores * started.elapsed().as_secs_f64()).max(0.0);
@@ -310,7 +315,7 @@ impl Node {
     }
 
     /// Waits for the background work of a load to end, and returns the cores that the continuing writes take.
-    fn steady_cores(&self) -> Result<f64> {
+    pub(crate) fn steady_cores(&self) -> Result<f64> {
         let mut previous = f64::INFINITY;
         let mut least = f64::INFINITY;
         for _ in 0..STEADY_POLLS_MAX {

@@ -15,7 +15,7 @@ use tidemark_bench::rng::SplitMix64;
 use tidemark_bench::table::FAMILY;
 use tidemark_bench::workload::mutation;
 use tidemark_client::{
-    AggregateRequest, Client, Filter, RetryPolicy, RowMutation, ScanRequest, Table, TimestampRange, Value,
+    AggregateRequest, Client, Filter, RetryPolicy, RowMutation, RowRange, ScanRequest, Table, TimestampRange, Value,
 };
 use tidemark_compare::arrivals::{Arrivals, Latest, MINUTE, Total};
 use tidemark_compare::load::Batch;
@@ -136,20 +136,29 @@ impl FleetTable {
     ) -> Result<(T, Duration)> {
         self.arrivals().run_until(i64::MAX);
         self.arrivals().freeze(frozen);
-        let result = beside(|is_done| self.write_until(is_done), operation);
+        let result = beside(|is_done| self.write_until(1.0, is_done), operation);
         self.arrivals().freeze(0..0);
         result
     }
 
+    /// Runs `operation` while the fleet writes at `speed` times its real rate.
+    pub(crate) fn with_fast_writes<T>(&self, speed: f64, operation: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.arrivals().run_until(i64::MAX);
+        let (result, longest) = beside(|is_done| self.write_until(speed, is_done), operation)?;
+        eprintln!("at {speed:.1} times the real rate, the longest write took {longest:.2?}");
+        Ok(result)
+    }
+
     /// Open loop: latency counts from the time at which a write was due.
-    fn write_until(&self, is_done: &AtomicBool) -> Result<Duration> {
+    fn write_until(&self, speed: f64, is_done: &AtomicBool) -> Result<Duration> {
         let devices = self.arrivals().devices();
-        let rows = devices.div_ceil(60 * WRITES_PER_SECOND);
+        let rows_per_second = devices as f64 * speed / 60.0;
+        let rows = (rows_per_second as u64).div_ceil(WRITES_PER_SECOND);
         let mut due = Instant::now();
         let mut writes = Vec::new();
         while !is_done.load(Ordering::Relaxed) {
             writes.extend(self.start_write(rows, Some(due)));
-            due += Duration::from_secs_f64(60.0 * rows as f64 / devices as f64);
+            due += Duration::from_secs_f64(rows as f64 / rows_per_second);
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         let mut longest = Duration::ZERO;
@@ -205,6 +214,39 @@ impl FleetTable {
             "an aggregate returned {found:?} instead of {written:?}"
         );
         Ok(())
+    }
+
+    /// Reads the latest value of the first metric of all devices. Fails unless each device has one.
+    pub(crate) fn scan_latest(&self) -> Result<()> {
+        let filter = Filter::new().columns([(FAMILY, self.writes.names[0].as_str())]);
+        let cells = self.count_cells(ScanRequest::all().filter(filter.latest(1)))?;
+        ensure!(
+            cells == self.arrivals().devices(),
+            "{cells} devices have a latest value"
+        );
+        Ok(())
+    }
+
+    /// Reads all cells of the first hour of this many devices, and returns their number.
+    pub(crate) fn scan_first_hour(&self, devices: u64) -> Result<u64> {
+        let rows = RowRange {
+            start: fleet::row(0).into(),
+            end: Some(fleet::row(devices).into()),
+        };
+        let hour = TimestampRange::from_micros(self.arrivals().timestamps(&(0..60)));
+        self.count_cells(ScanRequest::range(rows).filter(Filter::new().timestamps(hour)))
+    }
+
+    fn count_cells(&self, request: ScanRequest) -> Result<u64> {
+        let table = self.reader.table(TABLE);
+        self.runtime.block_on(async {
+            let mut rows = table.scan(request);
+            let mut cells = 0;
+            while let Some(row) = rows.try_next().await? {
+                cells += row.cells.len() as u64;
+            }
+            Ok(cells)
+        })
     }
 
     /// Draws devices for [`FleetTable::read_latest`]. Call it while no write is in flight.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tidemark_bench::fleet::{self, Fleet, Generator, HOUR, SECOND, START_MICROS};
 use tidemark_bench::latency::Latencies;
 use tidemark_bench::workload::mutation;
-use tidemark_client::{AggregateRequest, Filter, RowMutation, ScanRequest, Table, Timestamp, WriterOptions};
+use tidemark_client::{AggregateRequest, RowMutation, ScanRequest, Table, Timestamp, WriterOptions};
 use tokio::runtime::Runtime;
 
 pub(crate) const MINUTE: i64 = 60 * SECOND;
@@ -241,21 +241,6 @@ impl LiveTable {
         };
         let found = self.runtime.block_on(count)?;
         ensure!(found == cells, "an aggregate covered {found} cells instead of {cells}");
-        Ok(())
-    }
-
-    /// Scans the latest values of all rows, and fails if a row is missing.
-    pub(crate) fn scan_latest(&self) -> Result<()> {
-        let request = ScanRequest::all().filter(Filter::new().latest(1));
-        let count = |rows, _| async move { Ok(rows + 1) };
-        let rows: u64 = self
-            .runtime
-            .block_on(async { self.table.scan(request).try_fold(0, count).await })?;
-        ensure!(
-            rows == self.history.devices,
-            "a scan returned {rows} of {} rows",
-            self.history.devices
-        );
         Ok(())
     }
 }

@@ -7,6 +7,7 @@
 //! | `cluster` | starts regions, and runs `tidemark` against them |
 //! | `measurements` | the list of floors, and those that `tidemark bench` measures |
 //! | `fleet`, `fleet_table` | the floors of a fleet with default settings, and its table |
+//! | `present` | the floors of its latest values, and of reads on a busy node |
 //! | `full_table` | the floors of writes to many tablets |
 //! | `files` | the floors of a restore and a copy |
 //! | `unusual` | the floors of a fast, a wide, a sparse and a late device |
@@ -24,6 +25,7 @@ mod fleet_table;
 mod full_table;
 mod live;
 mod measurements;
+mod present;
 mod reads;
 mod table;
 mod unusual;
@@ -52,8 +54,8 @@ struct Options {
     /// The floors to measure; by default all except `regions`
     #[arg(value_enum)]
     floors: Vec<Floor>,
-    /// Devices for `fleet` (default 125,000), and for `devices`, `backfill`, `latest`, `ingest` and `regions` (default
-    /// 2,000,000); their duration is proportional
+    /// Devices for `fleet` and `fleet-now` (default 125,000), and for `devices`, `backfill`, `latest`, `after-load`,
+    /// `ingest` and `regions` (default 2,000,000); their duration is proportional
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
     devices: Option<u64>,
     /// Tablets with which the table of `fleet` and `fleet-history` is created

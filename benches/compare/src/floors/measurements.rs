@@ -24,6 +24,10 @@ pub(crate) enum Floor {
     Fleet,
     /// Bytes read for an hourly mean of 20,000 devices over sealed hours, and bytes stored
     FleetHistory,
+    /// The latest values of all devices late in an hour, and scans beside ingest and a seal
+    FleetNow,
+    /// Latest-value reads just after a bulk load, against their later rate
+    AfterLoad,
     /// CPU and memory for one second of a 500 Hz sensor, a full hour against a begun one
     FastDevice,
     /// CPU of a scan and blocks read for the latest values of a device with 2,000 columns
@@ -70,8 +74,6 @@ pub(crate) enum Floor {
     OlderHour,
     /// Time to read 30 days of one device, against --baseline
     DeviceMonth,
-    /// CPU for the latest values of all rows, minute 58 of a time block against its start
-    OpenBlock,
     /// Server CPU per sample with three copies, 1,000 devices and the wide fleet, against --baseline
     Ingest,
     /// Single-row writes per second from 64 clients, against --baseline
@@ -89,6 +91,8 @@ impl Floor {
         match self {
             Floor::Fleet => run.fleet(),
             Floor::FleetHistory => run.fleet_history(),
+            Floor::FleetNow => run.fleet_now(),
+            Floor::AfterLoad => run.after_load(),
             Floor::FastDevice => run.fast_device(),
             Floor::WideDevice => run.wide_device(),
             Floor::SparseDevice => run.sparse_device(),
@@ -112,7 +116,6 @@ impl Floor {
             Floor::Maintenance => run.maintenance(),
             Floor::OlderHour => run.older_hour(),
             Floor::DeviceMonth => run.device_month(),
-            Floor::OpenBlock => run.open_block(),
             Floor::Ingest => run.ingest(),
             Floor::SingleRows => run.single_rows(),
             Floor::Regions => run.regions(),

@@ -1,9 +1,9 @@
-//! The floors of reads that depend on how a table's history and its open time block are stored.
+//! The floors of reads that depend on how a table's history is stored.
 
 use crate::cluster::{Cluster, Setup};
 use crate::cost::NetMeter;
 use crate::counters::Counters;
-use crate::live::{DAY, History, LiveTable, MINUTE, MODEST_RATE, TABLE, this_hour};
+use crate::live::{DAY, History, LiveTable, MODEST_RATE, TABLE, this_hour};
 use crate::measurements::Run;
 use crate::table::{Row, required};
 use anyhow::{Context, Result, ensure};
@@ -89,28 +89,5 @@ impl Run<'_> {
         let name = "ms to aggregate 30 days of one device by hour, against the baseline";
         let measured = median(measured).context("no device was read")?;
         Ok(vec![Row::new(name, measured, median(reference), required(2.0, 1.0))])
-    }
-
-    /// The writes begin as soon as a table is loaded, because a node may seal a head whose writes pause.
-    pub(crate) fn open_block(&self) -> Result<Vec<Row>> {
-        let (cluster, block) = (self.setup.single().start()?, this_hour() - HOUR);
-        let load = |name: &str, minutes: i64| {
-            let history = History::until(block + minutes * MINUTE, minutes * MINUTE, self.scaled(20_000));
-            LiveTable::loaded(&cluster, name, history)
-        };
-        let scan_in_turn = |tables: [&LiveTable; 2]| {
-            let (meter, mut cpu) = (NetMeter::calibrate(&cluster)?, [0.0; 2]);
-            for side in [0, 1, 1, 0] {
-                cpu[side] += meter.cpu_ms(|| (0..5).try_for_each(|_| tables[side].scan_latest()))?;
-            }
-            Ok(cpu)
-        };
-        let late = load("late", 58)?;
-        let (([at_start, at_end], _), _) = late.with_writes(MODEST_RATE, || {
-            let early = load("early", 3)?;
-            early.with_writes(MODEST_RATE, || scan_in_turn([&early, &late]))
-        })?;
-        let name = "server CPU ms for the latest values of all rows, minute 58 against 3";
-        Ok(vec![Row::new(name, at_end, at_start, required(1.5, 1.1))])
     }
 }
