@@ -136,7 +136,11 @@ impl Arrivals {
 
     /// Draws a device, and what a read of its latest values may return from now on. Call it after minute 0.
     pub fn draw_device(&self, rng: &mut SplitMix64) -> Latest {
-        let position = rng.below(self.devices());
+        self.latest_at(rng.below(self.devices()))
+    }
+
+    /// The device at a position, and what a read of its latest values may return from now on.
+    pub fn latest_at(&self, position: u64) -> Latest {
         let punctual = (0..self.minute()).rfind(|minute| !is_late(position, *minute));
         Latest {
             device: u64::from(self.devices[position as usize]),
@@ -244,6 +248,11 @@ impl Latest {
     /// The same for one metric, from a store that may round in the last binary digit.
     pub fn accepts_one(&self, metric: usize, found: f64) -> bool {
         self.candidates().any(|values| (values[metric] - found).abs() < 1e-6)
+    }
+
+    /// Whether the first metric is above a threshold, whichever point is the latest.
+    pub fn stays_above(&self, threshold: f64) -> bool {
+        self.candidates().all(|values| values[0] > threshold)
     }
 
     fn candidates(&self) -> impl Iterator<Item = [f64; METRICS]> {

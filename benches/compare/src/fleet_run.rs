@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! minute   0 ── at full speed ── 58 ─────────────────────── 63 ── until idle ──▶
-//!                                last 5 minutes; latest                          the first hour
+//!                                the present                                     the first hour
 //! ```
 //! The fleet writes at its real rate during the queries. A query's CPU is the servers', less that of those writes.
 
-use crate::arrivals::{Arrivals, MINUTE};
+use crate::arrivals::{Arrivals, Latest, MINUTE};
 use crate::dataset::{CPU_METRICS, Source};
 use crate::load::{self, Batch, Loaded, Sender};
 use crate::options::Options;
@@ -25,16 +25,26 @@ use tidemark_bench::meter::Meter;
 use tidemark_bench::rng::SplitMix64;
 
 /// The names of the queries. A sum stands for a mean, which MetricsQL cannot take over all samples in one pass.
-pub const QUERIES: [&str; 3] = [
+pub const QUERIES: [&str; 6] = [
     "sum by minute: 1 metric, all devices, last 5 min",
+    "sum by minute: 1 metric, all devices, open hour",
+    "latest value: 1 metric, all devices",
+    "latest value above a threshold: all devices",
     "latest values of one device",
     "sum by hour: 1 metric, all devices, 1 h",
 ];
 /// The last minute, unless the queries last beyond it. Enough of the second hour for a store to finish the first.
 pub const MINUTES: u64 = 63;
 const RECENT: Range<i64> = 53..58;
+const OPEN_HOUR: Range<i64> = 0..58;
 const FIRST_HOUR: Range<i64> = 0..60;
-const CHART_REPEATS: usize = 3;
+/// How often a query of all devices is asked.
+const REPEATS: usize = 3;
+/// One device in forty is above this.
+const THRESHOLD: f64 = 59.0;
+/// The answer for all devices is compared with what about this many of them have written.
+const CHECKED_DEVICES: u64 = 2_000;
+const SHOWN_READINGS_MAX: usize = 60;
 const LATEST_READS: usize = 1_000;
 const WRITES_PER_MINUTE: u64 = 600;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,8 +61,14 @@ pub fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options) -> Resu
     let loaded = load_until(store, &mut source, options, RECENT.end)?;
     let fleet = arrivals(&mut source)?;
     let timed_samples = fleet.samples();
-    let trials = [chart(fleet, RECENT, 1), latest(fleet)];
-    let mut results = ask_during_writes(store, fleet, RECENT, &trials)?;
+    let trials = [
+        chart(fleet, RECENT, 1),
+        chart(fleet, OPEN_HOUR, 1),
+        latest_of_all(fleet, None),
+        latest_of_all(fleet, Some(THRESHOLD)),
+        latest(fleet),
+    ];
+    let mut results = ask_during_writes(store, fleet, OPEN_HOUR, &trials)?;
     load_until(store, &mut source, options, MINUTES as i64)?;
     let fleet = arrivals(&mut source)?;
     let mut acknowledged = meters.cost()?;
@@ -115,7 +131,32 @@ fn chart(fleet: &Arrivals, minutes: Range<i64>, bucket_minutes: i64) -> Trial {
         answer.readings.len() == written.len() && sums.collect::<BTreeMap<_, _>>() == written
     };
     let variant = |_| (query.clone(), Box::new(check.clone()) as Check);
-    (0..CHART_REPEATS).map(variant).collect()
+    (0..REPEATS).map(variant).collect()
+}
+
+/// The latest value of the first metric of all devices, or of those above a threshold.
+fn latest_of_all(fleet: &Arrivals, threshold: Option<f64>) -> Trial {
+    let query = Query {
+        kind: threshold.map_or(Kind::Latest, Kind::LatestAbove),
+        metrics: 1,
+        hosts: None,
+        window: fleet.timestamps(&(RECENT.start..MINUTES as i64)),
+    };
+    let devices = fleet.devices();
+    let positions = (0..devices).step_by(devices.div_ceil(CHECKED_DEVICES) as usize);
+    let checked = Vec::from_iter(positions.map(|position| fleet.latest_at(position)));
+    let least = threshold.unwrap_or(f64::NEG_INFINITY);
+    let check = move |answer: &Answer| {
+        let values = BTreeMap::from_iter(answer.readings.iter().map(|reading| (reading.host, reading.value)));
+        let is_right = |latest: &Latest| match values.get(&Some(latest.device)) {
+            Some(value) => *value > least && latest.accepts_one(0, *value),
+            None => !latest.stays_above(least),
+        };
+        let has_all = threshold.is_some() || values.len() as u64 == devices;
+        values.len() == answer.readings.len() && has_all && checked.iter().all(is_right)
+    };
+    let variant = |_| (query.clone(), Box::new(check.clone()) as Check);
+    (0..REPEATS).map(variant).collect()
 }
 
 fn latest(fleet: &Arrivals) -> Trial {
@@ -212,7 +253,11 @@ fn median_ms(reader: &mut dyn Reader, trial: &Trial) -> Result<Option<f64>> {
         let Some(answer) = reader.ask(query).with_context(|| format!("{query:?}"))? else {
             return Ok(None);
         };
-        ensure!(is_correct(&answer), "wrong answer to {query:?}: {:?}", answer.readings);
+        ensure!(
+            is_correct(&answer),
+            "wrong answer to {query:?}: {:?}",
+            &answer.readings[..answer.readings.len().min(SHOWN_READINGS_MAX)]
+        );
         times.push(answer.elapsed.as_secs_f64() * 1e3);
     }
     Ok(median(times))

@@ -155,7 +155,7 @@ fn step(query: &Query) -> i64 {
     match query.kind {
         Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket) => bucket,
         Kind::Above(_) | Kind::Raw => CPU_INTERVAL,
-        Kind::Latest => query.window.end - query.window.start,
+        Kind::Latest | Kind::LatestAbove(_) => query.window.end - query.window.start,
     }
 }
 
@@ -164,7 +164,7 @@ fn reduce(kind: Kind, values: &[u8]) -> Option<f64> {
     let last = f64::from(*values.last()?);
     match kind {
         Kind::Mean(_) => Some(f64::from(values.iter().copied().map(u32::from).sum::<u32>()) / values.len() as f64),
-        Kind::Above(threshold) => (last > threshold).then_some(last),
+        Kind::Above(threshold) | Kind::LatestAbove(threshold) => (last > threshold).then_some(last),
         Kind::Max(_) | Kind::Latest | Kind::Raw => Some(last),
         Kind::Sum(_) => None,
     }

@@ -30,6 +30,8 @@ pub enum Kind {
     Above(f64),
     /// The newest value per host and metric. The window ends with the data, for a store that needs one.
     Latest,
+    /// The newest values that are above a threshold. Only the `fleet` shape asks for them.
+    LatestAbove(f64),
     /// All readings.
     Raw,
 }
@@ -148,7 +150,7 @@ fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &
     let length = length.min(span);
     let step = match kind {
         Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket) => bucket,
-        Kind::Above(_) | Kind::Latest | Kind::Raw => MINUTE,
+        Kind::Above(_) | Kind::Latest | Kind::LatestAbove(_) | Kind::Raw => MINUTE,
     };
     // Every window starts before the live points, so that no correct answer is empty.
     let loaded = dataset.live_start() - CPU_START;

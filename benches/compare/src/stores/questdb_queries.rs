@@ -55,6 +55,7 @@ fn sql(query: &Query) -> Result<String> {
         Kind::Sum(bucket) => sampled("timestamp", "sum", bucket),
         Kind::Mean(bucket) => sampled("timestamp, device", "avg", bucket),
         Kind::Latest => format!("SELECT device, {columns} {from} LATEST ON timestamp PARTITION BY device"),
+        Kind::LatestAbove(_) => unreachable!("QuestDB does not run the fleet shape"),
         Kind::Above(_) | Kind::Raw => format!("SELECT timestamp, device, {columns} {from}"),
     })
 }

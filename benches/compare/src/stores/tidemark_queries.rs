@@ -60,6 +60,7 @@ fn filter(query: &Query) -> Filter {
     let window = query.window.clone();
     match query.kind {
         Kind::Latest => filter.latest(1),
+        Kind::LatestAbove(threshold) => filter.latest(1).value(CompareOp::Greater, threshold),
         Kind::Above(threshold) => filter
             .timestamps(TimestampRange::from_micros(window))
             .value(CompareOp::Greater, threshold),

@@ -109,6 +109,11 @@ fn sql(query: &Query) -> Result<String> {
         Kind::Sum(bucket) => grouped("", "sum", bucket),
         Kind::Mean(bucket) => grouped(", row", "avg", bucket),
         Kind::Latest => format!("SELECT row, {columns} FROM bench.{FAMILY}_latest {filter}"),
+        Kind::LatestAbove(threshold) => {
+            let metric = CPU_METRICS[0];
+            let latest = format!("SELECT row, {metric} FROM bench.{FAMILY}_latest {filter}");
+            format!("SELECT * FROM ({latest}) latest WHERE {metric} > {threshold}")
+        }
         Kind::Above(_) | Kind::Raw => format!("SELECT timestamp, row, {columns} FROM bench.{FAMILY} {filter}"),
     })
 }

@@ -42,8 +42,11 @@ fn request(query: &Query) -> Option<(&'static str, Vec<(&'static str, String)>)>
         }
         Kind::Mean(bucket) => (over("avg_over_time", bucket), bucket),
         Kind::Above(_) => return None,
-        Kind::Latest => {
-            let text = over("last_over_time", query.window.end - start);
+        Kind::Latest | Kind::LatestAbove(_) => {
+            let mut text = over("last_over_time", query.window.end - start);
+            if let Kind::LatestAbove(threshold) = query.kind {
+                text = format!("{text} > {threshold}");
+            }
             return Some(("/api/v1/query", vec![("query", text), ("time", last), no_cache]));
         }
         Kind::Raw => {
