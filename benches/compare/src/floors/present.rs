@@ -77,7 +77,7 @@ impl Run<'_> {
         let fleet = format!("--devices {} --points 4", self.wide_devices());
         cluster.bench(&format!("ingest --layout series {fleet} --no-settle"))?;
         let reads_per_second = || {
-            let reads = cluster.bench(&format!("latest {fleet} --seconds 10 --no-settle"))?;
+            let reads = cluster.bench(&format!("latest {fleet} --seconds 10"))?;
             reads.number("ops_per_s")
         };
         let mut slowest = f64::INFINITY;
