@@ -53,6 +53,9 @@ pub enum Form {
     Wide,
     /// One record per cell.
     Long,
+    /// The fields of the wide form, with one record per row: the newest value of each column. The timestamp is that of
+    /// the newest reading, and null for a row without one.
+    State,
 }
 
 /// The type of the row field.
@@ -163,6 +166,12 @@ impl Families {
                 .as_deref()
                 .map_or(!is_hidden(name), |chosen| chosen == *name)
         })
+    }
+
+    /// The families that are not [hidden](is_hidden), whichever family was chosen, in name order.
+    pub fn unhidden(&self) -> impl Iterator<Item = &str> {
+        let names = self.all.iter().map(|(name, _)| &name[..]);
+        names.filter(|name| !is_hidden(name))
     }
 
     /// The family that a bare qualifier belongs to: the chosen one, or else the table's default.
@@ -294,6 +303,13 @@ pub fn wide_schema(row_type: RowType, columns: &[Column]) -> Result<SchemaRef> {
     }
     let mut fields = vec![row_field(row_type), timestamp_field()];
     fields.extend(columns.iter().map(Column::field));
+    Ok(Arc::new(Schema::new(fields)))
+}
+
+/// The schema of [`Form::State`]. Fails like [`wide_schema`].
+pub fn state_schema(row_type: RowType, columns: &[Column]) -> Result<SchemaRef> {
+    let mut fields = wide_schema(row_type, columns)?.fields().to_vec();
+    fields[1] = Arc::new(timestamp_field().with_nullable(true));
     Ok(Arc::new(Schema::new(fields)))
 }
 

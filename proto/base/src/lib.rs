@@ -25,6 +25,7 @@
 //! | [`batch`] | the packed batch: the encoding of writes |
 //! | [`normalize`] | resolves conflicts within one row mutation (R5) |
 //! | [`read`] | read specifications and filters |
+//! | [`selector`] | the conditions that select rows by their attributes or their silence |
 //! | [`resume`] | resume tokens of scans |
 //! | [`cells`] | packed cells: the encoding of read results |
 //! | [`cells_hash`] | the hash of a read result, for writing only if it is unchanged |
@@ -56,6 +57,7 @@ pub mod resume;
 pub mod rollup;
 pub mod row_entry;
 pub mod schema;
+pub mod selector;
 pub mod value;
 pub mod version;
 

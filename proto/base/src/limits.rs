@@ -55,12 +55,19 @@ pub const REGEX_BYTES_MAX: usize = 4 << 10;
 pub const REGEX_COMPILED_BYTES_MAX: usize = 256 << 10;
 /// The filter of a read, in bytes. A copy is sent for each tablet.
 pub const READ_FILTER_BYTES_MAX: usize = 2 << 20;
+/// The conditions on attributes in one row selector.
+pub const SELECTOR_CONDITIONS_MAX: usize = 16;
+/// The comparisons of all those conditions.
+pub const SELECTOR_COMPARISONS_MAX: usize = 1_000;
 /// A request ID, in bytes.
 pub const REQUEST_ID_BYTES: usize = 16;
 /// Tablets of one table at creation (pre-split).
 pub const TABLETS_AT_CREATE_MAX: usize = 1_024;
 /// Default for how far a client's timestamp may be ahead of the leader's clock (R8): one day.
 pub const MAX_FUTURE_MICROS_DEFAULT: i64 = 24 * 3600 * 1_000_000;
+/// The same for a new table with a series family: ten minutes. A reading from the future is its device's latest value
+/// until its time has come.
+pub const MAX_FUTURE_MICROS_OF_READINGS: i64 = 600 * 1_000_000;
 /// The groups that one pass of an aggregation yields for each tablet: about 40,000.
 pub const AGGREGATE_PASS_BYTES_MAX: usize = 16 << 20;
 /// Tablets that one aggregation, count or digest reads concurrently, for each node that serves it. Each occupies a

@@ -160,8 +160,11 @@ impl TimestampRange {
         to: i64::MAX,
     };
 
-    /// In a delete within one row: every timestamp up to the leader's time. No other inverted range is valid, and this
-    /// one only until the leader has [resolved](TimestampRange::resolve) it.
+    /// No timestamp.
+    pub const NONE: TimestampRange = TimestampRange { from: 1, to: 0 };
+
+    /// In a delete within one row: every timestamp up to the leader's time. No other inverted range is valid
+    /// there, and this one only until the leader has [resolved](TimestampRange::resolve) it.
     pub const THROUGH_SERVER_TIME: TimestampRange = TimestampRange { from: 0, to: -1 };
 
     /// The start of a resolved range. No cell has a negative timestamp, so it is as good as unbounded.

@@ -1,8 +1,8 @@
 //! Read specifications and filters, which are pushed down to the engine.
 //!
-//! Rows are selected by ranges, row regex and row sample. Their cells are then filtered in a fixed order: families,
-//! qualifiers, visibility (R4, R10, R11), timestamp range, latest N per column, value, cells per row, strip values. The
-//! row limit counts rows that have at least one cell left.
+//! Rows are selected by ranges, row regex, row sample and [`RowSelector`]. Their cells are then filtered in a fixed
+//! order: families, qualifiers, visibility (R4, R10, R11), timestamp range, latest N per column, value, cells per row,
+//! strip values. The row limit counts rows that have at least one cell left.
 
 use crate::Reason;
 use crate::error::{Error, Result};
@@ -11,6 +11,7 @@ use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, TimestampRange};
 use crate::resume::CellPosition;
+use crate::selector::RowSelector;
 use crate::value::{Number, ValueType};
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -114,6 +115,8 @@ pub struct ReadFilter {
     pub row_regex: Option<String>,
     /// A deterministic sample: rows whose key hashes into this many of a million buckets.
     pub row_sample_per_million: Option<u32>,
+    /// Rows whose attributes or silence satisfy some conditions.
+    pub selector: RowSelector,
     /// Maximum number of cells per row.
     pub cells_per_row: Option<u32>,
     /// Return empty values, for counting and existence checks.
@@ -132,6 +135,7 @@ impl Default for ReadFilter {
             value: ValueFilter::Any,
             row_regex: None,
             row_sample_per_million: None,
+            selector: RowSelector::default(),
             cells_per_row: None,
             strip_values: false,
             as_of: None,

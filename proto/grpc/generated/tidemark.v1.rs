@@ -214,12 +214,12 @@ pub struct TimestampRange {
 }
 /// Selects the cells that a read returns. An absent or empty filter selects all visible cells.
 ///
-/// Rows are selected first, by the request's keys or ranges, `row_regex` and `row_sample_per_million`. Cells are then
-/// filtered in this order: `families` and `columns`, `qualifier`, visibility (deletes, TTL, max_versions), `timestamps`,
-/// `latest`, `value`, `cells_per_row`, `strip_values`.
+/// Rows are selected first, by the request's keys or ranges, `row_regex`, `row_sample_per_million`, `attributes` and
+/// `silent`. Cells are then filtered in this order: `families` and `columns`, `qualifier`, visibility (deletes, TTL,
+/// max_versions), `timestamps`, `latest`, `value`, `cells_per_row`, `strip_values`.
 ///
 /// Regular expressions use the syntax of the Rust regex crate on raw bytes, must match the whole input and are at most 4
-/// KiB long. `.` matches any byte. Errors: FAMILY_NOT_FOUND, FILTER_INVALID, FILTER_INVALID.
+/// KiB long. `.` matches any byte. Errors: FAMILY_NOT_FOUND, FILTER_INVALID, TYPE_MISMATCH.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Filter {
     /// Whole families, at most 64. If both this and `columns` are empty, all families are selected.
@@ -254,6 +254,35 @@ pub struct Filter {
     /// HISTORY_UNAVAILABLE; LINK_NOT_READY or COPY_INCOMPLETE if a peer's writes may be missing, unless the read is LOCAL.
     #[prost(int64, optional, tag = "11")]
     pub as_of_micros: ::core::option::Option<i64>,
+    /// Only the rows that satisfy all of these conditions. At most 16, with 1,000 comparisons in all.
+    ///
+    /// `attributes` and `silent` form the row selector. It ignores `timestamps` and the selected columns, and is not
+    /// allowed in a predicate. A node evaluates it for some rows at a time, just before it reads those rows.
+    #[prost(message, repeated, tag = "12")]
+    pub attributes: ::prost::alloc::vec::Vec<AttributeCondition>,
+    /// Only the rows without a recent reading.
+    #[prost(message, optional, tag = "13")]
+    pub silent: ::core::option::Option<Silence>,
+}
+/// Compares the newest visible cell of a column, as in "meta:site is oslo or rome". A row without that cell fails.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AttributeCondition {
+    #[prost(message, optional, tag = "1")]
+    pub column: ::core::option::Option<Column>,
+    /// At least one of these must hold. A text operand is parsed if the column has numbers or bools. Any other operand
+    /// that cannot match the column's type fails the request with TYPE_MISMATCH.
+    #[prost(message, repeated, tag = "2")]
+    pub any_of: ::prost::alloc::vec::Vec<Compare>,
+}
+/// Selects the rows that have no reading at or after a time. That includes rows with attributes and no reading at all.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Silence {
+    /// Microseconds since the Unix epoch. It must be 0 or in the years 1980 to 2199.
+    #[prost(int64, tag = "1")]
+    pub since_micros: i64,
+    /// The family of the readings. Empty = all families with the series layout.
+    #[prost(string, tag = "2")]
+    pub family: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Column {
@@ -1172,7 +1201,7 @@ pub struct CreateTableRequest {
     /// Split keys: the first row of each tablet after the first, in ascending order. At most 1,023.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// See Table.max_future_ms. 0 = the default of one day.
+    /// See Table.max_future_ms. 0 = the default: ten minutes if the table has a series family, and otherwise one day.
     #[prost(uint64, tag = "4")]
     pub max_future_ms: u64,
     /// Succeed if the table already exists with the same families and settings. If they differ, the error is
@@ -4306,6 +4335,14 @@ pub struct AggregateRequest {
     /// column, with an empty qualifier and only a `count`.
     #[prost(bool, tag = "16")]
     pub count_records: bool,
+    /// Group the rows by the newest value of this column. A group's `row` is that value as text, or "(none)" for rows that
+    /// lack the column or have an empty value. It cannot be combined with `by_row` or `count_records`.
+    #[prost(message, optional, tag = "17")]
+    pub by_attribute: ::core::option::Option<Column>,
+    /// With `count_records`: also return the statistics of these qualifiers, which must not be empty. They come from the
+    /// same snapshot as the number of records. At most 10,000.
+    #[prost(bytes = "bytes", repeated, tag = "18")]
+    pub with_statistics: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The length of the time buckets, which must be positive. Absent = a single bucket.
     #[prost(oneof = "aggregate_request::Interval", tags = "5, 9, 10, 11")]
     pub interval: ::core::option::Option<aggregate_request::Interval>,
@@ -4372,7 +4409,7 @@ pub struct AggregateResponse {
 /// The group has `count + nan + non_numeric` cells. All other statistics describe only the cells in `count`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AggregateGroup {
-    /// Empty unless `by_row` is set.
+    /// Empty unless `by_row` or `by_attribute` is set.
     #[prost(bytes = "bytes", tag = "1")]
     pub row: ::prost::bytes::Bytes,
     #[prost(string, tag = "2")]
@@ -4903,9 +4940,9 @@ pub mod data_client {
                 .insert(GrpcMethod::new("tidemark.v1.Data", "TrackWrites"));
             self.inner.unary(req, path, codec).await
         }
-        /// Computes statistics on the servers, grouped by time bucket, column and optionally row, and streams any number of
-        /// groups. Each family of a row is read from its own snapshot, and each group is computed once. The result is
-        /// complete only if the last message says so. After an error, resume with `start_at`.
+        /// Computes statistics on the servers, grouped by time bucket, column and optionally row or attribute, and streams
+        /// any number of groups. Each family of a row is read from its own snapshot, and each group is computed once. The
+        /// result is complete only if the last message says so. After an error, resume with `start_at`.
         pub async fn aggregate(
             &mut self,
             request: impl tonic::IntoRequest<super::AggregateRequest>,

@@ -83,14 +83,22 @@ impl TablesService {
             return Err(Error::invalid(Reason::LimitReached, message).action(action).into());
         }
         request.split_at.iter().try_for_each(|row| convert::row_key(row))?;
+        let families = convert::family_specs(&request.families)?;
+        let has_readings = families
+            .iter()
+            .any(|family| family.resolved_layout().block_micros().is_some());
+        // With `if_not_exists`, a default must not count as a difference from the existing table.
+        let is_new = self.context.catalog.view().table(&request.name).is_none();
         let max_future = match request.max_future_ms {
+            // The catalog's own default cannot change, because replicas of 0.2.0 apply the same command.
+            0 if has_readings && is_new => Some(limits::MAX_FUTURE_MICROS_OF_READINGS),
             0 => None,
             ms => Some(convert::max_future_micros(ms)?),
         };
         let command = Command::CreateTable {
             request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
-            families: convert::family_specs(&request.families)?,
+            families,
             split_at: request.split_at,
             max_future_micros: max_future,
             precision: request.precision.map(convert::precision).transpose()?,

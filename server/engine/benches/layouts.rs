@@ -260,7 +260,7 @@ fn reading(c: &mut Criterion) {
                 let by_hour = AggregateSpec {
                     form: NumberForm::Float,
                     buckets: Buckets::new(Interval::Micros(HOUR_MICROS), None).ok(),
-                    by_row: false,
+                    ..AggregateSpec::default()
                 };
                 let mut schema = TableSchema::new(RegionId(1));
                 schema.families.push(FamilySettings::new("m", 0));

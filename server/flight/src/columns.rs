@@ -5,6 +5,7 @@
 
 use crate::aggregate::Groups;
 use crate::command::{Command, Function, KeyType};
+use crate::selector::move_conditions;
 use tidemark_arrow::layout::{COLUMNS_MAX, Column, Families, Form, too_many_columns};
 use tidemark_base::column_types::ColumnType;
 use tidemark_base::{Error, ErrorKind, Reason, Result, ValueType};
@@ -18,13 +19,18 @@ use tidemark_services::{Failure, ServiceContext};
 pub(crate) async fn resolve(
     context: &ServiceContext,
     call: &Call,
-    command: Command,
+    mut command: Command,
 ) -> std::result::Result<Command, Failure> {
+    // The conditions of a ticket were checked when it was issued. SQL writes its own tickets, and has its own rules.
+    if command.types.is_none() && !command.conditions.is_empty() {
+        let moved = |table: &TableView| Ok(move_conditions(table, &command)?);
+        command = context.with_table(&command.table, moved).await?;
+    }
     let mut command = crate::keys::apply_limit(context, call, command).await?;
     if command.row_type.is_none() {
         command.row_type = Some(KeyType(crate::keys::row_type(context, call, &command).await));
     }
-    if command.form != Form::Wide && command.aggregate.is_none() {
+    if command.form == Form::Long && command.aggregate.is_none() {
         return Ok(command);
     }
     let prepare = |table: &TableView| {
@@ -108,6 +114,7 @@ pub(crate) fn whole_families(families: &Families, command: &Command) -> Vec<Stri
     match (&command.families, &command.columns) {
         (Some(named), _) => named.clone(),
         (None, Some(_)) => Vec::new(),
+        (None, None) if command.form == Form::State => families.unhidden().map(str::to_owned).collect(),
         (None, None) => families.visible().map(str::to_owned).collect(),
     }
 }
@@ -122,9 +129,8 @@ async fn discover(
     let request = v1::AggregateRequest {
         filter: Some(v1::Filter {
             families,
-            // Summaries of blocks make all versions cheaper than the newest.
-            latest: None,
-            ..command.base_filter()
+            latest: command.latest.and(Some(1)),
+            ..command.base_filter()?
         }),
         ..Groups::request(command)?
     };

@@ -27,7 +27,7 @@ fn command(json: &[u8]) -> bool {
         Some(&command.table),
         "the authorized table is read"
     );
-    std::hint::black_box((command.ranges().is_ok(), command.base_filter()));
+    std::hint::black_box((command.ranges().is_ok(), command.base_filter().is_ok()));
     true
 }
 

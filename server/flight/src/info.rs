@@ -1,21 +1,25 @@
-//! `GetSchema` and `GetFlightInfo`: the schema of a command's result, and one ticket per tablet.
+//! `GetSchema` and `GetFlightInfo`: the schema of a command's result, and one or more tickets per tablet.
 
 use crate::aggregate::Plan;
 use crate::command::{COMMAND_BYTES_MAX, Command, invalid};
 use crate::stream::arrow_error;
-use crate::{columns, scan};
+use crate::{columns, keys, scan};
 use arrow_flight::{FlightDescriptor, FlightEndpoint, FlightInfo, SchemaResult, Ticket};
 use arrow_schema::{Schema, SchemaRef};
 use serde_json::json;
-use tidemark_base::{Error, Reason};
+use std::time::Duration;
+use tidemark_base::{Error, Reason, RowRange};
 use tidemark_services::context::TableView;
 use tidemark_services::rpc::call::Call;
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
 use tidemark_services::rpc::forward::hint;
 use tidemark_services::{Failure, ServiceContext};
+use tokio::time::{Instant, timeout_at};
 
 /// The size of all tickets of a response, which leaves space for the schema and the descriptor.
 const TICKETS_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 2 * COMMAND_BYTES_MAX;
+/// How long the keys of all tablets are sampled. Two million devices take a few seconds.
+const SPLITTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles `GetSchema`.
 pub(crate) async fn get_schema(
@@ -43,17 +47,20 @@ pub(crate) async fn get_flight_info(
     if command.aggregate.is_some() || query.parts.is_empty() {
         endpoints.push(endpoint(&command)?.with_app_metadata(json!({"tablet": null, "leader": null}).to_string()));
     } else {
+        let deadline = Instant::now() + SPLITTING_TIMEOUT;
         for part in &query.parts {
             let leader = hint(context, part.tablet.id).map(|leader| leader.address);
-            let endpoint = endpoint(&command.within(&part.tablet.range)?)?;
-            bytes += endpoint.ticket.as_ref().map_or(0, |ticket| ticket.ticket.len());
-            if bytes > TICKETS_BYTES_MAX {
-                let message = format!("the tickets for {} tablets are too large", query.parts.len());
-                let action = "select fewer columns or a shorter key range, or use the long form";
-                return Err(Error::invalid(Reason::ResponseTooLarge, message).action(action).into());
+            let metadata = json!({"tablet": part.tablet.id.0, "leader": leader}).to_string();
+            for rows in divide(context, call, &command, &part.tablet.range, deadline).await? {
+                let endpoint = endpoint(&command.within(&rows)?)?;
+                bytes += endpoint.ticket.as_ref().map_or(0, |ticket| ticket.ticket.len());
+                if bytes > TICKETS_BYTES_MAX {
+                    let message = format!("the tickets for {} tablets are too large", query.parts.len());
+                    let action = "select fewer columns or a shorter key range, or use the long form";
+                    return Err(Error::invalid(Reason::ResponseTooLarge, message).action(action).into());
+                }
+                endpoints.push(endpoint.with_app_metadata(metadata.clone()));
             }
-            endpoints
-                .push(endpoint.with_app_metadata(json!({"tablet": part.tablet.id.0, "leader": leader}).to_string()));
         }
     }
     if command.reverse {
@@ -61,6 +68,28 @@ pub(crate) async fn get_flight_info(
     }
     let info = with_schema(&schema)?.with_descriptor(descriptor);
     Ok(info.with_endpoints(endpoints).with_ordered(true))
+}
+
+/// Divides a tablet's rows into adjacent ranges, as `parts_per_tablet` asks. After the deadline, the tablet stays whole.
+async fn divide(
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    tablet: &RowRange,
+    deadline: Instant,
+) -> Result<Vec<RowRange>, Failure> {
+    let mut ranges = Vec::new();
+    let mut rest = tablet.clone();
+    if let Some(parts @ 2..) = command.parts_per_tablet {
+        let of_tablet = command.within(tablet)?;
+        let keys = timeout_at(deadline, keys::split_keys(context, call, &of_tablet, parts as usize)).await;
+        for key in keys.unwrap_or(Ok(Vec::new()))? {
+            let start = std::mem::replace(&mut rest.start, key.clone());
+            ranges.push(RowRange { start, end: Some(key) });
+        }
+    }
+    ranges.push(rest);
+    Ok(ranges)
 }
 
 /// Resolves a command's columns, and returns it with the schema of its result.

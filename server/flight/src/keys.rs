@@ -1,4 +1,4 @@
-//! Finds the keys of the rows that a command selects, for `limit`, `reverse` and the type of the row field.
+//! Finds the keys of the rows that a command selects, for `limit`, `reverse`, the row type and `parts_per_tablet`.
 
 use crate::aggregate::value_filter;
 use crate::columns::{families, named, whole_families};
@@ -18,10 +18,17 @@ use tidemark_services::{Failure, ServiceContext};
 /// How many keys decide the type of the row field, and how long they may take.
 const SAMPLE_ROWS: u64 = 8;
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// One row in 16 is a candidate for a split key, so a tablet of a few rows stays whole.
+const SPLIT_SAMPLE_PER_MILLION: u32 = 62_500;
+/// The candidates that are kept of one tablet: at most 4 MiB.
+const SPLIT_KEYS_MAX: usize = 1_024;
 
 /// Binary if one of the first keys is not UTF-8. A failure is left to the read itself, and so is a later binary key.
 pub(crate) async fn row_type(context: &ServiceContext, call: &Call, command: &Command) -> RowType {
-    let (mut keys, has_rows) = (Vec::new(), command.aggregate.as_ref().is_none_or(|it| it.by_row));
+    let (mut keys, has_rows) = (
+        Vec::new(),
+        command.aggregate.as_ref().is_none_or(|it| it.by_row && it.by.is_none()),
+    );
     match &command.rows {
         Some(rows) => keys.extend(rows.iter().map(|row| row.0.clone())),
         None if has_rows => {
@@ -46,13 +53,59 @@ pub(crate) async fn for_each(
     (context, call): (&ServiceContext, &Call),
     (command, conditions): (&Command, &[Condition]),
     count: u64,
-    mut each: impl FnMut(Bytes) + Send,
+    each: impl FnMut(Bytes) + Send,
 ) -> std::result::Result<(), Failure> {
     let filter = |table: &TableView| Ok(filter(table, command, conditions)?);
+    let filter = context.with_table(&command.table, filter).await?;
+    scan_keys(context, call, command, filter, count, each).await
+}
+
+/// Divides the selected rows of a command into at most `parts` ranges of about equal size. Returns the keys between
+/// the ranges, in ascending order.
+pub(crate) async fn split_keys(
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    parts: usize,
+) -> std::result::Result<Vec<Bytes>, Failure> {
+    let filter = v1::Filter {
+        row_sample_per_million: Some(SPLIT_SAMPLE_PER_MILLION),
+        latest: Some(1),
+        cells_per_row: Some(1),
+        strip_values: true,
+        ..command.base_filter()?
+    };
+    let mut keys = Vec::new();
+    let mut seen = 0;
+    let mut stride = 1;
+    let keep_evenly = |key: Bytes| {
+        if seen % stride == 0 {
+            keys.push(Bytes::copy_from_slice(&key));
+        }
+        seen += 1;
+        if keys.len() == SPLIT_KEYS_MAX {
+            keys = keys.iter().step_by(2).cloned().collect();
+            stride *= 2;
+        }
+    };
+    scan_keys(context, call, command, filter, 0, keep_evenly).await?;
+    keys.sort();
+    let parts = parts.min(keys.len());
+    Ok((1..parts).map(|part| keys[part * keys.len() / parts].clone()).collect())
+}
+
+async fn scan_keys(
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    filter: v1::Filter,
+    count: u64,
+    mut each: impl FnMut(Bytes) + Send,
+) -> std::result::Result<(), Failure> {
     let request = v1::ScanRequest {
         table: command.table.clone(),
         ranges: command.ranges()?,
-        filter: Some(context.with_table(&command.table, filter).await?),
+        filter: Some(filter),
         rows_limit: count,
         reverse: command.reverse,
         consistency: v1::Consistency::from(command.consistency).into(),
@@ -88,7 +141,7 @@ fn filter(table: &TableView, command: &Command, conditions: &[Condition]) -> Res
         value: value_filter(&conditions)?,
         cells_per_row: Some(1),
         strip_values: true,
-        ..command.base_filter()
+        ..command.base_filter()?
     })
 }
 

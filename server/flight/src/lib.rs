@@ -30,6 +30,7 @@ mod keys;
 mod list;
 mod put;
 mod scan;
+mod selector;
 mod service;
 mod stream;
 

@@ -98,6 +98,7 @@ pub(crate) struct Counters {
     pub(crate) garbage_collections: HeldCounter,
     pub(crate) head_seals: HeldCounter,
     pub(crate) rpo_rejections: HeldCounter,
+    pub(crate) future_rejections: HeldCounter,
 }
 
 impl Counters {
@@ -117,6 +118,10 @@ impl Counters {
             rpo_rejections: counter(
                 "tidemark_tablet_rpo_rejections",
                 "Write requests rejected by a throttling max-rpo, by table.",
+            ),
+            future_rejections: counter(
+                "tidemark_tablet_future_rejections",
+                "Rows rejected because a timestamp was further ahead than max-future, by table.",
             ),
             head_seals: counter(
                 "tidemark_series_seals",

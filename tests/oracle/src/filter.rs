@@ -1,14 +1,15 @@
 //! Applies read filters in their defined order.
 //!
-//! Rows are selected by range, regex and sample. Each row's cells are then filtered by family, qualifier, timestamp,
-//! latest N per column, value and cells per row. Finally values are stripped, and the row limit counts rows that still
-//! have a cell.
+//! Rows are selected by range, regex, sample and selector. Each row's cells are then filtered by family, qualifier,
+//! timestamp, latest N per column, value and cells per row. Finally values are stripped, and the row limit counts rows
+//! that still have a cell.
 
 use crate::VisibleCell;
 use bytes::Bytes;
 use regex::bytes::RegexBuilder;
 use std::cmp::Ordering;
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
+use tidemark_base::selector::{AttributeCondition, RowSelector};
 use tidemark_base::value::Number;
 use tidemark_base::{FamilyId, ReadSpec, RowRange, TableSchema, ValueType};
 
@@ -18,7 +19,7 @@ pub(crate) fn read(
     schema: &TableSchema,
     mut rows: Vec<(Bytes, Vec<VisibleCell>)>,
 ) -> Vec<VisibleCell> {
-    rows.retain(|(row, _)| wants_row(spec, row));
+    rows.retain(|(row, cells)| wants_row(spec, row) && is_selected(&spec.filter.selector, schema, cells));
     let mut rows: Vec<Vec<VisibleCell>> = rows
         .into_iter()
         .map(|(_, cells)| of_row(&spec.filter, schema, cells))
@@ -47,6 +48,31 @@ fn wants_row(spec: &ReadSpec, row: &[u8]) -> bool {
         None => true,
     };
     chosen && sampled && filter.row_regex.as_ref().is_none_or(|source| matches(source, row))
+}
+
+/// Whether the selector selects the row that has these visible cells.
+fn is_selected(selector: &RowSelector, schema: &TableSchema, cells: &[VisibleCell]) -> bool {
+    let has_reported = selector.silence.as_ref().is_some_and(|silence| {
+        let mut readings = cells.iter().filter(|cell| silence.families.contains(&cell.family));
+        readings.any(|cell| cell.timestamp >= silence.since_micros)
+    });
+    let mut conditions = selector.attributes.iter();
+    !has_reported && conditions.all(|condition| holds(condition, schema, cells))
+}
+
+fn holds(condition: &AttributeCondition, schema: &TableSchema, cells: &[VisibleCell]) -> bool {
+    let attribute = &condition.attribute;
+    let versions = cells
+        .iter()
+        .filter(|cell| cell.family == attribute.family && cell.qualifier == attribute.qualifier);
+    let Some(newest) = versions.max_by_key(|cell| cell.timestamp) else {
+        return false;
+    };
+    let column = schema
+        .family(newest.family)
+        .map(|family| family.types.of(&newest.qualifier));
+    let mut comparisons = condition.any_of.iter();
+    comparisons.any(|comparison| wants_value(comparison, column.unwrap_or_default(), &newest.value))
 }
 
 /// Matches the entire input, with `.` matching any byte. An invalid regex matches nothing; the engines' rejection of it

@@ -160,8 +160,10 @@ impl PageBuilder {
         let shared = selection.clone();
         // One timestamp cannot be divided into time windows.
         let (collector, buffer_bytes): (Box<dyn Collector>, usize) = match (selection.form, start.is_instant(window)) {
-            (Form::Wide, false) => (Box::new(wide::Wide::new(shared, limits.row_bytes)), limits.row_bytes),
-            (Form::Wide, true) => (Box::new(wide::Wide::new(shared, limits.row_bytes)), RECORD_BYTES_MAX),
+            (Form::Wide | Form::State, false) => {
+                (Box::new(wide::Wide::new(shared, limits.row_bytes)), limits.row_bytes)
+            }
+            (Form::Wide | Form::State, true) => (Box::new(wide::Wide::new(shared, limits.row_bytes)), RECORD_BYTES_MAX),
             (Form::Long, false) => (Box::new(long::Long::new(shared)), limits.row_bytes),
             (Form::Long, true) => {
                 let columns = long::LeastColumns::new(shared, &start, limits.row_bytes);
@@ -327,7 +329,7 @@ impl Accumulator for PageBuilder {
             return Decoding::Skip;
         };
         let cell_bytes = match self.selection.form {
-            Form::Wide => wide::CELL_BYTES,
+            Form::Wide | Form::State => wide::CELL_BYTES,
             Form::Long => long::record_bytes(row, &self.selection.families[family].name, qualifier),
         };
         let value_type = self.collector.select(family, qualifier);

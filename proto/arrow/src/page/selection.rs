@@ -67,14 +67,15 @@ impl Condition {
         let differs = |other: &Column| {
             other.family != column.family || (request.latest.is_some() && other.qualifier != column.qualifier)
         };
-        if !request.columns.iter().any(differs) || !(is_metadata || request.latest.is_some()) {
+        let is_aligned = request.form == Form::State || !request.columns.iter().any(differs);
+        if is_aligned || !(is_metadata || request.latest.is_some()) {
             return Ok(());
         }
         let name = column_name(&column.family, &column.qualifier);
         let message =
             format!("a condition on {name} would keep only the readings that have the same timestamp as its cell");
         let action = format!(
-            "to select devices, first scan only {name} with this condition and latest=1, and pass the keys as rows"
+            "to select the rows whose newest {name} matches, pass the condition as `attributes`, or use the form state"
         );
         Err(Error::invalid(Reason::FilterInvalid, message).action(action))
     }
@@ -86,12 +87,14 @@ impl Condition {
             _ if matches!(self.filter, ValueFilter::Regex(_)) => {
                 invalid("a condition cannot be a regular expression".into(), "use a comparison")
             }
-            (Form::Wide, None) => invalid("a condition has no column".into(), "name the column to compare"),
+            (Form::Wide | Form::State, None) => {
+                invalid("a condition has no column".into(), "name the column to compare")
+            }
             (Form::Long, Some(_)) => invalid(
                 "a condition of the long form applies to every cell, so it cannot name a column".into(),
                 "select the column with `columns`, or use the wide form",
             ),
-            (Form::Wide, Some(column)) if !self.filter.applies_to(column.value_type) => invalid(
+            (Form::Wide | Form::State, Some(column)) if !self.filter.applies_to(column.value_type) => invalid(
                 format!(
                     "column {} has type {}, but the condition's value does not",
                     column_name(&column.family, &column.qualifier),
@@ -170,6 +173,10 @@ impl Selection {
     /// `FILTER_INVALID` if a condition does not fit the form or its column, and as [`layout::wide_schema`] does.
     pub fn new(table: &TableSchema, request: Request) -> Result<Selection> {
         let (form, known) = (request.form, Families::of(table));
+        assert!(
+            form != Form::State || request.latest == Some(1),
+            "a state is made of the latest values"
+        );
         request.conditions.iter().try_for_each(|c| c.check(form))?;
         let compared = request.conditions.iter().filter_map(|c| c.column.as_ref());
         let columns: Vec<&Column> = request.columns.iter().chain(compared).collect();
@@ -198,8 +205,8 @@ impl Selection {
             field: (at < request.columns.len()).then_some(at),
         };
         let mut sources: Vec<Source> = columns.iter().enumerate().map(source).collect();
-        sources.retain(|source| form == Form::Wide || !is_whole(&families[source.family].name));
-        let recorded = (0..families.len()).filter(|at| form == Form::Wide && is_whole(&families[*at].name));
+        sources.retain(|source| form != Form::Long || !is_whole(&families[source.family].name));
+        let recorded = (0..families.len()).filter(|at| form != Form::Long && is_whole(&families[*at].name));
         // The sort is stable, so a column that is both returned and compared keeps its field.
         sources.sort_by(|a, b| a.order().cmp(&b.order()));
         sources.dedup_by(|a, b| a.order() == b.order());
@@ -214,6 +221,7 @@ impl Selection {
         Ok(Selection {
             schema: match form {
                 Form::Wide => layout::wide_schema(request.row_type, &request.columns)?,
+                Form::State => layout::state_schema(request.row_type, &request.columns)?,
                 Form::Long => layout::long_schema(request.row_type),
             },
             form,

@@ -2,9 +2,10 @@
 
 use super::output::{ArrayBuilder, Output, Words};
 use super::{Collector, Position, Selection, Stride, unexpected_decoding};
+use crate::layout::Form;
 use std::sync::Arc;
 use tidemark_base::aggregate::Values;
-use tidemark_base::{Result, ValueType};
+use tidemark_base::{FamilySettings, Result, ValueType};
 
 /// A timestamp and a value in [`Words`].
 type Sample = (i64, u64);
@@ -15,6 +16,8 @@ pub(super) const CELL_BYTES: usize = size_of::<Sample>();
 const FIELD_BYTES: usize = 9;
 /// The fields before the columns: row and timestamp.
 const KEY_FIELDS: usize = 2;
+/// The timestamp of all cells of a state. A scan that resumes at this timestamp reads the whole row.
+const STATE_TIMESTAMP: i64 = i64::MIN;
 
 pub(super) struct Wide {
     selection: Arc<Selection>,
@@ -30,6 +33,8 @@ pub(super) struct Wide {
     /// The timestamps and sizes of the row's records.
     records: Vec<i64>,
     sizes: Vec<usize>,
+    /// In [`Form::State`], the time of the row's newest reading.
+    newest_reading: Option<i64>,
 }
 
 impl Wide {
@@ -43,6 +48,7 @@ impl Wide {
             current: 0,
             records: Vec::new(),
             sizes: Vec::new(),
+            newest_reading: None,
         }
     }
 
@@ -76,6 +82,23 @@ impl Wide {
         Ok(())
     }
 
+    /// Gives the row's cells one timestamp, so that they make one record. Returns the time of the newest reading.
+    fn align_state(&mut self) -> Option<i64> {
+        let Selection { families, sources, .. } = &*self.selection;
+        let is_series = |family: &FamilySettings| family.layout.block_micros().is_some();
+        let has_series = families.iter().any(is_series);
+        let mut newest = None;
+        for (source, cells) in sources.iter().zip(&mut self.columns) {
+            for cell in cells {
+                if !has_series || is_series(&families[source.family]) {
+                    newest = newest.max(Some(cell.0));
+                }
+                cell.0 = STATE_TIMESTAMP;
+            }
+        }
+        newest
+    }
+
     fn measure_records(&mut self, row: &[u8], fields: usize) {
         self.sizes.clear();
         self.sizes.resize(self.records.len(), row.len() + fields * FIELD_BYTES);
@@ -94,7 +117,11 @@ impl Wide {
             return;
         };
         records.iter().for_each(|_| out.arrays[0].push(row));
-        out.arrays[1].extend(records.iter().map(|timestamp| *timestamp as u64));
+        match (self.selection.form, self.newest_reading) {
+            (Form::State, Some(timestamp)) => out.arrays[1].extend([timestamp as u64].into_iter()),
+            (Form::State, None) => out.arrays[1].push_nulls(1),
+            _ => out.arrays[1].extend(records.iter().map(|timestamp| *timestamp as u64)),
+        }
         for (source, cells) in self.selection.sources.iter().zip(&self.columns) {
             let Some(field) = source.field else { continue };
             let cells = &cells[cells.partition_point(|cell| cell.0 < *first)..];
@@ -182,6 +209,9 @@ impl Collector for Wide {
     fn write(&mut self, row: &[u8], out: &mut Output) -> Result<Option<Position>> {
         for cells in &mut self.columns {
             cells.sort_by_key(|cell| cell.0);
+        }
+        if self.selection.form == Form::State {
+            self.newest_reading = self.align_state();
         }
         self.find_records()?;
         let (Some(&first), Some(&last)) = (self.records.first(), self.records.last()) else {

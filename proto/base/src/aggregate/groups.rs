@@ -17,6 +17,7 @@ use crate::limits;
 use crate::range::{RowRange, TimestampRange};
 use crate::read::ReadFilter;
 use crate::schema::TableSchema;
+use crate::selector::Attribute;
 use crate::value::Number;
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -38,12 +39,21 @@ pub struct AggregateSpec {
     pub buckets: Option<Buckets>,
     /// Whether to group by row as well as by column.
     pub by_row: bool,
+    /// Groups the rows by this attribute instead. Its value takes the place of the row in each [`GroupKey`].
+    pub by_attribute: Option<Attribute>,
+}
+
+impl AggregateSpec {
+    /// True if the keys of the groups have a row, or the value of an attribute.
+    fn tells_rows_apart(&self) -> bool {
+        self.by_row || self.by_attribute.is_some()
+    }
 }
 
 /// Identifies a group, or a position between groups. Results are in the order of this type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupKey {
-    /// The row; empty unless grouped by row.
+    /// The row, or the value of the attribute; empty if the aggregate groups by neither.
     pub row: Bytes,
     /// The start of the bucket.
     pub bucket: i64,
@@ -274,7 +284,7 @@ impl Aggregates {
     /// it selects.
     pub fn narrow(&self, filter: &mut ReadFilter) {
         let row = &self.window.start.row;
-        let one_row = !self.spec.by_row || self.window.end.as_ref().is_some_and(|end| end.row == row);
+        let one_row = !self.spec.tells_rows_apart() || self.window.end.as_ref().is_some_and(|end| end.row == row);
         let counts_cells = filter.latest.is_some() || filter.cells_per_row.is_some();
         if let Some(needed) = self.needs(row).filter(|_| one_row && !counts_cells) {
             filter.timestamps = filter.timestamps.intersect(needed);
@@ -394,7 +404,7 @@ impl Aggregates {
 
     fn enter_column(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) {
         let open = &mut self.open;
-        if self.spec.by_row {
+        if self.spec.tells_rows_apart() {
             row.clone_into(&mut open.row);
         }
         qualifier.clone_into(&mut open.qualifier);
@@ -447,10 +457,13 @@ fn count_through(timestamps: &[i64], last: i64) -> usize {
 
 impl Accumulator for Aggregates {
     fn needs(&self, row: &[u8]) -> Option<TimestampRange> {
-        let row = if self.spec.by_row { row } else { &[] };
+        let row = if self.spec.tells_rows_apart() { row } else { &[] };
         let Window { start, end } = &self.window;
         if end.as_ref().is_some_and(|end| compare_names(&end.row, row).is_lt()) {
             return None;
+        }
+        if self.spec.by_attribute.is_some() && compare_names(row, &start.row).is_lt() {
+            return Some(TimestampRange::NONE);
         }
         let mut needed = TimestampRange::ALL;
         if let Some(buckets) = &self.spec.buckets {
@@ -468,7 +481,7 @@ impl Accumulator for Aggregates {
 
     #[inline]
     fn select(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) -> Decoding {
-        let row = if self.spec.by_row { row } else { &[] };
+        let row = if self.spec.tells_rows_apart() { row } else { &[] };
         let open = &self.open;
         if open.family != Some(family) || !same_name(&open.qualifier, qualifier) || !same_name(&open.row, row) {
             self.enter_column(row, family, qualifier);
@@ -531,6 +544,10 @@ impl Accumulator for Aggregates {
     }
 
     fn across_rows(&mut self) -> Option<&mut Aggregates> {
-        if self.spec.by_row { None } else { Some(self) }
+        if self.spec.tells_rows_apart() { None } else { Some(self) }
+    }
+
+    fn by_attribute(&self) -> Option<&Attribute> {
+        self.spec.by_attribute.as_ref()
     }
 }

@@ -31,6 +31,7 @@ pub use stats::{Sample, SampleValue, Stats, Sum, Summary};
 
 use crate::ids::FamilyId;
 use crate::range::TimestampRange;
+use crate::selector::Attribute;
 
 /// The decoded values of a column, one per timestamp.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +62,11 @@ pub trait Accumulator {
 
     /// No further cell of the selected row and family has one of the timestamps that were added so far.
     fn end_times(&mut self) {}
+
+    /// The attribute whose value the accumulator expects in place of each row key.
+    fn by_attribute(&self) -> Option<&Attribute> {
+        None
+    }
 
     /// The accumulator itself if it does not tell rows apart, so that it can take the statistics of many at once.
     fn across_rows(&mut self) -> Option<&mut Aggregates> {

@@ -8,6 +8,7 @@ use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::range::TimestampRange;
 use crate::reason::Reason;
+use bytes::Bytes;
 
 /// The distinct timestamps that are held at a time: those of one time block, or of one row without blocks.
 const TIMESTAMPS_MAX: usize = 1 << 21;
@@ -16,6 +17,10 @@ const TIMESTAMPS_MAX: usize = 1 << 21;
 #[derive(Debug)]
 pub struct RecordCounter {
     groups: Aggregates,
+    /// The sorted qualifiers whose statistics are computed too.
+    with_statistics: Vec<Bytes>,
+    /// The selected column is one of those.
+    has_statistics: bool,
     row: Vec<u8>,
     family: FamilyId,
     /// Not yet counted, in any order, and possibly repeated.
@@ -24,10 +29,14 @@ pub struct RecordCounter {
 }
 
 impl RecordCounter {
-    /// Counts into `groups`, which decide the buckets and the window.
-    pub fn new(groups: Aggregates) -> RecordCounter {
+    /// Counts into `groups`, which decide the buckets and the window. The qualifiers `with_statistics`, of which none
+    /// may be empty, also get their usual groups.
+    pub fn new(groups: Aggregates, mut with_statistics: Vec<Bytes>) -> RecordCounter {
+        with_statistics.sort();
         RecordCounter {
             groups,
+            with_statistics,
+            has_statistics: false,
             row: Vec::new(),
             family: FamilyId(0),
             timestamps: Vec::new(),
@@ -77,21 +86,33 @@ impl Accumulator for RecordCounter {
         }
     }
 
-    fn select(&mut self, row: &[u8], family: FamilyId, _: &[u8]) -> Decoding {
+    fn select(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) -> Decoding {
         if self.row != row || self.family != family {
             self.end_times();
             row.clone_into(&mut self.row);
             self.family = family;
         }
-        Decoding::Skip
+        let found = self.with_statistics.binary_search_by(|known| known[..].cmp(qualifier));
+        self.has_statistics = found.is_ok();
+        if self.has_statistics {
+            self.groups.select(row, family, qualifier)
+        } else {
+            Decoding::Skip
+        }
     }
 
-    fn add_stored(&mut self, timestamp: i64, _: &[u8]) {
+    fn add_stored(&mut self, timestamp: i64, value: &[u8]) {
         self.add_timestamps(&[timestamp]);
+        if self.has_statistics {
+            self.groups.add_stored(timestamp, value);
+        }
     }
 
-    fn add_decoded(&mut self, timestamps: &[i64], _: Values<'_>) {
+    fn add_decoded(&mut self, timestamps: &[i64], values: Values<'_>) {
         self.add_timestamps(timestamps);
+        if self.has_statistics {
+            self.groups.add_decoded(timestamps, values);
+        }
     }
 
     fn add_summary(&mut self, _: &Summary) -> bool {

@@ -28,8 +28,9 @@ pub enum Access<'a> {
 }
 
 /// Reads the rows of one tablet. Reads may run concurrently with each other and with the writer.
-pub trait RowReader {
+pub trait RowReader: Sync {
     /// Opens a cursor over a consistent snapshot. `spec` must be normalised. TTLs are evaluated at `now_micros`.
+    /// With a row selector, each batch of rows has a snapshot of its own.
     fn read_with<'a>(
         &'a self,
         spec: &ReadSpec,

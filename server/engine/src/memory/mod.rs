@@ -28,6 +28,7 @@ use crate::read::digest::aggregate_cursor;
 use crate::read::inspect;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::scanner::Scanner;
+use crate::read::selector::SelectedRead;
 use crate::read::undo::{self, DeletedRows, Undone};
 use crate::row_cache::{RowCache, RowCacheBudget};
 use batch::MemoryBatch;
@@ -339,6 +340,12 @@ impl RowReader for MemoryEngine {
         now_micros: i64,
         access: Access<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
+        if !spec.filter.selector.selects_all() {
+            let schema = self.inner.lock().schema.clone();
+            return Ok(Box::new(
+                SelectedRead::new(self, schema, spec, now_micros, access)?.into_cursor()?,
+            ));
+        }
         Ok(match access {
             Access::Blocking | Access::InMemory => Box::new(self.scanner(spec, now_micros)?),
             Access::Cancellable(should_continue) => {
@@ -377,6 +384,11 @@ impl RowReader for MemoryEngine {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
+        if !spec.filter.selector.selects_all() || out.by_attribute().is_some() {
+            let schema = self.inner.lock().schema.clone();
+            let read = SelectedRead::new(self, schema, spec, now_micros, Access::Cancellable(should_continue))?;
+            return read.aggregate(out, should_continue);
+        }
         aggregate_cursor(&mut self.cancellable_scanner(spec, now_micros, should_continue)?, out)
     }
 

@@ -4,6 +4,7 @@
 //! iterator       the EntryIterator trait over stored entries
 //! plan           compiled read filters
 //! selection      the part of a plan that lets an iterator skip data
+//! selector       reads the rows that their attributes or their silence select
 //! scanner        turns stored entries into visible cells
 //! visibility     the tombstones and limits that apply to the current column
 //! replay         version limits in one column
@@ -28,6 +29,7 @@ pub mod plan;
 pub(crate) mod replay;
 pub(crate) mod scanner;
 pub(crate) mod selection;
+pub(crate) mod selector;
 mod tombstone_set;
 pub mod undo;
 pub(crate) mod values;

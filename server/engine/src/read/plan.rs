@@ -62,6 +62,7 @@ pub(crate) enum Column<'a> {
 impl Plan {
     /// Compiles a filter. Fails with [`EngineError::Pattern`] if a regular expression is malformed or too large.
     pub(crate) fn new(filter: &ReadFilter, schema: Option<&TableSchema>) -> Result<Plan, EngineError> {
+        assert!(filter.selector.selects_all(), "a SelectedRead must take the selector");
         let selected = |id: FamilyId| filter.families.as_ref().is_none_or(|list| list.contains(&id));
         let mut families: Vec<FamilySettings> = schema
             .map(|schema| schema.families.iter().filter(|f| selected(f.id)).cloned().collect())

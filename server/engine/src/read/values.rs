@@ -2,6 +2,8 @@
 
 use crate::api::error::EngineError;
 use crate::read::pattern::Pattern;
+use bytes::Bytes;
+use hashbrown::HashSet;
 use tidemark_base::aggregate::Decoding;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::value::{Number, column_name, excerpt};
@@ -121,6 +123,42 @@ impl Values {
                 op.holds(Some(value.cmp(operand)))
             }
         })
+    }
+}
+
+/// Several value filters, of which one must pass.
+pub(crate) struct AnyOf {
+    /// The operands of the comparisons with text for equality. A list can have a thousand of them.
+    texts: HashSet<Bytes>,
+    others: Vec<Values>,
+}
+
+impl AnyOf {
+    pub(crate) fn new(filters: &[ValueFilter]) -> Result<AnyOf, EngineError> {
+        let mut texts = HashSet::new();
+        let mut others = Vec::new();
+        for filter in filters {
+            match filter {
+                ValueFilter::Compare(CompareOp::Equal, text) => _ = texts.insert(text.clone()),
+                other => others.push(Values::new(other)?),
+            }
+        }
+        Ok(AnyOf { texts, others })
+    }
+
+    /// See [`Values::matches`].
+    pub(crate) fn matches(&self, family: &FamilySettings, qualifier: &[u8], value: &[u8]) -> Result<bool, EngineError> {
+        let mut buffer = Vec::new();
+        let (value_type, plain) = family.types.column(qualifier).read(value, &mut buffer);
+        if value_type.is_bytewise() && self.texts.contains(plain) {
+            return Ok(true);
+        }
+        for other in &self.others {
+            if other.matches(family, qualifier, value)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -132,7 +132,8 @@ impl RocksEngine {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
-        if in_memory && (!names_few_rows(spec) || self.db.ranges.is_locked_exclusive()) {
+        let reads_attributes = !spec.filter.selector.selects_all() || out.by_attribute().is_some();
+        if in_memory && (reads_attributes || !names_few_rows(spec) || self.db.ranges.is_locked_exclusive()) {
             return Err(not_in_memory());
         }
         let plan = Plan::new(&spec.filter, self.db.schema.load().as_deref())?;

@@ -27,6 +27,7 @@ use crate::entry_batch::{EntryBatch, EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::inspect;
 use crate::read::iterator::EntryIterator;
+use crate::read::selector::SelectedRead;
 use crate::read::undo::{self, DeletedRows, Undone};
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
@@ -187,6 +188,12 @@ impl RowReader for RocksEngine {
         now_micros: i64,
         access: Access<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
+        if !spec.filter.selector.selects_all() {
+            let schema = self.db.schema.load_full();
+            return Ok(Box::new(
+                SelectedRead::new(self, schema, spec, now_micros, access)?.into_cursor()?,
+            ));
+        }
         Ok(match access {
             Access::Blocking => Box::new(self.scanner(spec, now_micros, ReadMode::Normal)?),
             Access::Cancellable(should_continue) => {
@@ -231,6 +238,11 @@ impl RowReader for RocksEngine {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
+        if !spec.filter.selector.selects_all() || out.by_attribute().is_some() {
+            let schema = self.db.schema.load_full();
+            let read = SelectedRead::new(self, schema, spec, now_micros, Access::Cancellable(should_continue))?;
+            return read.aggregate(out, should_continue);
+        }
         self.aggregate_read(spec, now_micros, false, out, should_continue)
     }
 

@@ -96,6 +96,7 @@ pub fn is_cacheable_read(spec: &ReadSpec) -> bool {
         && filter.value == ValueFilter::Any
         && filter.row_regex.is_none()
         && filter.row_sample_per_million.is_none()
+        && filter.selector.selects_all()
         && filter.cells_per_row.is_none()
         && !filter.strip_values
         && filter.as_of.is_none()

@@ -5,6 +5,7 @@
 //! world        the fixture: an engine of any kind that can be compacted, crashed and reopened
 //! contract     each guarantee of the trait
 //! reads        every filter, order and limit against the oracle, on generated entries
+//! selector     row selectors and groups by attribute, over many batches of rows
 //! layouts      aggregates over families of both layouts
 //! neutral      O1, O2, O15: schedules of writes, flushes, seals, compactions, expiry, GCs, crashes, schema changes
 //! replay       version limits: histories that simpler rules get wrong; the cost of many tombstones
@@ -31,6 +32,7 @@ mod neutral;
 mod reads;
 mod replay;
 mod resume;
+mod selector;
 mod settle;
 mod ties;
 mod trims;

@@ -13,6 +13,7 @@ use tidemark_base::aggregate::{
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
+use tidemark_base::selector::{Attribute, AttributeCondition, RowSelector, Silence};
 use tidemark_base::{CommitTs, RowRange, TimestampRange};
 use tidemark_engine::{Access, EngineError, Undone};
 use tidemark_oracle::{Oracle, VisibleCell};
@@ -60,6 +61,28 @@ fn any_value_filter() -> impl Strategy<Value = ValueFilter> {
     ]
 }
 
+fn any_attribute() -> impl Strategy<Value = Attribute> {
+    let qualifier = prop_oneof![Just(""), Just("x"), Just("y")];
+    (0usize..3, qualifier).prop_map(|(number, qualifier)| Attribute {
+        family: family(number),
+        qualifier: qualifier.into(),
+    })
+}
+
+fn any_selector() -> impl Strategy<Value = RowSelector> {
+    let comparisons = proptest::collection::vec(any_value_filter(), 1..3);
+    let condition =
+        (any_attribute(), comparisons).prop_map(|(attribute, any_of)| AttributeCondition { attribute, any_of });
+    let silence = (0usize..3, NOW - 6..NOW + 3).prop_map(|(number, since_micros)| Silence {
+        families: vec![family(number)],
+        since_micros,
+    });
+    let conditions = proptest::collection::vec(condition, 0..3);
+    let selector = (conditions, proptest::option::weighted(0.4, silence))
+        .prop_map(|(attributes, silence)| RowSelector { attributes, silence });
+    prop_oneof![3 => Just(RowSelector::default()), 1 => selector]
+}
+
 fn any_filter() -> impl Strategy<Value = ReadFilter> {
     let timestamps = prop_oneof![
         2 => Just(TimestampRange::ALL),
@@ -89,7 +112,7 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
                     row_sample_per_million: sample,
                     cells_per_row,
                     strip_values,
-                    as_of: None,
+                    ..ReadFilter::default()
                 }
             },
         )
@@ -105,13 +128,14 @@ pub fn any_spec() -> impl Strategy<Value = ReadSpec> {
         proptest::collection::vec(range, 0..4),
         any::<bool>(),
         any_filter(),
+        any_selector(),
         limit,
     )
-        .prop_map(|(ranges, reverse, filter, rows_limit)| {
+        .prop_map(|(ranges, reverse, filter, selector, rows_limit)| {
             let mut spec = ReadSpec {
                 ranges,
                 reverse,
-                filter,
+                filter: ReadFilter { selector, ..filter },
                 rows_limit,
                 resume_after: None,
             };
@@ -216,6 +240,7 @@ fn any_aggregate() -> impl Strategy<Value = AggregateSpec> {
         form,
         buckets: bucket_micros.map(|length| Buckets::new(Interval::Micros(length), None).unwrap()),
         by_row,
+        by_attribute: None,
     })
 }
 
@@ -506,7 +531,7 @@ mod extended {
                     world.engine().aggregate(&spec, NOW, &mut counter, &|| true).unwrap();
                     let rows = cells.chunk_by(|a, b| a.row == b.row).count();
                     prop_assert_eq!((counter.rows, counter.cells), (rows as u64, cells.len() as u64), "{:?}", spec);
-                    let mut records = RecordCounter::new(new(&Window::default()));
+                    let mut records = RecordCounter::new(new(&Window::default()), Vec::new());
                     world.engine().aggregate(&spec, NOW, &mut records, &|| true).unwrap();
                     let mut distinct = new(&Window::default());
                     let one = Stats { count: 1, ..Stats::default() };

@@ -4,6 +4,7 @@ mod values;
 
 use crate::columns::{families, named, whole_families};
 use crate::command::{Aggregate, Command, Condition, Key, Op, Operand, invalid};
+use crate::selector::wire_attribute;
 use crate::stream::{arrow_error, respond};
 use arrow_array::{ArrayRef, BinaryArray, RecordBatch, StringArray, TimestampMicrosecondArray};
 use arrow_flight::FlightData;
@@ -156,11 +157,20 @@ impl Plan {
             family: column.family.clone(),
             qualifier: column.qualifier.clone(),
         });
+        let whole = whole_families(&families, command);
+        let mut conditions = command.conditions.clone();
+        // A condition on the only column applies to every cell.
+        if let ([condition], [only], []) = (&mut conditions[..], &columns[..], &whole[..])
+            && let Some(name) = &condition.column
+            && families.resolve(name, None)?.key() == only.key()
+        {
+            condition.column = None;
+        }
         let filter = v1::Filter {
-            families: whole_families(&families, command),
+            families: whole,
             columns: wire_columns.collect(),
-            value: value_filter(&command.conditions)?,
-            ..command.base_filter()
+            value: value_filter(&conditions)?,
+            ..command.base_filter()?
         };
         convert::read_filter(Some(&filter), &table.schema, &table.name)?;
         let mut types: Vec<ValueType> = columns.iter().map(|column| column.value_type).collect();
@@ -180,7 +190,8 @@ impl Plan {
             filter: Some(filter),
             interval: aggregate.every.as_deref().map(interval).transpose()?,
             timezone: aggregate.timezone.clone().unwrap_or_default(),
-            by_row: aggregate.by_row,
+            by_row: aggregate.by_row && aggregate.by.is_none(),
+            by_attribute: aggregate.by.as_deref().map(wire_attribute).transpose()?,
             ..Groups::request(command)?
         };
         convert::aggregate::spec(&request)?;
@@ -200,7 +211,7 @@ impl Plan {
     fn batch(&self, groups: &[(GroupKey, Stats)]) -> Result<RecordBatch> {
         let keys = || groups.iter().map(|(key, _)| key);
         let mut arrays: Vec<ArrayRef> = Vec::new();
-        match (self.aggregate.by_row, self.row_type) {
+        match (self.aggregate.by_row || self.aggregate.by.is_some(), self.row_type) {
             (false, _) => {}
             (true, RowType::Binary) => arrays.push(Arc::new(BinaryArray::from_iter_values(keys().map(|key| &key.row)))),
             (true, RowType::String) => {
@@ -270,7 +281,11 @@ fn zone(aggregate: &Aggregate) -> &str {
 
 fn schema(aggregate: &Aggregate, row_type: RowType, types: &[ValueType]) -> Result<SchemaRef> {
     let mut fields = Vec::new();
-    fields.extend(aggregate.by_row.then(|| row_field(row_type)));
+    match &aggregate.by {
+        Some(attribute) => fields.push(row_field(row_type).with_name(attribute)),
+        None if aggregate.by_row => fields.push(row_field(row_type)),
+        None => {}
+    }
     let start = DataType::Timestamp(TimeUnit::Microsecond, Some(zone(aggregate).into()));
     fields.extend(
         aggregate
@@ -291,17 +306,23 @@ fn schema(aggregate: &Aggregate, row_type: RowType, types: &[ValueType]) -> Resu
 }
 
 pub(crate) fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueFilter>> {
-    use v1::compare::{Data, Op as Wire};
     let condition = match conditions {
         [] => return Ok(None),
         [condition] if condition.column.is_none() => condition,
         _ => {
-            let message = "an aggregate takes one condition, which applies to every cell and has no column";
+            let message = "an aggregate takes one condition, which applies to every selected cell";
             return Err(Error::invalid(Reason::FilterInvalid, message)
-                .action("select the column with \"columns\", or scan the records and aggregate them in the client"));
+                .action("to select devices, use `attributes`; to select readings, select only the compared column"));
         }
     };
-    let op = match condition.op {
+    let compare = wire_comparison(condition.op, &condition.value);
+    let filter = Some(v1::value_filter::Filter::Compare(compare));
+    Ok(Some(v1::ValueFilter { filter }))
+}
+
+pub(crate) fn wire_comparison(op: Op, value: &Operand) -> v1::Compare {
+    use v1::compare::{Data, Op as Wire};
+    let op = match op {
         Op::Equal => Wire::Equal,
         Op::NotEqual => Wire::NotEqual,
         Op::Less => Wire::Less,
@@ -309,14 +330,13 @@ pub(crate) fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueF
         Op::Greater => Wire::Greater,
         Op::GreaterOrEqual => Wire::GreaterOrEqual,
     };
-    let data = Some(match condition.value.clone() {
+    let data = Some(match value.clone() {
         Operand::Bool(flag) => Data::BoolOperand(flag),
         Operand::Integer(number) => Data::Int64Operand(number),
         Operand::Float(number) => Data::Float64Operand(number),
         Operand::Bytes(Key(bytes)) => Data::Operand(bytes),
     });
-    let filter = Some(v1::value_filter::Filter::Compare(v1::Compare { op: op.into(), data }));
-    Ok(Some(v1::ValueFilter { filter }))
+    v1::Compare { op: op.into(), data }
 }
 
 /// Parses a count and a unit. Days and longer units follow the calendar.

@@ -8,6 +8,7 @@
 mod tests;
 mod values;
 
+pub use crate::selector::AttributeCondition;
 pub use values::{Key, KeyType, Op, Operand, Time};
 
 use arrow_flight::FlightDescriptor;
@@ -34,6 +35,8 @@ const PARSED_BYTES_MAX: usize = 12 << 20;
 const AFTER_BYTES_MAX: usize = 8 << 10;
 /// The most entries of `where`, each of which is evaluated for every record.
 const CONDITIONS_MAX: usize = 256;
+/// Twelve tablets then give 3,000 tickets.
+const PARTS_PER_TABLET_MAX: u32 = 256;
 
 /// What to read. docs/reference/flight.md describes the keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -56,6 +59,18 @@ pub struct Command {
     /// Only the rows whose whole key matches this regular expression.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub row_regex: Option<String>,
+    /// Only the rows whose newest values satisfy all of these conditions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attributes: Vec<AttributeCondition>,
+    /// Only the rows that have no reading at or after this time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub silent_since: Option<Time>,
+    /// The family of those readings. By default, they are those of all series families.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub silent_in: Option<String>,
+    /// Into how many tickets each tablet is divided at most. A ticket does not have it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parts_per_tablet: Option<u32>,
     /// Only this many rows that have a selected cell. A ticket has the bounds of those rows instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
@@ -168,6 +183,9 @@ pub struct Aggregate {
     pub timezone: Option<String>,
     /// Whether each row has its own groups.
     pub by_row: bool,
+    /// Groups the rows by the newest value of this `FAMILY:QUALIFIER`. It overrides `by_row`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
     /// One field each.
     pub functions: Vec<Function>,
 }
@@ -179,6 +197,7 @@ impl Default for Aggregate {
             every: None,
             timezone: None,
             by_row: true,
+            by: None,
             functions: vec![Count, Sum, Mean, Min, Max, First, Last],
         }
     }
@@ -211,7 +230,21 @@ impl Command {
 
     /// Parses a command or a ticket. Fails with `REQUEST_INVALID` or `REQUEST_TOO_LARGE`.
     pub fn parse(json: &[u8]) -> Result<Command> {
-        let command: Command = parse_json("command", json)?;
+        let mut command: Command = parse_json("command", json)?;
+        if command.form == Form::State && (*command.latest.get_or_insert(1) != 1 || command.aggregate.is_some()) {
+            let error = invalid("the form state has only the newest value of each column");
+            return Err(error.action("omit \"latest\" and \"aggregate\", or use the wide form"));
+        }
+        if command.silent_in.is_some() && command.silent_since.is_none() {
+            return Err(invalid("\"silent_in\" has no effect by itself").action("add \"silent_since\""));
+        }
+        if command
+            .parts_per_tablet
+            .is_some_and(|parts| !(1..=PARTS_PER_TABLET_MAX).contains(&parts))
+        {
+            let action = format!("give a number from 1 to {PARTS_PER_TABLET_MAX}");
+            return Err(invalid("\"parts_per_tablet\" is out of range").action(action));
+        }
         if command
             .after
             .as_ref()
@@ -307,6 +340,7 @@ impl Command {
         Ok(Command {
             rows: self.rows.as_ref().map(inside),
             prefix: None,
+            parts_per_tablet: None,
             start: Some(Key(bounds.start)),
             end: bounds.end.map(Key),
             ..self.clone()
@@ -314,8 +348,18 @@ impl Command {
     }
 
     /// A filter with everything but the columns and the conditions.
-    pub(crate) fn base_filter(&self) -> v1::Filter {
-        v1::Filter {
+    pub(crate) fn base_filter(&self) -> Result<v1::Filter> {
+        let silent = self.silent_since.map(|since| v1::Silence {
+            since_micros: since.0,
+            family: self.silent_in.clone().unwrap_or_default(),
+        });
+        Ok(v1::Filter {
+            attributes: self
+                .attributes
+                .iter()
+                .map(AttributeCondition::to_wire)
+                .collect::<Result<_>>()?,
+            silent,
             row_regex: self.row_regex.clone().unwrap_or_default(),
             latest: self.latest,
             as_of_micros: self.as_of.map(|time| time.0),
@@ -325,12 +369,13 @@ impl Command {
                 any_year: true,
             }),
             ..v1::Filter::default()
-        }
+        })
     }
 
     /// Plans the read of the selected rows and timestamps, in all columns.
     pub(crate) async fn query(&self, context: &ServiceContext, call: &Call) -> std::result::Result<Query, Failure> {
-        let (ranges, filter) = (self.ranges()?, self.base_filter());
+        let ranges = self.ranges()?;
+        let filter = self.base_filter()?;
         let selection = Selection {
             table: &self.table,
             ranges: &ranges,

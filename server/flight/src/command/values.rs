@@ -171,6 +171,7 @@ impl From<Operand> for OperandJson {
 pub(super) enum FormName {
     Wide,
     Long,
+    State,
 }
 
 /// The type of the row field.

@@ -3,10 +3,11 @@
 use tidemark_base::aggregate::{
     AggregateSpec, Buckets, GroupKey, Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum, Window, time_zone,
 };
+use tidemark_base::limits::READ_RANGES_MAX;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::v1;
 
-/// The grouping and number form of a request.
+/// The grouping and number form of a request, apart from its attribute, which depends on the schema.
 pub fn spec(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
     use v1::aggregate_request::Interval as Wire;
     let form = match v1::NumberFormat::try_from(request.format) {
@@ -18,6 +19,7 @@ pub fn spec(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
             return Err(Error::invalid(Reason::RequestInvalid, message).action("use text, float or integer"));
         }
     };
+    check_combination(request)?;
     let zone = Some(request.timezone.as_str()).filter(|name| !name.is_empty());
     let zone = zone.map(time_zone).transpose()?;
     let interval = request.interval.map(|interval| match interval {
@@ -30,7 +32,26 @@ pub fn spec(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
         form,
         buckets: interval.map(|interval| Buckets::new(interval, zone)).transpose()?,
         by_row: request.by_row,
+        by_attribute: None,
     })
+}
+
+fn check_combination(request: &v1::AggregateRequest) -> Result<()> {
+    let invalid = |message: &str| Error::invalid(Reason::RequestInvalid, message);
+    if request.by_attribute.is_some() && (request.by_row || request.count_records) {
+        let error = invalid("an aggregate that groups by an attribute cannot also group by row or count records");
+        return Err(error.action("choose one of them"));
+    }
+    let qualifiers = &request.with_statistics;
+    if qualifiers
+        .iter()
+        .any(|qualifier| qualifier.is_empty() || !request.count_records)
+    {
+        let error = invalid("`with_statistics` needs `count_records`, and qualifiers that are not empty");
+        return Err(error.action("select the columns with the filter instead"));
+    }
+    let count = qualifiers.len();
+    super::at_most(Reason::RequestTooLarge, "list of qualifiers", count, READ_RANGES_MAX)
 }
 
 /// Encodes the length of buckets.
@@ -51,7 +72,7 @@ pub fn window(request: &v1::AggregateRequest) -> Result<Window> {
         start: request.start_at.clone().map_or(Window::default().start, position),
         end: end.map(position),
     };
-    if !request.by_row && !window.start.row.is_empty() {
+    if !request.by_row && request.by_attribute.is_none() && !window.start.row.is_empty() {
         let message = "`start_at` names a row, but the request does not group by row";
         return Err(Error::invalid(Reason::RequestInvalid, message).action("resume with the original request"));
     }

@@ -1,6 +1,7 @@
 //! Converts and validates read filters: resolves family names, checks limits and test-compiles regular expressions
 //! before a read starts on any tablet.
 
+use super::selector::selector;
 use super::time::read_timestamps;
 use super::value::check_value_filter;
 use super::{at_most, family_not_found};
@@ -26,7 +27,12 @@ pub fn filter(wire: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> R
     if wire.is_some_and(|filter| filter.as_of_micros.is_some()) {
         return Err(invalid("a condition cannot be evaluated as of a time").action("omit as_of_micros"));
     }
-    convert(wire, schema, table)
+    let predicate = convert(wire, schema, table)?;
+    if !predicate.selector.selects_all() {
+        let error = invalid("a condition cannot have a row selector");
+        return Err(error.action("compare the column with `columns`, `latest` and `value` instead"));
+    }
+    Ok(predicate)
 }
 
 fn convert(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
@@ -68,6 +74,7 @@ fn convert(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Re
         value: value(filter.value.as_ref())?,
         row_regex: (!filter.row_regex.is_empty()).then(|| filter.row_regex.clone()),
         row_sample_per_million: sample,
+        selector: selector(filter, schema, table)?,
         cells_per_row: filter.cells_per_row,
         strip_values: filter.strip_values,
         as_of: filter.as_of_micros.map(last_hlc_before),
@@ -134,7 +141,7 @@ fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
     })
 }
 
-fn qualifier_bytes(bytes: &Bytes) -> Result<Bytes> {
+pub(super) fn qualifier_bytes(bytes: &Bytes) -> Result<Bytes> {
     at_most(
         Reason::RowTooLarge,
         "qualifier",
@@ -161,7 +168,7 @@ fn numeric(compare: &Option<v1::Compare>) -> Result<(CompareOp, Number)> {
     }
 }
 
-fn comparison(compare: &v1::Compare) -> Result<ValueFilter> {
+pub(super) fn comparison(compare: &v1::Compare) -> Result<ValueFilter> {
     use v1::compare::Data;
     let op = compare_op(compare.op)?;
     let operand = match compare.data.clone() {
@@ -201,7 +208,7 @@ fn regex(what: &str, source: &str) -> Result<String> {
     Ok(source.to_owned())
 }
 
-fn invalid(message: impl Into<String>) -> Error {
+pub(super) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid(Reason::FilterInvalid, message)
 }
 
@@ -253,7 +260,7 @@ mod tests {
             cells_per_row: Some(9),
             strip_values: true,
             columns: Vec::new(),
-            as_of_micros: None,
+            ..v1::Filter::default()
         };
         let expected = ReadFilter {
             families: Some(vec![schema().families[1].id]),
@@ -268,7 +275,7 @@ mod tests {
             row_sample_per_million: Some(5),
             cells_per_row: Some(9),
             strip_values: true,
-            as_of: None,
+            ..ReadFilter::default()
         };
         assert_eq!(check(wire).unwrap(), expected);
         assert_eq!(filter(None, &schema(), "t").unwrap(), ReadFilter::default());

@@ -14,6 +14,7 @@ pub(crate) mod quarantine;
 pub mod region;
 pub mod rollup;
 pub(crate) mod scrub;
+pub mod selector;
 pub mod table;
 mod time;
 mod value;

@@ -7,8 +7,9 @@
 //!   send the groups; the next window starts where this one ended
 //! ```
 
-use crate::context::ServiceContext;
+use crate::context::{ServiceContext, TableView};
 use crate::convert::aggregate::{self as convert, wire_group, wire_position};
+use crate::convert::selector::attribute;
 use crate::convert::wire_range;
 use crate::data::query::{Part, Query, Responses, Selection, Sink, Walk, receive};
 use crate::rpc::call::Call;
@@ -40,7 +41,8 @@ pub async fn aggregate(
     call: &Call,
     request: v1::AggregateRequest,
 ) -> Result<Responses<v1::AggregateResponse>, Failure> {
-    let (spec, window) = (convert::spec(&request)?, convert::window(&request)?);
+    let mut spec = convert::spec(&request)?;
+    let window = convert::window(&request)?;
     let selection = Selection {
         table: &request.table,
         ranges: &request.ranges,
@@ -49,6 +51,10 @@ pub async fn aggregate(
         now_micros: request.now_micros,
     };
     let query = Query::plan(context, call, selection).await?;
+    if let Some(column) = &request.by_attribute {
+        let resolve = |table: &TableView| Ok(attribute(column, &table.schema, &table.name)?);
+        spec.by_attribute = Some(context.with_table(&request.table, resolve).await?);
+    }
     Ok(query
         .respond(METHOD, v1::AggregateResponse::default, |query, out| async move {
             let aggregation = Aggregation {
@@ -157,7 +163,7 @@ impl Aggregation {
             new().narrow(&mut spec.filter);
             async move {
                 if self.request.count_records {
-                    let new = || RecordCounter::new(new());
+                    let new = || RecordCounter::new(new(), self.request.with_statistics.clone());
                     return query.reduce(replica, spec, new).await?.finish();
                 }
                 Ok(query.reduce(replica, spec, new).await?.finish())

@@ -198,8 +198,9 @@ impl Query {
         A: Accumulator + Send + 'static,
     {
         let permit = self.admit(&replica).await?;
-        // Callers build filters of their own, but the time is that of the query.
+        // Callers build filters of their own, but the time and the selector are those of the query.
         spec.filter.as_of = self.filter.as_of;
+        spec.filter.selector = self.filter.selector.clone();
         // INV-105: a request can run for a day.
         let now_micros = self.now_micros.max(replica.now_micros());
         if let Some(out) = replica.aggregate_in_memory(&mut spec, now_micros, new())? {

@@ -384,17 +384,27 @@ impl Reader {
             if cursor.is_row_start() {
                 now = self.clock.monotonic();
             }
-            if let Some(message) = self.assembler.push(&cursor.cell(), cursor.column_versions(), now)
-                && out.send(message).is_err()
-            {
-                return Ok(());
+            if let Some(message) = self.assembler.push(&cursor.cell(), cursor.column_versions(), now) {
+                self.check_later_snapshots()?;
+                if out.send(message).is_err() {
+                    return Ok(());
+                }
             }
         }
+        self.check_later_snapshots()?;
         if let Some(message) = self.assembler.finish() {
             // The send fails only if the client is gone.
             let _ = out.send(message);
         }
         Ok(())
+    }
+
+    /// A read with a row selector takes further snapshots as it goes on, and GC may have removed history before those.
+    fn check_later_snapshots(&self) -> Result<()> {
+        if self.spec.filter.selector.selects_all() {
+            return Ok(());
+        }
+        self.tablet.check_history(self.spec.filter.as_of)
     }
 }
 

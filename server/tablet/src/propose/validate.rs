@@ -236,7 +236,8 @@ fn timestamp_ahead(timestamp: i64, validator: &Validator<'_>) -> Error {
     )
     .object(format!("table {}", validator.descriptor.table_name))
     .action(format!(
-        "timestamps are microseconds since 1970; at most {} ms ahead is accepted here",
+        "check the device's clock, and that timestamps are microseconds since 1970; the table's max-future accepts at \
+         most {} ms ahead",
         validator.schema.max_future_micros / 1_000
     ))
 }

@@ -4,7 +4,7 @@ use super::Tablet;
 use crate::error::engine_error;
 use std::sync::Arc;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{CellRef, ReadSpec, Result, TableSchema};
+use tidemark_base::{CellRef, ReadFilter, ReadSpec, Result, TableSchema};
 use tidemark_engine::read::pattern::Pattern;
 use tidemark_engine::{
     Access, CancelCheck, CellCursor, Engine, EngineError, FeedRecord, Fingerprint, FingerprintCursor, FingerprintRead,
@@ -77,6 +77,12 @@ impl Store {
         should_continue: CancelCheck<'_>,
     ) -> Result<()> {
         self.tablet.check_loaded(&spec.filter)?;
+        if let Some(attribute) = out.by_attribute() {
+            self.tablet.check_loaded(&ReadFilter {
+                families: Some(vec![attribute.family]),
+                ..ReadFilter::default()
+            })?;
+        }
         self.engine
             .aggregate(spec, now_micros, out, should_continue)
             .map_err(engine_error)

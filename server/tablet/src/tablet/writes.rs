@@ -12,7 +12,7 @@ use crate::propose::validate::{Validated, Validator};
 use crate::{error, fence};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Result, WriteKind};
+use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, WriteKind};
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
 
@@ -126,6 +126,12 @@ impl Tablet {
             kept,
             mut failures,
         } = validator.validate(&batch)?;
+        for _ in failures
+            .iter()
+            .filter(|(_, error)| error.reason() == Reason::TimestampInvalid)
+        {
+            shared.counters.future_rejections.inc();
+        }
         let Some(batch) = batch else {
             return Ok(WriteOutcome {
                 failures,

@@ -33,8 +33,7 @@ fn filter() -> Option<v1::Filter> {
         row_sample_per_million: Some(5),
         cells_per_row: Some(9),
         strip_values: true,
-        columns: Vec::new(),
-        as_of_micros: None,
+        ..v1::Filter::default()
     })
 }
 

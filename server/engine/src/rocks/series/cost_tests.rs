@@ -10,9 +10,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, Buckets, Interval, Window};
-use tidemark_base::read::QualifierFilter;
+use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::schema::Layout;
-use tidemark_base::value::ValueType;
+use tidemark_base::selector::{Attribute, AttributeCondition};
+use tidemark_base::value::{Number, ValueType};
 use tidemark_base::{
     CellRef, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
 };
@@ -348,6 +349,59 @@ fn a_sweep_of_old_readings_keeps_the_summary_of_the_head() {
     let samples = count(&engine, hour, false);
     assert_eq!(added_points() - before, 0);
     assert_eq!(samples, count(&engine, hour, true));
+}
+
+/// A site has a tenth of a per cent of the devices, scattered over the keys.
+#[test]
+fn the_chart_of_a_site_decodes_only_the_readings_of_its_devices() {
+    const DEVICES: i64 = 2_000;
+    const HOURS: i64 = 24;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let mut schema = schema();
+    schema.families.push(FamilySettings::new("meta", 0));
+    engine.set_schema(Arc::new(schema.clone()));
+    let site = Attribute {
+        family: FamilyId::derive("meta", 0),
+        qualifier: "site".into(),
+    };
+    let mut batch = engine.write_batch();
+    for device in 0..DEVICES {
+        batch.put_cell(CellRef {
+            row: format!("device-{device:05}").as_bytes(),
+            family: site.family,
+            qualifier: &site.qualifier,
+            timestamp: 0,
+            commit_ts: commit_ts(1),
+            value: (device % 1_000).to_string().as_bytes(),
+        });
+    }
+    batch.commit().unwrap();
+    let points = (0..DEVICES).flat_map(|device| (0..HOURS).map(move |hour| (device, hour * HOUR)));
+    put(&engine, points, 2);
+    engine.seal_all().unwrap();
+    let mut read = ReadSpec::default();
+    read.filter.qualifier = QualifierFilter::Exact(vec![METRICS[0].into()]);
+    read.filter.selector.attributes.push(AttributeCondition {
+        attribute: site,
+        any_of: vec![ValueFilter::Compare(CompareOp::Equal, "700".into())],
+    });
+    // A value filter rules out summaries, so that each reading that the chart reads is decoded and counted.
+    read.filter.value = ValueFilter::Number(CompareOp::Greater, Number::Float(0.0));
+    let chart = |read: &ReadSpec| {
+        let mut out = Aggregates::new(AggregateSpec::default(), &schema, Window::default());
+        let before = added_points();
+        engine.aggregate(read, 0, &mut out, &|| true).unwrap();
+        (out.finish().groups[0].1.count, added_points() - before)
+    };
+    let (readings, decoded) = chart(&read);
+    read.filter.selector.attributes.clear();
+    let (_, decoded_for_fleet) = chart(&read);
+    assert_eq!(readings, 2 * HOURS as u64);
+    assert!(
+        decoded > 0 && decoded <= decoded_for_fleet / 100,
+        "{decoded} of {decoded_for_fleet}"
+    );
 }
 
 /// A tenth of a per cent of the devices are deleted or trimmed. Their values tie with the extremes of their runs.

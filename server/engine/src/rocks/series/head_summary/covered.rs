@@ -43,12 +43,12 @@ impl<'a> SeriesReader<'a, '_> {
         let mut heads = self.slice_cursors(view, TimestampRange::ALL);
         heads.extend(self.memory_cursors(view, Position::default()..summary.position));
         // One iterator over the blocks is enough, because the complete time blocks nearly always share a partition.
-        let no_times = TimestampRange { from: 1, to: 0 };
+        let sealed = self.row_families_over(view, TimestampRange::NONE, Vec::new());
         Covered {
             db: self.db,
             newest: self.memory_cursor(&summary.newest, view),
             heads,
-            sealed: self.row_families_over(view, no_times, Vec::new()),
+            sealed,
             additions: Additions::default(),
             stored: Parts::default(),
             timestamps: Vec::new(),

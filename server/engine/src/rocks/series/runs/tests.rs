@@ -345,6 +345,7 @@ fn any_query() -> impl Strategy<Value = (ReadSpec, AggregateSpec)> {
             form,
             buckets: bucket.map(|length| Buckets::new(Interval::Micros(length), None).unwrap()),
             by_row: false,
+            by_attribute: None,
         };
         (read, spec)
     })
