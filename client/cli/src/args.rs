@@ -2,8 +2,8 @@
 
 use crate::commands::{
     access, aggregate, archive, backup, bench, cert, changes, check_put, cluster, completions, count, delete, digest,
-    dr, export, get, import, increment, node, peer, profile, put, replication, request, review, rollup, scan, table,
-    token,
+    dr, export, get, import, increment, node, peer, profile, put, replication, request, review, rollup, scan, state,
+    table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -17,7 +17,7 @@ Examples:
 
 Usage: tidemark COMMAND [OPTIONS]
 
-Data      get, scan, count, aggregate        Read rows, or statistics of them
+Data      get, scan, state, count, aggregate Read rows, or statistics of them
           put, delete, increment, check-put  Change rows
           import, export, changes, archive   Load or save files; follow or archive changes
 Tables    table, rollup, digest              Manage tables, and their statistics by time; hash one
@@ -59,6 +59,7 @@ Examples:
     Put(put::Put),
     Get(get::Get),
     Scan(scan::Scan),
+    State(state::State),
     Count(count::Count),
     Aggregate(aggregate::Aggregate),
     Delete(delete::Delete),

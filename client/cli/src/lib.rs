@@ -22,6 +22,7 @@
 //! `./x docs` to regenerate docs/reference/cli.md.
 
 mod args;
+mod columns;
 mod commands;
 mod confirm;
 mod connection;

@@ -79,10 +79,22 @@ def stored(node: Node, table: str) -> list[str]:
     return records(tidemark.connect(node.address).table(table).scan().to_arrow())
 
 
-def test_a_read_has_a_partition_per_tablet(spark: SparkSession, options: dict[str, str]) -> None:
+def test_a_small_tablet_has_one_partition(spark: SparkSession, options: dict[str, str]) -> None:
     frame = spark.read.format("tidemark").options(**options).load()
     assert frame.rdd.getNumPartitions() == 3
     assert records(frame) == records(READINGS)
+
+
+def test_several_tasks_read_the_selected_devices_of_one_tablet(spark: SparkSession, node: Node) -> None:
+    cli(node, "table", "create", "fleet", "--family", "m:type=float64", "--family", "meta:type=string")
+    keys = [f"d{number:04}" for number in range(900)]
+    sites = ["oslo", "rome", "it's"] * 300
+    table = tidemark.connect(node.address).table("fleet")
+    table.write(pa.table({"row": keys, "timestamp": [START] * 900, "meta:site": sites, "m:t": [1.5] * 900}))
+    selection = {"attributes": "meta:site in ('oslo', 'it''s')", "form": "state"}
+    frame = spark.read.load(format="tidemark", address=node.address, table="fleet", **selection)
+    assert frame.rdd.getNumPartitions() == 8
+    assert [record.row for record in frame.collect()] == [key for key, site in zip(keys, sites) if site != "rome"]
 
 
 def test_the_server_applies_the_filter_options(spark: SparkSession, options: dict[str, str]) -> None:

@@ -1,5 +1,6 @@
 //! `tidemark aggregate`: statistics that the servers compute, printed as they arrive.
 
+use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::live_region::warn_if_stale;
@@ -7,7 +8,7 @@ use crate::output::Printer;
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::interval::interval_arg;
-use crate::syntax::selection::Selection;
+use crate::syntax::selection::{Selection, attribute_column};
 use crate::syntax::time::format_time;
 use clap::{Args, ValueEnum};
 use futures::TryStreamExt;
@@ -48,6 +49,7 @@ enum Numbers {
 #[command(before_help = "\
 Examples:
   tidemark aggregate telemetry --column m:temperature --since -1d --every 1h
+  tidemark aggregate telemetry --column m:temperature --since -1d --every 1h --by meta:site
   tidemark aggregate telemetry --prefix device-7 --by-row
   tidemark aggregate telemetry --every 1month --timezone Europe/Paris --output csv")]
 #[command(mut_arg("limit", |arg| arg.hide(true)), mut_arg("reverse", |arg| arg.hide(true)))]
@@ -64,6 +66,9 @@ pub(crate) struct Aggregate {
     /// Group by row instead of aggregating across rows
     #[arg(long)]
     by_row: bool,
+    /// Group the rows by the newest value of an attribute. Rows without it form the group "(none)"
+    #[arg(long, value_name = "FAMILY:QUALIFIER", conflicts_with = "by_row")]
+    by: Option<String>,
     /// How to read untyped columns as numbers; typed columns are read by their type
     #[arg(long, value_enum, default_value_t = Numbers::Text)]
     numbers: Numbers,
@@ -77,20 +82,25 @@ pub(crate) async fn run(mut aggregate: Aggregate, context: &Context) -> Result<(
     let zone = aggregate.timezone.as_deref().map(time_zone).transpose();
     let zone = zone.map_err(|error| Failure::usage(error.message()).hint(error.next_action()))?;
     if let Some(zone) = &zone {
-        let cells = &mut aggregate.selection.cells;
-        for bound in [&mut cells.since, &mut cells.until].into_iter().flatten() {
+        let Selection {
+            cells, silent_since, ..
+        } = &mut aggregate.selection;
+        for bound in [&mut cells.since, &mut cells.until, silent_since].into_iter().flatten() {
             add_offset(bound, zone);
         }
     }
     let request = aggregate.request()?;
     let table = context.table(&aggregate.table).await?;
     warn_if_stale(&table).await;
+    // The grouping column gets the same warning as a selected column.
+    aggregate.selection.cells.columns.extend(aggregate.by.clone());
+    warn_of_missing_columns(&table, &aggregate.selection).await;
     let mut groups = table
         .with_consistency(aggregate.consistency.announce())
         .aggregate(request);
     // A request that is rejected prints no header.
     let mut next = groups.try_next().await?;
-    let row = aggregate.by_row.then_some("row");
+    let row = aggregate.by.as_deref().or(aggregate.by_row.then_some("row"));
     let key = [row, Some("family"), Some("qualifier"), aggregate.every.map(|_| "from")];
     let columns: Vec<&str> = key.into_iter().flatten().chain(STATISTICS).collect();
     let mut printer = Printer::stdout(context.format, &columns)?;
@@ -122,6 +132,10 @@ impl Aggregate {
         if let Some(interval) = self.every {
             request = request.interval(interval);
         }
+        if let Some(by) = &self.by {
+            let (family, qualifier) = attribute_column(by)?;
+            request = request.by_attribute(family, qualifier);
+        }
         Ok(if self.by_row { request.by_row() } else { request })
     }
 
@@ -134,7 +148,7 @@ impl Aggregate {
             None => Value::Null,
         };
         let key = [
-            self.by_row.then(|| escape(&group.row)),
+            (self.by_row || self.by.is_some()).then(|| escape(&group.row)),
             Some(group.family),
             Some(escape(&group.qualifier)),
             self.every.map(|_| local_time(group.bucket.as_micros(), zone)),

@@ -1,5 +1,6 @@
 //! `tidemark count`: counts rows and cells on the servers.
 
+use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::Result;
 use crate::live_region::warn_if_stale;
@@ -27,6 +28,7 @@ pub(crate) async fn run(count: Count, context: &Context) -> Result<()> {
     let request = count.selection.request()?;
     let table = context.table(&count.table).await?;
     warn_if_stale(&table).await;
+    warn_of_missing_columns(&table, &count.selection).await;
     let found = table
         .with_consistency(count.consistency.announce())
         .count(request)

@@ -1,5 +1,6 @@
 //! `tidemark get`: reads one row.
 
+use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, SeriesTable, for_each_chunk, shows_series};
@@ -7,7 +8,7 @@ use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, Printer, push_row};
 use crate::syntax::bytes::unescape;
 use crate::syntax::consistency::ConsistencyFlag;
-use crate::syntax::selection::CellSelection;
+use crate::syntax::selection::{CellSelection, Selection};
 use crate::wide::{WideScan, visit_lines};
 use clap::Args;
 use std::io::{BufWriter, Write, stdout};
@@ -51,6 +52,13 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     let client = context.client().await?;
     let table = client.table(&get.table).with_consistency(get.consistency.announce());
     warn_if_stale(&table).await;
+    let row = Selection {
+        start: Some(get.row.clone()),
+        end: Some(format!("{}\\x00", get.row)),
+        cells: get.cells.clone(),
+        ..Selection::default()
+    };
+    warn_of_missing_columns(&table, &row).await;
     let found = if get.raw {
         let mut out = BufWriter::new(stdout());
         let write = |row: &Row| Ok(row.cells.iter().try_for_each(|cell| out.write_all(&cell.value))?);

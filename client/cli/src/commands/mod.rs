@@ -29,6 +29,7 @@ pub(crate) mod request;
 pub(crate) mod review;
 pub(crate) mod rollup;
 pub(crate) mod scan;
+pub(crate) mod state;
 pub(crate) mod table;
 pub(crate) mod token;
 pub(crate) mod undo;
@@ -45,6 +46,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Put(command) => put::run(command, &context).await,
         Command::Get(command) => get::run(command, &context).await,
         Command::Scan(command) => scan::run(command, &context).await,
+        Command::State(command) => state::run(command, &context).await,
         Command::Count(command) => count::run(command, &context).await,
         Command::Aggregate(command) => aggregate::run(command, &context).await,
         Command::Delete(command) => delete::run(command, &context).await,

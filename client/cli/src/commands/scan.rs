@@ -1,5 +1,6 @@
 //! `tidemark scan`: streams rows in key order.
 
+use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::Result;
 use crate::listing::{Progress, SeriesTable, for_each_chunk, resumed, shows_series};
@@ -34,6 +35,7 @@ pub(crate) async fn run(scan: Scan, context: &Context) -> Result<()> {
     let client = context.client().await?;
     let table = client.table(&scan.table).with_consistency(scan.consistency.announce());
     warn_if_stale(&table).await;
+    warn_of_missing_columns(&table, &scan.selection).await;
     let mut progress = Progress::default();
     // The cells received before an error are printed too: they are valid and show how far the scan got.
     if scan.resume.is_none() && shows_series(context, &client, &scan.table, &scan.selection.cells).await? {

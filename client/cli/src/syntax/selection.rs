@@ -1,12 +1,12 @@
-//! The row and cell selection flags that `get`, `scan`, `count`, `aggregate` and `export` share.
+//! The row and cell selection flags that `get`, `scan`, `state`, `count`, `aggregate` and `export` share.
 
 use crate::failure::{Failure, Result};
-use crate::syntax::bytes::{column, unescape};
+use crate::syntax::bytes::{column, escape, unescape};
 use crate::syntax::time::parse_time;
 use crate::syntax::value::infer;
 use crate::wide::WideScan;
 use clap::Args;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, Timestamp, TimestampRange, Value};
 
 /// Flags that select rows and cells.
@@ -25,6 +25,16 @@ pub(crate) struct Selection {
     /// Only rows whose key fully matches this regular expression
     #[arg(long, value_name = "REGEX")]
     pub(crate) row_regex: Option<String>,
+    /// Only rows whose newest value in a column satisfies a comparison, as in meta:site=oslo; repeatable. The operators
+    /// are = != < <= > >=. Several = on the same column allow any of their values
+    #[arg(long = "attribute", value_name = "FAMILY:QUALIFIER=VALUE")]
+    pub(crate) attributes: Vec<String>,
+    /// Only rows without a reading at or after this time, including rows that have only attributes
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub(crate) silent_since: Option<String>,
+    /// The family that holds the readings, for --silent-since [default: all series families]
+    #[arg(long, value_name = "FAMILY", requires = "silent_since")]
+    pub(crate) silent_in: Option<String>,
     #[command(flatten)]
     pub(crate) cells: CellSelection,
     /// Maximum number of rows
@@ -80,11 +90,46 @@ pub(crate) struct CellSelection {
 impl Selection {
     /// The filter for the selected rows and cells.
     pub(crate) fn filter(&self) -> Result<Filter> {
-        let filter = self.cells.filter()?;
-        Ok(match &self.row_regex {
-            Some(regex) => filter.row_regex(regex),
-            None => filter,
-        })
+        self.select_rows(self.cells.filter()?)
+    }
+
+    /// Adds the conditions on rows to a filter.
+    fn select_rows(&self, mut filter: Filter) -> Result<Filter> {
+        if let Some(regex) = &self.row_regex {
+            filter = filter.row_regex(regex);
+        }
+        let mut allowed: BTreeMap<_, Vec<Vec<u8>>> = BTreeMap::new();
+        for text in &self.attributes {
+            let (name, compare) = split_condition(text)?;
+            let (family, qualifier) = attribute_column(name)?;
+            // The server parses the text by the column's type.
+            match comparison(compare)? {
+                (CompareOp::Equal, value) => allowed.entry((family, qualifier)).or_default().push(value),
+                (op, value) => filter = filter.attribute(family, qualifier, op, value),
+            }
+        }
+        for ((family, qualifier), values) in allowed {
+            filter = filter.attribute_in(family, qualifier, values);
+        }
+        if let Some(text) = &self.silent_since {
+            let since = Timestamp::from_micros(parse_time(text, Timestamp::now().as_micros())?);
+            filter = filter.silent_since(since, self.silent_in.as_deref());
+        }
+        Ok(filter)
+    }
+
+    /// The family and the qualifier of each column that `--column` or `--attribute` names.
+    pub(crate) fn named_columns(&self) -> Result<BTreeSet<(String, Vec<u8>)>> {
+        let mut named = BTreeSet::new();
+        for text in &self.cells.columns {
+            if let (family, Some(qualifier)) = column(text)? {
+                named.insert((family, qualifier));
+            }
+        }
+        for text in &self.attributes {
+            named.insert(attribute_column(split_condition(text)?.0)?);
+        }
+        Ok(named)
     }
 
     /// The scan request for the selection.
@@ -99,10 +144,9 @@ impl Selection {
     /// The scan of the selection by row and timestamp.
     pub(crate) fn wide_scan(&self) -> Result<WideScan> {
         let mut scan = self.cells.wide_scan(self.range()?)?;
-        if let Some(regex) = &self.row_regex {
-            scan.filter = scan.filter.row_regex(regex);
-        }
-        (scan.limit, scan.reverse) = (self.limit.unwrap_or(0), self.reverse);
+        scan.filter = self.select_rows(scan.filter)?;
+        scan.limit = self.limit.unwrap_or(0);
+        scan.reverse = self.reverse;
         Ok(scan)
     }
 
@@ -171,6 +215,23 @@ impl CellSelection {
         Ok(Filter::new().families(families).columns(columns))
     }
 
+    /// `FAMILY:QUALIFIER` of each `--column` that names a single column.
+    pub(crate) fn column_names(&self) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for text in &self.columns {
+            if let (family, Some(qualifier)) = column(text)? {
+                names.push(format!("{family}:{}", escape(&qualifier)));
+            }
+        }
+        Ok(names)
+    }
+
+    /// True if only single columns are selected, and no whole family.
+    pub(crate) fn names_all_columns(&self) -> bool {
+        let is_single = |text: &String| column(text).is_ok_and(|(_, qualifier)| qualifier.is_some());
+        !self.columns.is_empty() && self.columns.iter().all(is_single)
+    }
+
     /// True if cells of the family may be selected.
     pub(crate) fn selects_family(&self, name: &str) -> bool {
         let is_in_family = |text: &String| column(text).is_ok_and(|(family, _)| family == name);
@@ -215,6 +276,32 @@ impl CellSelection {
         }
         Ok(timestamps)
     }
+}
+
+/// Parses the `FAMILY:QUALIFIER` of an attribute.
+pub(crate) fn attribute_column(text: &str) -> Result<(String, Vec<u8>)> {
+    match column(text)? {
+        (family, Some(qualifier)) => Ok((family, qualifier)),
+        (_, None) => Err(
+            Failure::usage(format!("the attribute {text:?} needs a family and a qualifier"))
+                .hint("for example: meta:site"),
+        ),
+    }
+}
+
+/// Splits `--attribute` before its operator. A mistyped operator must not become a part of the value.
+fn split_condition(text: &str) -> Result<(&str, &str)> {
+    let is_sign = |c: char| matches!(c, '=' | '!' | '<' | '>');
+    let (name, compare) = text.split_at(text.find(is_sign).unwrap_or(text.len()));
+    let value = compare.trim_start_matches(is_sign);
+    let operator = &compare[..compare.len() - value.len()];
+    if ["=", "!=", "<", "<=", ">", ">="].contains(&operator) && !name.ends_with(' ') {
+        return Ok((name, compare));
+    }
+    Err(Failure::usage(format!(
+        "--attribute {text:?} needs one of = != < <= > >=, without spaces around it"
+    ))
+    .hint("for example: --attribute meta:site=oslo"))
 }
 
 /// Parses `--value`. A typing mistake in a numeric comparison must not turn it into a comparison of text.

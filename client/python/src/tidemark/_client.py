@@ -92,7 +92,7 @@ def connect(
 
 @dataclass(frozen=True)
 class Partition:
-    """One tablet's share of a scan. It can be pickled, and any client of the cluster can `read` it."""
+    """A range of the rows of a scan, in one tablet. It can be pickled, and any client of the cluster can `read` it."""
 
     table: str
     ticket: bytes
@@ -218,6 +218,9 @@ class Table:
         end: Key | None = None,
         rows: Iterable[Key] | None = None,
         row_regex: str | None = None,
+        attributes: Mapping[str, Any] | Iterable[Condition] | None = None,
+        silent_since: Time | None = None,
+        silent_in: str | None = None,
         since: Time | None = None,
         until: Time | None = None,
         as_of: Time | None = None,
@@ -227,7 +230,7 @@ class Table:
         columns: Iterable[str] | None = None,
         families: Iterable[str] | None = None,
         where: Iterable[Condition] | None = None,
-        form: Literal["wide", "long"] | None = None,
+        form: Literal["wide", "long", "state"] | None = None,
         row_type: Literal["string", "binary"] | None = None,
         consistency: Literal["leader", "bounded", "local"] | None = None,
     ) -> Scan:
@@ -236,7 +239,13 @@ class Table:
         Args:
             prefix, start, end, rows: Select row keys. `start` is included and `end` is not.
             row_regex: Only the rows whose whole key matches.
-            latest: Only the newest N versions of each column, with their timestamps. `where` applies to those.
+            attributes: Only the rows whose newest values match, whatever `since` and `until` are. Pass
+                `{"meta:site": "oslo", "meta:firmware": ["2", "3"]}`, where a list allows any of its values, or
+                conditions as for `where`, which may also have the operator `in`.
+            silent_since: Only the rows without a reading at or after this time, including rows with only attributes.
+            silent_in: The family of those readings. Default: all families with the series layout.
+            latest: Only the newest N versions of each column, with their timestamps. `where` applies to those. With 1,
+                a `where` on an attribute acts like `attributes`.
             limit: Only the first N rows, each with all its selected records.
             reverse: The rows descend by key; the records of a row still ascend. It is slow for many rows.
             since, until: A `datetime`, `date` or `numpy.datetime64`, ISO 8601 text, a relative time such as `"-15m"`,
@@ -247,7 +256,8 @@ class Table:
             families: Family names.
             where: Conditions `(column, op, value)` with `= != < <= > >=`. A missing value never matches. NaN matches
                 only `!=`. In the long form, `column` is None.
-            form: `"wide"` (default) has a record per row and timestamp, and `"long"` a record per cell.
+            form: `"wide"` (default) has a record per row and timestamp, and `"long"` a record per cell. `"state"` has
+                a record per row, with the newest value of each column, and the time of the newest reading.
             row_type: The type of the field `row`. Default: `"binary"` if one of the first keys is not UTF-8.
             consistency: `"local"` lets any replica serve the scan, which may then miss the latest writes.
                 `"bounded"` allows only a replica that is at most 5 s behind.
@@ -258,6 +268,9 @@ class Table:
             "end": (end, convert.key),
             "rows": (rows, lambda keys: [convert.key(key) for key in convert.several(keys)]),
             "row_regex": (row_regex, str),
+            "attributes": (attributes, convert.attributes),
+            "silent_since": (silent_since, convert.time),
+            "silent_in": (silent_in, str),
             "latest": (latest, operator.index),
             "limit": (limit, operator.index),
             "reverse": (reverse or None, bool),
@@ -282,6 +295,7 @@ class Table:
         every: str | None = None,
         timezone: str | None = None,
         by_row: bool = True,
+        by: str | None = None,
         **selection: Any,
     ) -> Scan:
         """Describes statistics that the server computes. The fields are [row,] [timestamp,] column and the functions.
@@ -293,10 +307,13 @@ class Table:
             timezone: The zone in which days start, such as `"Europe/Paris"` or `"+05:30"`. It is also that of the
                 result's timestamps, and of `since` and `until` if they have none. Default: UTC.
             by_row: False combines all rows.
-            selection: The arguments of `scan`. `where` takes one condition, whose column is None.
+            by: Groups the rows by the newest value of an attribute, such as `"meta:site"`. That field replaces `row`,
+                and has the value as text, or `"(none)"`.
+            selection: The arguments of `scan`. `where` takes one condition, on the only column or on the column None.
         """
         options = {"functions": convert.several(functions), "every": every, "timezone": timezone, "by_row": by_row}
-        for bound in ("since", "until", "as_of"):
+        options["by"] = by
+        for bound in ("since", "until", "as_of", "silent_since"):
             if timezone and selection.get(bound) is not None:
                 selection[bound] = convert.in_zone(selection[bound], timezone)
         aggregate = {name: value for name, value in options.items() if value is not None}
@@ -424,8 +441,13 @@ class Scan:
         """The names and types of the fields."""
         return self._info.schema
 
-    def partitions(self) -> list[Partition]:
-        """One partition per tablet, in key order. They stay valid when tablets split or move."""
+    def partitions(self, per_tablet: int = 1) -> list[Partition]:
+        """Divides the scan into ranges of rows, in key order. They stay valid when tablets split or move.
+
+        Each tablet gives up to `per_tablet` partitions, at most 256, with about equally many rows.
+        """
+        if per_tablet != 1:
+            return Scan(self._client, self._command | {"parts_per_tablet": per_tablet}).partitions()
         return [
             Partition(self._command["table"], end.ticket.ticket, json.loads(end.app_metadata or "{}").get("leader"))
             for end in self._info.endpoints

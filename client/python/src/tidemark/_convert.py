@@ -6,7 +6,7 @@ import ctypes
 import operator
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
@@ -146,15 +146,34 @@ def condition(entry: Condition) -> dict[str, object]:
     if isinstance(entry, str) or len(entry) != 3:
         raise ValueError('`where` is a list of (column, operator, value), such as [("temperature", ">", 20)]')
     column, op, value = entry
+    if op == "in":
+        raise ValueError("`where` has no operator `in`; to select devices by a list of values, use `attributes`")
+    result = {"op": "=" if op == "==" else op, "value": _operand(value)}
+    return result | ({} if column is None else {"column": column})
+
+
+def attributes(entries: Mapping[str, Any] | Iterable[Condition]) -> list[dict[str, object]]:
+    if isinstance(entries, Mapping):
+        entries = [(column, "=", value) for column, value in entries.items()]
+    conditions: list[dict[str, object]] = []
+    for entry in entries:
+        if isinstance(entry, str) or len(entry) != 3:
+            raise ValueError('`attributes` is a dict such as {"meta:site": "oslo"}, or a list of (column, op, value)')
+        column, op, value = entry
+        values = several(value) if isinstance(value, Iterable) else [value]
+        conditions.append({"column": column, "op": "=" if op == "in" else op, "values": list(map(_operand, values))})
+    return conditions
+
+
+def _operand(value: Any) -> object:
     if hasattr(value, "item"):  # A NumPy scalar.
         value = value.item()
     if isinstance(value, bytes):
-        value = key(value)
-    elif isinstance(value, float):
+        return key(value)
+    if isinstance(value, float):
         # A JSON number cannot be NaN or infinite, and parsers may round its last digit.
-        value = {"float": repr(value)}
-    result = {"op": "=" if op == "==" else op, "value": value}
-    return result | ({} if column is None else {"column": column})
+        return {"float": repr(value)}
+    return value
 
 
 def columns_with_cells(batch: pa.RecordBatch, command: dict[str, Any]) -> set[str]:

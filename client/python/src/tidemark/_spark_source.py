@@ -13,7 +13,7 @@ from ._spark_tasks import READ, SPARK, WRITE, Options, partitions, read_schema, 
 
 
 class TidemarkDataSource(api.DataSource):
-    """Reads a table with one partition per tablet, and writes batches and streams."""
+    """Reads a table with several partitions per tablet, and writes batches and streams."""
 
     @classmethod
     def name(cls) -> str:

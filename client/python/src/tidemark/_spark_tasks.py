@@ -16,19 +16,23 @@ import pyarrow as pa
 from ._client import Client, Partition, Table, Written, connect
 from ._connection_string import is_connection_string
 from ._convert import Condition, parse_time
-from ._errors import UnavailableError
+from ._errors import InvalidArgumentError, UnavailableError
 
 _CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
 _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "columns", "families", "where"}
+_SELECTOR = {"attributes", "silent_since", "silent_in"}
 _COUNTS = {"latest", "limit"}
-_SCAN = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
-READ = _SCAN | {"on_stale"}
+_SCAN = _FILTERS | _SELECTOR | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
+READ = _SCAN | {"on_stale", "tasks_per_tablet"}
+#: Twelve tablets then keep about a hundred cores busy.
+TASKS_PER_TABLET = 8
 WRITE = {"wait_for_peer", "allow_1970", "create"}
 # Spark passes these options of a streaming query on to the sink.
 SPARK = {"checkpointlocation", "queryname"}
+_LITERAL = r"'(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?"
 _CONDITION = re.compile(
-    r"""\s*(`[^`]+`|[\w:.]+)?\s*(<=|>=|!=|=|<|>)\s*
-    ('(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?)
+    rf"""\s*(`[^`]+`|[\w:.]+)?\s*
+    (?: (<=|>=|!=|=|<|>) \s* ({_LITERAL})  |  \s in \s* \( ((?:\s*(?:{_LITERAL})\s*,)* \s*(?:{_LITERAL})\s*) \) )
     (?:\s+and\s+(?=\S)|\s*$)""",
     re.IGNORECASE | re.VERBOSE,
 )
@@ -82,7 +86,7 @@ class Options:
         selection = self.pick(*_SCAN)
         for name in selection.keys() & {"rows", "columns", "families"}:
             selection[name] = _names(name, selection[name])
-        for name in selection.keys() & {"since", "until", "as_of"}:
+        for name in selection.keys() & {"since", "until", "as_of", "silent_since"}:
             # Spark SQL would use the session's zone, which a data source cannot see.
             if isinstance(time := parse_time(selection[name]), datetime) and not time.tzinfo:
                 raise ValueError(f"the option {name!r} needs a time zone, as in {time.isoformat()}Z or +05:30")
@@ -94,8 +98,8 @@ class Options:
             if selection["reverse"].lower() not in ("true", "false"):
                 raise ValueError("the option 'reverse' must be true or false")
             selection["reverse"] = selection["reverse"].lower() == "true"
-        if "where" in selection:
-            selection["where"] = _conditions(selection["where"])
+        for name in selection.keys() & {"where", "attributes"}:
+            selection[name] = _conditions(name, selection[name])
         return selection
 
 
@@ -126,18 +130,23 @@ def _addresses(text: str) -> str | list[str] | dict[str, list[str]]:
     return {name.strip(): _split(addresses) for name, _, addresses in regions}
 
 
-def _conditions(text: str) -> list[Condition]:
-    """Parses `COLUMN OP VALUE and ...`."""
+def _conditions(option: str, text: str) -> list[Condition]:
+    """Parses `COLUMN OP VALUE and COLUMN in (VALUE, ...) and ...`."""
     conditions: list[Condition] = []
     position = 0
     while position < len(text):
         if not (found := _CONDITION.match(text, position)):
-            raise ValueError(f"cannot parse the option 'where' at {text[position:]!r}; use: t > 20 and status = 'on'")
-        column, operator, literal = found.groups()
-        value = literal[1:-1].replace("''", "'") if literal.startswith("'") else json.loads(literal.lower())
-        conditions.append((column and column.strip("`"), operator, value))
+            example = "t > 20 and status = 'on'" if option == "where" else "meta:site in ('oslo', 'rome')"
+            raise ValueError(f"cannot parse the option {option!r} at {text[position:]!r}; use: {example}")
+        column, operator, literal, listed = found.groups()
+        value = _value(literal) if operator else [_value(one) for one in re.findall(_LITERAL, listed, re.IGNORECASE)]
+        conditions.append((column and column.strip("`"), operator or "in", value))
         position = found.end()
     return conditions
+
+
+def _value(literal: str) -> Any:
+    return literal[1:-1].replace("''", "'") if literal.startswith("'") else json.loads(literal.lower())
 
 
 def read_schema(options: Options) -> pa.Schema:
@@ -146,15 +155,25 @@ def read_schema(options: Options) -> pa.Schema:
 
 
 def partitions(options: Options, schema: pa.Schema) -> list[Partition | None]:
-    """One per tablet. Spark needs at least one, so an empty selection has `None`."""
+    """Several per tablet. Spark needs at least one, so an empty selection has `None`."""
     selection = options.selection()
     columns = [name for name in schema.names if name not in ("row", "timestamp")]
-    if columns and selection.get("form", "wide") == "wide":
+    if columns and selection.get("form") != "long":
         # The schema has fixed the columns, so the server need not search for them again.
         selection |= {"columns": columns, "families": None}
+    per_tablet = options.values.get("tasks_per_tablet", str(TASKS_PER_TABLET))
+    if not per_tablet.isdecimal():
+        raise ValueError("the option 'tasks_per_tablet' must be a positive integer")
     with options.connect() as client:
         options.check_current(client)
-        return [*options.table(client).scan(**selection).partitions()] or [None]
+        scan = options.table(client).scan(**selection)
+        try:
+            return [*scan.partitions(int(per_tablet))] or [None]
+        except InvalidArgumentError as error:
+            # A node of 0.2.0 cannot divide a tablet.
+            if "unknown field `parts_per_tablet`" not in str(error):
+                raise
+            return [*scan.partitions()] or [None]
 
 
 def read_task(options: Options, schema: pa.Schema, partition: Partition | None) -> Iterator[pa.RecordBatch]:

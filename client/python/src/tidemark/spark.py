@@ -25,7 +25,7 @@ __all__ = ["read", "register", "write"]
 
 
 def read(spark: SparkSession, **options: object) -> DataFrame:
-    """A frame with one partition per tablet. The servers apply the filters among the options."""
+    """A frame with several partitions per tablet. The servers apply the filters among the options."""
     checked = Options(_as_text(options), READ)
     fields = from_arrow_schema(read_schema(checked))
     schema = pa.schema([(field.name, _arrow_type(field.dataType)) for field in fields])

@@ -26,9 +26,10 @@ pub enum CompareOp {
 
 /// A server-side filter for reads and scans. The default matches everything.
 ///
-/// The server first selects rows by range, row regex and sample. It then applies the other conditions in a fixed order:
-/// families, qualifiers, visibility (deletes, TTL and version limit), timestamps, `latest`, value, `cells_per_row` and
-/// `strip_values`. Regular expressions operate on raw bytes and must match the entire input.
+/// The server first selects rows by range, row regex, sample, attributes and silence. It then applies the other
+/// conditions in a fixed order: families, qualifiers, visibility (deletes, TTL and version limit), timestamps,
+/// `latest`, value, `cells_per_row` and `strip_values`. Regular expressions operate on raw bytes and must match the
+/// entire input.
 ///
 /// ```
 /// use tidemark_client::{CompareOp, Filter};
@@ -54,10 +55,7 @@ impl Filter {
     /// Selects single columns of any families, in addition to the whole [families](Filter::families). Cannot be
     /// combined with a qualifier filter.
     pub fn columns<S: Into<String>, B: AsRef<[u8]>>(mut self, columns: impl IntoIterator<Item = (S, B)>) -> Filter {
-        let column = |(family, qualifier): (S, B)| v1::Column {
-            family: family.into(),
-            qualifier: Bytes::copy_from_slice(qualifier.as_ref()),
-        };
+        let column = |(family, qualifier): (S, B)| wire_column(family, qualifier);
         self.wire.columns = columns.into_iter().map(column).collect();
         self
     }
@@ -113,7 +111,7 @@ impl Filter {
     ///
     /// NaN matches only [`CompareOp::NotEqual`]. The read fails with `TYPE_MISMATCH` if no selected column can match.
     pub fn value(mut self, op: CompareOp, operand: impl Into<Value>) -> Filter {
-        let filter = Some(value_filter::Filter::Compare(comparison((op, operand))));
+        let filter = Some(value_filter::Filter::Compare(comparison(op, operand)));
         self.wire.value = Some(v1::ValueFilter { filter });
         self
     }
@@ -121,8 +119,8 @@ impl Filter {
     /// Like [`Filter::value`], for numbers that pass two comparisons, such as those of a range.
     pub fn value_both(mut self, first: (CompareOp, impl Into<Value>), second: (CompareOp, impl Into<Value>)) -> Filter {
         let filter = Some(value_filter::Filter::Both(v1::Both {
-            first: Some(comparison(first)),
-            second: Some(comparison(second)),
+            first: Some(comparison(first.0, first.1)),
+            second: Some(comparison(second.0, second.1)),
         }));
         self.wire.value = Some(v1::ValueFilter { filter });
         self
@@ -139,6 +137,49 @@ impl Filter {
     /// Selects rows whose key fully matches the regular expression.
     pub fn row_regex(mut self, regex: impl Into<String>) -> Filter {
         self.wire.row_regex = regex.into();
+        self
+    }
+
+    /// Selects the rows in which the newest cell of a column satisfies `value op operand`. A row without that column is
+    /// not selected. Further calls add conditions, up to 16, and a row must satisfy all of them.
+    ///
+    /// The condition ignores [`Filter::timestamps`], so a device that has moved is selected by its present site, with
+    /// all of its readings. Text is parsed if the column has numbers or bools. Any other operand that does not fit the
+    /// column fails the read with `TYPE_MISMATCH`.
+    ///
+    /// ```
+    /// use tidemark_client::{CompareOp, Filter};
+    /// let pumps = Filter::new().attribute("meta", "model", CompareOp::Equal, "pump");
+    /// let state = pumps.attribute_in("meta", "site", ["oslo", "rome"]).latest(1);
+    /// ```
+    pub fn attribute(
+        self,
+        family: impl Into<String>,
+        qualifier: impl AsRef<[u8]>,
+        op: CompareOp,
+        operand: impl Into<Value>,
+    ) -> Filter {
+        self.any_of(wire_column(family, qualifier), vec![comparison(op, operand)])
+    }
+
+    /// Like [`Filter::attribute`], for a column that must equal one of these values. A filter takes 1 to 1,000 values.
+    pub fn attribute_in<V: Into<Value>>(
+        self,
+        family: impl Into<String>,
+        qualifier: impl AsRef<[u8]>,
+        values: impl IntoIterator<Item = V>,
+    ) -> Filter {
+        let comparisons = values.into_iter().map(|value| comparison(CompareOp::Equal, value));
+        self.any_of(wire_column(family, qualifier), comparisons.collect())
+    }
+
+    /// Selects the rows that have no reading at or after `since`, including the rows that have only attributes. The
+    /// readings are the cells of `family`, or by default those of all families with the series layout.
+    pub fn silent_since(mut self, since: crate::Timestamp, family: Option<&str>) -> Filter {
+        self.wire.silent = Some(v1::Silence {
+            since_micros: since.as_micros(),
+            family: family.unwrap_or_default().to_owned(),
+        });
         self
     }
 
@@ -174,13 +215,26 @@ impl Filter {
         self.wire.clone()
     }
 
+    fn any_of(mut self, column: v1::Column, any_of: Vec<v1::Compare>) -> Filter {
+        let column = Some(column);
+        self.wire.attributes.push(v1::AttributeCondition { column, any_of });
+        self
+    }
+
     fn qualifier(mut self, filter: qualifier_filter::Filter) -> Filter {
         self.wire.qualifier = Some(v1::QualifierFilter { filter: Some(filter) });
         self
     }
 }
 
-fn comparison((op, operand): (CompareOp, impl Into<Value>)) -> v1::Compare {
+pub(crate) fn wire_column(family: impl Into<String>, qualifier: impl AsRef<[u8]>) -> v1::Column {
+    v1::Column {
+        family: family.into(),
+        qualifier: Bytes::copy_from_slice(qualifier.as_ref()),
+    }
+}
+
+fn comparison(op: CompareOp, operand: impl Into<Value>) -> v1::Compare {
     let op = match op {
         CompareOp::Equal => compare::Op::Equal,
         CompareOp::NotEqual => compare::Op::NotEqual,

@@ -1,7 +1,7 @@
 //! Server-side aggregation: [`Table::aggregate`].
 
 use crate::error::{ClientError, Result};
-use crate::model::filter::wire_range;
+use crate::model::filter::{wire_column, wire_range};
 use crate::model::timestamp::Timestamp;
 use crate::rpc::target::Target;
 use crate::table::Table;
@@ -26,7 +26,9 @@ pub struct AggregateRequest {
     interval: Option<Interval>,
     timezone: String,
     by_row: bool,
+    by_attribute: Option<v1::Column>,
     count_records: bool,
+    with_statistics: Vec<Bytes>,
 }
 
 impl AggregateRequest {
@@ -38,7 +40,9 @@ impl AggregateRequest {
             interval: None,
             timezone: String::new(),
             by_row: false,
+            by_attribute: None,
             count_records: false,
+            with_statistics: Vec::new(),
         }
     }
 
@@ -71,11 +75,25 @@ impl AggregateRequest {
         self
     }
 
+    /// Groups the rows by the newest value of a column, such as `meta:site`. [`AggregateGroup::row`] is then that value
+    /// as text, or `(none)`. A device that has moved counts for its present site, with all of its readings.
+    pub fn by_attribute(mut self, family: impl Into<String>, qualifier: impl AsRef<[u8]>) -> AggregateRequest {
+        self.by_attribute = Some(wire_column(family, qualifier));
+        self
+    }
+
     /// Counts the timestamps at which a row has a selected cell in a family. Each family then has one column, with an
     /// empty qualifier and only a count.
     pub fn count_records(mut self) -> AggregateRequest {
         self.count_records = true;
         self
+    }
+
+    /// Like [`AggregateRequest::count_records`], and also computes the statistics of these qualifiers from the same
+    /// snapshot. No qualifier may be empty.
+    pub fn count_records_with(mut self, qualifiers: impl IntoIterator<Item = Bytes>) -> AggregateRequest {
+        self.with_statistics = qualifiers.into_iter().collect();
+        self.count_records()
     }
 
     fn to_wire(&self, table: &Table) -> v1::AggregateRequest {
@@ -97,7 +115,9 @@ impl AggregateRequest {
             }),
             timezone: self.timezone.clone(),
             by_row: self.by_row,
+            by_attribute: self.by_attribute.clone(),
             count_records: self.count_records,
+            with_statistics: self.with_statistics.clone(),
             consistency: table.wire_consistency(&self.scan),
             packed: true,
             ..v1::AggregateRequest::default()
@@ -109,7 +129,7 @@ impl AggregateRequest {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct AggregateGroup {
-    /// The row key. Empty unless the request groups by row.
+    /// The row key, or the value of the attribute. Empty if the request groups by neither.
     pub row: Bytes,
     /// The family name.
     pub family: String,

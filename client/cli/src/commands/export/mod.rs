@@ -3,6 +3,7 @@
 mod parquet;
 
 use super::import::with_suffix;
+use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
@@ -133,6 +134,7 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
         .table(&export.table)
         .with_consistency(export.consistency.announce());
     warn_if_stale(&table).await;
+    warn_of_missing_columns(&table, &export.selection).await;
     let mut progress = Progress::default();
     let write = async |out: &mut dyn Write| {
         let out = BufWriter::new(out);

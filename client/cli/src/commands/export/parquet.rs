@@ -1,6 +1,7 @@
 //! Exports to Parquet: finds the columns and days of the selection, and scans one day after the other.
 
 use super::{Export, RowKeyType, find_columns, warn_of_omitted};
+use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, for_each_chunk};
@@ -42,6 +43,7 @@ pub(super) async fn run(export: Export, context: &Context) -> Result<()> {
         .table(&export.table)
         .with_consistency(export.consistency.announce());
     warn_if_stale(&table).await;
+    warn_of_missing_columns(&table, &export.selection).await;
     let selection = without_hidden(export.selection, &families)?;
 
     let shape = if export.wide {

@@ -1,6 +1,7 @@
 //! `tidemark table`: creates, lists, describes, alters, splits, renames and drops tables.
 
 mod alter;
+mod columns;
 mod erase;
 mod scrub;
 mod split;
@@ -39,6 +40,7 @@ pub(crate) enum Command {
         /// Table name
         table: String,
     },
+    Columns(columns::Columns),
     Alter(alter::Alter),
     Scrub(scrub::Scrub),
     Erase(erase::Erase),
@@ -83,7 +85,8 @@ pub(crate) struct Create {
     /// Characters that keys use after the prefix; required with --splits
     #[arg(long, value_enum, requires = "splits")]
     split_format: Option<SplitFormat>,
-    /// How far a cell's timestamp may be ahead of the server's clock [default: 1d]
+    /// How far a cell's timestamp may be ahead of the server's clock [default: 10m with a series family, otherwise
+    /// 1d]
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
     /// Precision of the timestamps that the server assigns: us or ms [default: us]
@@ -145,6 +148,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             describe(context, &info)
         }
         Command::Alter(alter) => describe(context, &alter::run(alter, context).await?),
+        Command::Columns(columns) => columns::run(columns, context).await,
         Command::Erase(erase) => erase::run(erase, context).await,
         Command::Scrub(scrub) => scrub::run(scrub, context).await,
         Command::Split(split) => describe(context, &split::run(split, context).await?),
