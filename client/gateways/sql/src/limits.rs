@@ -1,5 +1,6 @@
 //! The bounds that are not flags.
 
+use std::ops::Range;
 use std::time::Duration;
 
 /// Connections that have not logged in, beyond `--max-connections`. A further one displaces the oldest.
@@ -40,8 +41,6 @@ pub const TABLE_TTL: Duration = Duration::from_secs(1);
 pub const OTHER_REGION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The rows in which a connection first looks for a family's columns.
 pub const SAMPLE_ROWS: u64 = 100;
-/// How long that may take. The columns that it misses are found when a statement needs them.
-pub const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The columns of a relation. It is Flight's limit.
 pub const COLUMNS_MAX: usize = 4_096;
 /// The row keys of one request, and their bytes. JSON can make them six times as long, and a command may have 4 MiB.
@@ -51,6 +50,8 @@ pub const REQUEST_ROW_BYTES_MAX: usize = 512 << 10;
 pub const CONDITIONS_MAX: usize = 16;
 /// The text that nodes search for in row keys, or compare a value with.
 pub const OPERAND_BYTES_MAX: usize = 64;
+/// The times from which the nodes look for silent rows: the years 1980 to 2199.
+pub const SILENCE_MICROS: Range<i64> = 315_532_800_000_000..7_258_118_400_000_000;
 /// The greatest `LIMIT` for which only the newest versions are read.
 pub const NEWEST_MAX: usize = 1_000;
 /// The groups that become one record batch.

@@ -63,6 +63,7 @@ COUNT = "SELECT count(*) FROM telemetry.m WHERE"
         "SELECT generate_series(1, 3), generate_series(1, 2)",
         "WITH a AS (SELECT row FROM m_latest), b (r) AS (SELECT * FROM a) SELECT count(*) FROM a, b WHERE r < row",
         "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5) SELECT sum(i) FROM n",
+        "SELECT format('%I.%I has 100%% %s%s', 'a', 'B c', true, NULL), parse_ident('Telemetry.\"M\"')",
         "(SELECT NULL, '2020-01-01' UNION SELECT 1.5, date '2021-01-01') ORDER BY 2 DESC FETCH FIRST ROW ONLY",
         "SELECT ok, state, count(*), grouping(ok, state) FROM m GROUP BY CUBE (ok, state) ORDER BY 4, 1, 2",
         "SELECT string_agg(DISTINCT state, '/'), mode() WITHIN GROUP (ORDER BY state), string_agg(row, '' ORDER BY "
@@ -154,7 +155,12 @@ def test_buckets_are_those_that_timescaledb_documents(connection, bucket, expect
         "SELECT to_char(now(), 'DDth')",
         "SELECT -2 ^ 2",
         "SELECT 'ab' ~ 'a' || 'b'",
-        "WITH r AS (SELECT random()) SELECT * FROM r a, r b",
+        "SELECT (WITH r AS (SELECT 1 FROM telemetry.m WHERE row = d.row) SELECT count(*) FROM r a, r b) "
+        "FROM telemetry.m_latest d",
+        "SELECT array_agg(e) FROM (SELECT e FROM (SELECT energy e FROM telemetry.m ORDER BY timestamp) a) b",
+        "SELECT first_value(energy) OVER () FROM (SELECT energy FROM telemetry.m ORDER BY timestamp DESC) a",
+        "SELECT sum(energy) OVER (ROWS 2 PRECEDING) FROM (SELECT energy FROM telemetry.m ORDER BY timestamp) a",
+        "SELECT format('%L', 1)",
     ],
 )
 def test_it_is_refused(connection, query):

@@ -12,7 +12,7 @@ from psycopg import errors
 def test_the_questions_of_the_guide_agree_with_postgresql(connection, postgres):
     block = (REPOSITORY / "docs/guides/sql.md").read_text().split("```sql\n")[1].split("```")[0]
     questions = block.split("\n\n")
-    assert len(questions) == 9
+    assert len(questions) == 7
     for question in questions:
         assert connection.execute(question).fetchall(), question
         fixed = question.replace("now()", f"'{NOW}'::timestamptz")
@@ -46,11 +46,29 @@ def test_the_dashboard_agrees_with_postgresql_and_its_charts_read_little(node, c
             assert connection.execute(query).fetchone()[0] >= NOW - timedelta(hours=1)
             continue
         assert connection.execute(query).rowcount and not difference(connection, postgres, query), query
+        if "NOT EXISTS" in query:
+            assert "silent_since=" in scans(connection, query)
         if "floor" in query:
             assert re.search(r"rows=1, since.*every=10m|by_site.m, rows=2, since", scans(connection, query))
     cli(node, "table", "drop", "telemetry_by_site", "--yes")
     assert connection.execute("SELECT current_setting('server_version_num')::int/100").fetchone() == (1600,)
     assert not connection.execute("SELECT extversion FROM pg_extension WHERE extname = 'timescaledb'").fetchall()
+
+
+def test_the_sample_alert_agrees_with_postgresql(connection, postgres):
+    alert = (REPOSITORY / "server/deploy/grafana/silent-devices.yml").read_text()
+    query = expand(alert.split("rawSql: >-")[1].split("- refId")[0])
+    assert connection.execute(query).rowcount and not difference(connection, postgres, query)
+    assert "silent_since=" in scans(connection, query)
+
+
+def test_what_a_statement_defines_once_is_read_once(connection):
+    numbers = "WITH r AS (SELECT random() AS x) SELECT a.x = b.x FROM r a, r b"
+    assert connection.execute(numbers).fetchall() == [(True,)]
+    twice = "WITH l AS (SELECT row FROM telemetry.m_latest) SELECT count(*) FROM l a, l b"
+    assert "ReadOnce" in connection.execute(f"EXPLAIN {twice}").fetchone()[1]
+    plan = scans(connection, "SELECT count(*) - count(energy) FROM telemetry.m")
+    assert "aggregate=[count(energy), records]" in plan and re.search(r"output_rows=1\b", plan), plan
 
 
 @pytest.mark.parametrize(

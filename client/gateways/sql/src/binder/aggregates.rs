@@ -101,7 +101,10 @@ impl Binder<'_> {
             };
             clauses.order = self.sort_exprs(cx, order)?;
         }
-        if clauses.window.is_some() {
+        if let Some(window) = &clauses.window {
+            if window.has_undefined_order(name) {
+                cx.input.refuse_if_sorted(name)?;
+            }
             refuse(&[(
                 clauses.is_distinct || !clauses.order.is_empty() || !function.within_group.is_empty(),
                 "DISTINCT or ORDER BY before OVER",
@@ -142,7 +145,7 @@ impl Binder<'_> {
             clauses.order.clear();
         } else if clauses.order.is_empty() && !clauses.is_distinct && clauses.window.is_none() && name.ends_with("agg")
         {
-            clauses.order.clone_from(&cx.input.order);
+            clauses.order = cx.input.inherited_order(name)?;
         }
         let (of, clauses) = (value.of, &mut clauses);
         Ok(Some(match (name, &arguments[1..]) {

@@ -132,7 +132,7 @@ impl Binder<'_> {
                 self.call(name, vec![today, time.clone()])?
             }
             ("random", []) => {
-                self.volatile_calls += 1;
+                self.unrepeatable_steps += 1;
                 Typed::new(random(), Type::Float8)
             }
             ("coalesce", [_, ..]) => {
@@ -156,6 +156,10 @@ impl Binder<'_> {
             ("greatest" | "least", [_, ..]) => self.extreme(name, arguments)?,
             ("concat", _) => self.concat(text("")?, arguments)?,
             ("concat_ws", [separator, rest @ ..]) => self.concat(separator.clone(), rest)?,
+            ("format", [_, ..]) => {
+                let texts = self.outputs_as_text(arguments)?;
+                self.apply_with(("format", true), texts, Type::Text, functions::format_template)
+            }
             ("pg_typeof", [value]) => text(&value.of.to_string())?,
             ("current_setting", [setting]) => match setting.as_constant() {
                 Some(Value::Text(setting)) => text(self.settings.get(&setting)?)?,
@@ -199,8 +203,14 @@ impl Binder<'_> {
         })
     }
 
-    /// Unlike a cast, this writes true as `t`.
     fn concat(&mut self, separator: Typed, values: &[Typed]) -> Result<Typed> {
+        let texts = self.outputs_as_text(values)?;
+        let texts = self.array(texts)?;
+        self.call("array_to_string", vec![texts, separator])
+    }
+
+    /// Unlike a cast, this writes true as `t`.
+    fn outputs_as_text(&mut self, values: &[Typed]) -> Result<Vec<Typed>> {
         let mut texts = Vec::new();
         for value in values {
             let value = self.with_type(value.clone(), Type::Text)?;
@@ -209,8 +219,7 @@ impl Binder<'_> {
                 Ok(format(&a[0], a.call.parameters[0], a.call.zone)?.into())
             }));
         }
-        let texts = self.array(texts)?;
-        self.call("array_to_string", vec![texts, separator])
+        Ok(texts)
     }
 
     fn make_interval(&mut self, cx: &mut Context, list: &[FunctionArg]) -> Result<Typed> {

@@ -2,9 +2,12 @@
 
 use super::calls::{function_name, positional};
 use super::subqueries::{is_correlated, unnest};
-use super::{Binder, Context, Missing, Named, Records, Typed, extend, name_parts, normalized, refuse, unnested};
+use super::{
+    Binder, Context, Missing, Named, Records, Typed, extend, families_of, name_parts, normalized, refuse, unnested,
+};
 use crate::error::{Error, LIST_RELATIONS, Result, code};
 use crate::query::DATABASE;
+use crate::scan::{Form, Relation};
 use crate::types::Type;
 use datafusion::catalog::TableProvider;
 use datafusion::common::{Column, TableReference};
@@ -105,13 +108,24 @@ impl Binder<'_> {
         let mut records = if super::system::SCHEMAS.contains(&table) {
             self.system_relation(table, name)?.ok_or_else(missing)?
         } else if let Some(relation) = self.known.relations.get(&(table.to_owned(), name.clone())) {
-            self.scan(name, Arc::new(relation.clone()))?
+            self.family(name, relation)?
         } else {
             self.missing = Some(Missing::Relation(table.to_owned(), name.clone()));
             return Err(missing());
         };
         for column in &mut records.columns {
             column.relation = vec![table.to_owned(), name.clone()];
+        }
+        Ok(records)
+    }
+
+    fn family(&mut self, name: &str, relation: &Relation) -> Result<Records> {
+        self.unrepeatable_steps += 1;
+        let mut records = self.scan(name, Arc::new(relation.clone()))?;
+        if relation.form != Form::Cells {
+            for column in &mut records.columns {
+                column.family = Some(relation.source.clone());
+            }
         }
         Ok(records)
     }
@@ -288,7 +302,10 @@ impl Binder<'_> {
             _ => left.is_empty && right.is_empty,
         };
         let shared = shared_columns(&left, &right, constraint).map_err(|(name, error)| {
-            self.missing = Some(Missing::Column(name));
+            let lacks_name = |side: &&Records| side.columns.iter().all(|column| column.name != name);
+            let side = [&left, &right].into_iter().find(lacks_name);
+            let families = side.map_or(Vec::new(), |side| families_of(&side.columns, &[]));
+            self.missing = Some(Missing::Column { name, families });
             error
         })?;
         let product = LogicalPlanBuilder::from(left.plan.clone())

@@ -34,7 +34,7 @@ pub use system::{Listed, Listing};
 
 use crate::error::{Error, Result, code};
 use crate::query::Settings;
-use crate::scan::Relation;
+use crate::scan::{ROW, Relation, Source, TIMESTAMP};
 use crate::types::{Type, Value};
 use datafusion::arrow::datatypes::Field;
 use datafusion::common::Column;
@@ -56,8 +56,20 @@ pub struct Known {
 /// What the planner must look up before it tries again.
 pub enum Missing {
     Relation(String, String),
-    Column(String),
-    Listing { with_columns: bool },
+    /// A column that one of these families may have.
+    Column {
+        name: String,
+        families: Vec<Arc<Source>>,
+    },
+    Listing {
+        with_columns: bool,
+    },
+}
+
+/// A family that is not known to have a name, which was therefore taken from another family.
+pub struct Rival {
+    pub name: String,
+    pub source: Arc<Source>,
 }
 
 pub struct Binder<'a> {
@@ -70,10 +82,12 @@ pub struct Binder<'a> {
     outer: Vec<Vec<Named>>,
     ctes: Vec<query::Cte>,
     names: usize,
-    volatile_calls: usize,
+    /// The reads of families and the calls of `random()` so far.
+    unrepeatable_steps: usize,
     pub missing: Option<Missing>,
-    /// Whether a `*` has been expanded.
-    pub has_wildcard: bool,
+    /// The families whose columns a `*` has expanded.
+    pub starred: Vec<Arc<Source>>,
+    pub rivals: Vec<Rival>,
     /// The plans that are hidden in functions.
     pub subqueries: Vec<LogicalPlan>,
 }
@@ -102,6 +116,8 @@ struct Named {
     is_merged: bool,
     /// It is a quoted constant, which a `UNION` may give another type than text.
     is_quoted: bool,
+    /// It comes directly from this family, which may have further columns that the connection does not know.
+    family: Option<Arc<Source>>,
 }
 
 /// A plan and its columns. The plan may have more.
@@ -150,9 +166,10 @@ impl<'a> Binder<'a> {
             outer: Vec::new(),
             ctes: Vec::new(),
             names: 0,
-            volatile_calls: 0,
+            unrepeatable_steps: 0,
             missing: None,
-            has_wildcard: false,
+            starred: Vec::new(),
+            rivals: Vec::new(),
             subqueries: Vec::new(),
         }
     }
@@ -188,13 +205,17 @@ impl<'a> Binder<'a> {
         let parts = Vec::from_iter(parts.iter().map(normalized));
         let (name, relation) = parts.split_last().expect("a name has a part");
         let scopes = [&input.columns].into_iter().chain(self.outer.iter().rev());
+        // The families of the scopes that are not known to have the name.
+        let mut passed = Vec::new();
         for (depth, scope) in scopes.enumerate() {
             let candidates = Vec::from_iter(scope.iter().filter(|it| it.is_in(relation)));
             match Vec::from_iter(candidates.iter().filter(|it| it.name == *name))[..] {
-                [found] if depth == 0 => return Ok(found.value()),
-                [found] => return Ok(found.outer_value()),
-                [] if relation.is_empty() || candidates.is_empty() => {}
-                [] => break,
+                [found] if passed.is_empty() => {
+                    self.rivals.extend(found.rivals(families_of(scope, relation)));
+                    return Ok(if depth == 0 { found.value() } else { found.outer_value() });
+                }
+                [found] => return Err(found.needs_relation()),
+                [] => passed.extend(families_of(scope, relation)),
                 _ => {
                     return Err(Error::new(
                         code::AMBIGUOUS_COLUMN,
@@ -202,8 +223,14 @@ impl<'a> Binder<'a> {
                     ));
                 }
             }
+            if !relation.is_empty() && !candidates.is_empty() {
+                break;
+            }
         }
-        self.missing = Some(Missing::Column(name.clone()));
+        self.missing = Some(Missing::Column {
+            name: name.clone(),
+            families: passed,
+        });
         Err(Error::new(
             code::UNDEFINED_COLUMN,
             format!("there is no column {}", parts.join(".")),
@@ -256,6 +283,7 @@ impl Named {
             of,
             is_merged: false,
             is_quoted: false,
+            family: None,
         }
     }
 
@@ -268,6 +296,33 @@ impl Named {
         let field = Arc::new(Field::new("", self.of.data_type(), true));
         let placeholder = Placeholder::new_with_field(self.column.flat_name(), Some(field));
         Typed::new(Expr::Placeholder(placeholder), self.of)
+    }
+
+    /// The other families that must lack this column's name. Metadata has precedence over readings, whose search would
+    /// take a pass over their history.
+    fn rivals(&self, mut families: Vec<Arc<Source>>) -> Vec<Rival> {
+        let Some(own) = self
+            .family
+            .as_ref()
+            .filter(|_| ![ROW, TIMESTAMP].contains(&&*self.name))
+        else {
+            return Vec::new();
+        };
+        families.retain(|other| !other.is_family_of(own) && (own.is_series || !other.is_series));
+        let rival = |source| Rival {
+            name: self.name.clone(),
+            source,
+        };
+        families.into_iter().map(rival).collect()
+    }
+
+    /// The error for a subquery that names this outer column without its relation, and reads a family itself.
+    fn needs_relation(&self) -> Error {
+        let name = &self.name;
+        let message = format!("{name} could be a column of the outer query, or of a family that the subquery reads");
+        let outer = self.relation.last().map_or("RELATION", String::as_str);
+        let hint = format!("put the relation before the name; for the outer column, write {outer}.{name}");
+        Error::new(code::AMBIGUOUS_COLUMN, message).hint(&hint)
     }
 
     fn is_in(&self, relation: &[String]) -> bool {
@@ -333,6 +388,14 @@ impl<'a> Context<'a> {
         };
         self.steps.as_mut().ok_or_else(misplaced)
     }
+}
+
+/// The families among these columns that `relation` names. An empty `relation` names all.
+fn families_of(columns: &[Named], relation: &[String]) -> Vec<Arc<Source>> {
+    let named = columns.iter().filter(|column| column.relation.ends_with(relation));
+    let mut families = Vec::from_iter(named.filter_map(|column| column.family.clone()));
+    families.dedup_by(|a, b| a.is_family_of(b));
+    families
 }
 
 fn project(plan: LogicalPlan, exprs: Vec<Expr>) -> Result<LogicalPlan> {

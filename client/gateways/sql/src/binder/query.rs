@@ -1,26 +1,42 @@
 //! A whole query: `WITH`, set operations, `VALUES` and `LIMIT`.
 
 use super::select::Output;
-use super::{Binder, Context, Named, Records, Typed, extend, normalized, project, refuse};
+use super::subqueries::is_correlated;
+use super::{Binder, Context, Named, Records, Typed, extend, name_parts, normalized, project, refuse};
 use crate::error::{Error, Result, code};
+use crate::scan::Once;
 use crate::types::{Type, Value};
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::common::Column;
 use datafusion::datasource::cte_worktable::CteWorkTable;
 use datafusion::functions_aggregate::expr_fn::{max, min};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit};
-use datafusion::sql::sqlparser::ast::{self, LimitClause, OrderByKind, SetExpr, SetOperator, SetQuantifier};
+use datafusion::sql::sqlparser::ast::{
+    self, LimitClause, OrderByKind, SetExpr, SetOperator, SetQuantifier, visit_relations,
+};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// A query of a `WITH`. It is bound anew for each use, so that its columns get other names.
+/// A query of a `WITH`. It is bound anew for each use, so that its columns get other names, unless it is shared.
 pub(super) struct Cte {
     definition: ast::Cte,
     is_recursive: bool,
     /// The number of enclosing queries.
     depth: usize,
     uses: usize,
+    /// The statement names it more than once.
+    is_repeated: bool,
+    /// The records of the first use, if a second read could give others.
+    shared: Option<Shared>,
     /// While the second half of a recursive query is bound, the records of the previous round.
     previous_round: Option<Records>,
+}
+
+#[derive(Clone)]
+struct Shared {
+    once: Once,
+    /// One for each column of the records.
+    columns: Vec<Named>,
 }
 
 impl Binder<'_> {
@@ -39,6 +55,8 @@ impl Binder<'_> {
                 is_recursive: query.with.as_ref().is_some_and(|with| with.recursive),
                 depth: self.outer.len(),
                 uses: 0,
+                is_repeated: mentions(query, definition) - mentions(&definition.query, definition) > 1,
+                shared: None,
                 previous_round: None,
             });
         }
@@ -219,26 +237,51 @@ impl Binder<'_> {
         if let Some(previous) = self.ctes[at].previous_round.take() {
             return Ok(Some(previous));
         }
+        if let Some(shared) = self.ctes[at].shared.clone() {
+            return self.shared_records(shared).map(Some);
+        }
         // It sees only what was visible where it is defined.
         let later = self.ctes.split_off(at);
-        let (inner, volatile_calls) = (self.outer.split_off(later[0].depth), self.volatile_calls);
-        let Cte {
-            definition,
-            is_recursive,
-            uses,
-            ..
-        } = &later[0];
-        let records = if *is_recursive {
+        let inner = self.outer.split_off(later[0].depth);
+        let earlier_steps = self.unrepeatable_steps;
+        let definition = &later[0].definition;
+        let records = if later[0].is_recursive {
             self.recursive(definition)
         } else {
             self.query(&definition.query)
         };
         let records = records.and_then(|it| it.aliased(Some(&definition.alias)));
-        let differs = *uses > 1 && self.volatile_calls > volatile_calls;
         self.outer.extend(inner);
         self.ctes.extend(later);
-        refuse(&[(differs, "a WITH that calls random() and is used twice")])?;
-        records.map(Some)
+        if !self.ctes[at].is_repeated || self.unrepeatable_steps == earlier_steps {
+            return records.map(Some);
+        }
+        let shared = self.share(records?)?;
+        self.ctes[at].shared = Some(shared.clone());
+        self.shared_records(shared).map(Some)
+    }
+
+    fn share(&mut self, records: Records) -> Result<Shared> {
+        for columns in &self.outer {
+            let outer = Records::new(records.plan.clone(), columns.clone());
+            let refused = "a WITH that is used twice, and that uses a column of an outer query";
+            refuse(&[(is_correlated(&records.plan, &outer)?, refused)])?;
+        }
+        let values = records.columns.iter();
+        let values = Vec::from_iter(values.map(|it| it.value().expr.alias(self.fresh(&it.name))));
+        Ok(Shared {
+            once: Once::new(project(records.plan, values)?),
+            columns: records.columns,
+        })
+    }
+
+    fn shared_records(&mut self, shared: Shared) -> Result<Records> {
+        let mut records = self.scan("with", Arc::new(shared.once))?;
+        for (own, like) in records.columns.iter_mut().zip(shared.columns) {
+            let column = own.column.clone();
+            *own = Named { column, ..like };
+        }
+        Ok(records)
     }
 
     fn recursive(&mut self, definition: &ast::Cte) -> Result<Records> {
@@ -286,6 +329,8 @@ impl Binder<'_> {
             is_recursive: false,
             depth: self.outer.len(),
             uses: 0,
+            is_repeated: false,
+            shared: None,
             previous_round: Some(previous),
         });
         let next = self.body(right);
@@ -300,6 +345,17 @@ impl Binder<'_> {
             LogicalPlanBuilder::from(first).to_recursive_query(table, next, *set_quantifier != SetQuantifier::All)?;
         Ok(Records::new(plan.build()?, columns))
     }
+}
+
+/// How often a query has a relation with the name of a `WITH`.
+fn mentions(query: &ast::Query, definition: &ast::Cte) -> usize {
+    let name = [normalized(&definition.alias.name)];
+    let mut count = 0;
+    let _ = visit_relations(query, |relation| {
+        count += usize::from(name_parts(relation) == name);
+        ControlFlow::<()>::Continue(())
+    });
+    count
 }
 
 impl Typed {

@@ -3,11 +3,14 @@
 use super::expr::default_name;
 use super::subqueries::unnest;
 use super::windows::{Window, add_windows};
-use super::{Binder, Context, Named, Records, Steps, Typed, name_parts, normalized, refuse, unnested};
+use super::{Binder, Context, Named, Records, Steps, Typed, families_of, name_parts, normalized, refuse, unnested};
 use crate::error::{Error, Result, code};
+use crate::scan::Once;
 use crate::types::Type;
 use datafusion::functions_window::row_number::row_number_udwf;
-use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, LogicalPlanBuilder, Sort, SortExpr, ident, lit};
+use datafusion::logical_expr::{
+    Aggregate, Expr, JoinType, LogicalPlan, LogicalPlanBuilder, Sort, SortExpr, ident, lit,
+};
 use datafusion::sql::sqlparser::ast::{
     self, Distinct, Expr as Sql, OrderByExpr, SelectItem, SelectItemQualifiedWildcardKind,
 };
@@ -82,6 +85,9 @@ impl Binder<'_> {
             plan = unnest(plan, steps.sets, false)?;
         }
         if !distinct_on.is_empty() {
+            if order.len() <= distinct_on.len() {
+                input.inherited_order("DISTINCT ON")?;
+            }
             plan = self.first_of_each(plan, distinct_on, (&order, &input.order))?;
         }
         let records = self.finish(plan, outputs, order, select.distinct == Some(Distinct::Distinct))?;
@@ -120,7 +126,7 @@ impl Binder<'_> {
             }
             _ => return Err(Error::unsupported(item)),
         };
-        self.has_wildcard = true;
+        self.starred.extend(families_of(&input.columns, &relation));
         let outputs = Vec::from_iter(input.columns.iter().filter(|it| it.is_in(&relation)).map(Output::of));
         if outputs.is_empty() {
             return Err(Error::new(code::UNDEFINED_TABLE, format!("{item} has no columns")));
@@ -258,6 +264,35 @@ impl Records {
             self.order = order;
         }
         self
+    }
+
+    /// The order in which `function`, which has no order of its own, gets these records. Fails if the statement has
+    /// sorted them further below, because PostgreSQL would keep that order.
+    pub(super) fn inherited_order(&self, function: &str) -> Result<Vec<SortExpr>> {
+        if self.order.is_empty() {
+            self.refuse_if_sorted(function)?;
+        }
+        Ok(self.order.clone())
+    }
+
+    pub(super) fn refuse_if_sorted(&self, function: &str) -> Result<()> {
+        if !has_sort(&self.plan) {
+            return Ok(());
+        }
+        let error = Error::unsupported(format_args!("{function} that relies on the order of a subquery"));
+        Err(error.hint("give it its own ORDER BY, as in array_agg(v ORDER BY timestamp DESC)"))
+    }
+}
+
+fn has_sort(plan: &LogicalPlan) -> bool {
+    match plan {
+        LogicalPlan::Sort(_) => true,
+        LogicalPlan::TableScan(scan) => Once::of(scan).is_some_and(|once| has_sort(&once.plan)),
+        // Only the left side gives records.
+        LogicalPlan::Join(join) if matches!(join.join_type, JoinType::LeftSemi | JoinType::LeftAnti) => {
+            has_sort(&join.left)
+        }
+        _ => plan.inputs().into_iter().any(has_sort),
     }
 }
 

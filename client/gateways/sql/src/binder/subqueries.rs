@@ -147,9 +147,9 @@ impl Binder<'_> {
 
     /// The `*` of an `EXISTS` needs no search for columns.
     fn records_without_columns(&mut self, outer: &Records, query: &ast::Query) -> Result<Records> {
-        let had_wildcard = self.has_wildcard;
+        let starred = self.starred.len();
         let records = self.within(outer, |binder| binder.query(query));
-        self.has_wildcard = had_wildcard;
+        self.starred.truncate(starred);
         records
     }
 

@@ -119,13 +119,11 @@ impl<'a> Binder<'a> {
 
     /// Binds a query that sees none of the statement's names.
     fn in_isolation(&mut self, query: &ast::Query) -> Result<Records> {
-        let hidden = (
-            std::mem::take(&mut self.ctes),
-            std::mem::take(&mut self.outer),
-            self.has_wildcard,
-        );
+        let ctes = std::mem::take(&mut self.ctes);
+        let outer = std::mem::take(&mut self.outer);
         let records = self.query(query);
-        (self.ctes, self.outer, self.has_wildcard) = hidden;
+        self.ctes = ctes;
+        self.outer = outer;
         records
     }
 

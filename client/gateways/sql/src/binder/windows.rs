@@ -151,7 +151,7 @@ impl Binder<'_> {
         };
         let mut call = window.call(self.state.udwf(name)?.into(), exprs);
         if call.params.order_by.is_empty() && ["row_number", "ntile", "lag", "lead"].contains(&name) {
-            call.params.order_by.clone_from(&cx.input.order);
+            call.params.order_by = cx.input.inherited_order(name)?;
         }
         call.params.null_treatment = nulls.map(NullTreatment::from);
         let column = self.step(&mut cx.steps(name)?.windows, name, call.into());
@@ -160,6 +160,15 @@ impl Binder<'_> {
 }
 
 impl Window {
+    /// True if the window has no order, although the result of `function` over its frame depends on the order.
+    pub(super) fn has_undefined_order(&self, function: &str) -> bool {
+        const BY_POSITION: [&str; 5] = ["first_value", "last_value", "nth_value", "array_agg", "string_agg"];
+        let is_whole = self.frame.start_bound.is_unbounded() && self.frame.end_bound.is_unbounded();
+        let counts_rows = self.frame.units == WindowFrameUnits::Rows && !is_whole;
+        let has_order = self.order.iter().any(|key| key.expr.as_literal().is_none());
+        !has_order && (counts_rows || BY_POSITION.contains(&function))
+    }
+
     pub(super) fn call(&self, fun: WindowFunctionDefinition, args: Vec<Expr>) -> WindowFunction {
         let params = WindowFunctionParams {
             args,

@@ -28,6 +28,7 @@ mod times;
 
 pub use call::{Arguments, Body, Call};
 pub use formats::finest_unit;
+pub use system::format_template;
 
 use crate::error::{Error, Result, code};
 use crate::types::Type;

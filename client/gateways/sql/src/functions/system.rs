@@ -2,8 +2,12 @@
 //! only the relations that it may read.
 
 use super::{Arguments, Entry, FIRST_OID, Function};
-use crate::error::Result;
+use crate::error::{Error, Result, code};
 use crate::types::{DEFINITIONS, Value};
+use datafusion::arrow::array::StringArray;
+use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
+use datafusion::sql::sqlparser::parser::Parser;
+use std::sync::Arc;
 
 pub(super) const ALL: &[Entry] = &[
     ("format_type(oid, int4) text?", |a| {
@@ -14,7 +18,8 @@ pub(super) const ALL: &[Entry] = &[
         })
     }),
     ("to_regtype(text) regtype", |a| Ok(type_oid(a[0].text()).into())),
-    ("quote_ident(text) text", quote_ident),
+    ("quote_ident(text) text", |a| Ok(quote_ident(a[0].text()).into())),
+    ("parse_ident(text) text[]", parse_ident),
     ("pg_get_function_arguments(oid) text", |a| {
         Ok(function(&a[0]).map(Function::parameter_names).into())
     }),
@@ -109,7 +114,7 @@ fn type_oid(name: &str) -> Option<i64> {
 }
 
 /// PostgreSQL also quotes its other keywords.
-fn quote_ident(a: &Arguments) -> Result<Value> {
+fn quote_ident(name: &str) -> String {
     const KEYWORDS: [&str; 12] = [
         "row",
         "timestamp",
@@ -124,11 +129,56 @@ fn quote_ident(a: &Arguments) -> Result<Value> {
         "end",
         "position",
     ];
-    let name = a[0].text();
     let is_word = name.starts_with(|c: char| !c.is_ascii_digit())
         && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
     if is_word && !KEYWORDS.contains(&name) {
-        return Ok(name.into());
+        return name.to_owned();
     }
-    Ok(format!("\"{}\"", name.replace('"', "\"\"")).into())
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Splits a name such as `telemetry."M"` into its parts.
+fn parse_ident(a: &Arguments) -> Result<Value> {
+    let text = a[0].text();
+    let invalid = || Error::new(code::INVALID_PARAMETER_VALUE, format!("{text:?} is not a valid name"));
+    let mut parser = Parser::new(&PostgreSqlDialect {})
+        .try_with_sql(text)
+        .map_err(|_| invalid())?;
+    let parts = parser.parse_multipart_identifier().map_err(|_| invalid())?;
+    let names = parts.into_iter().map(|part| match part.quote_style {
+        Some(_) => part.value,
+        None => part.value.to_ascii_lowercase(),
+    });
+    Ok(Value::Array(Arc::new(StringArray::from_iter_values(names))))
+}
+
+/// `format`, with `%s`, `%I` and `%%`. All arguments are text.
+pub fn format_template(a: &Arguments) -> Result<Value> {
+    if a[0].is_null() {
+        return Ok(Value::Null);
+    }
+    let invalid = |message: &str| Error::new(code::INVALID_PARAMETER_VALUE, message.to_owned());
+    let mut values = a.values[1..].iter();
+    let mut next_value = || values.next().ok_or_else(|| invalid("format has too few arguments"));
+    let mut template = a[0].text().chars();
+    let mut result = String::new();
+    while let Some(character) = template.next() {
+        if character != '%' {
+            result.push(character);
+            continue;
+        }
+        match template.next() {
+            Some('%') => result.push('%'),
+            Some('s') => {
+                let value = next_value()?;
+                result += if value.is_null() { "" } else { value.text() };
+            }
+            Some('I') => match next_value()? {
+                Value::Null => return Err(invalid("format cannot write NULL as a name")),
+                name => result += &quote_ident(name.text()),
+            },
+            _ => return Err(Error::unsupported("a specifier of format other than %s, %I and %%")),
+        }
+    }
+    Ok(result.into())
 }

@@ -1,19 +1,21 @@
 //! The tables of one caller, and the columns that its connection has found in their families.
 //!
 //! A family does not declare its columns, and listing them all takes a pass over it. So a connection starts with a
-//! sample, looks up each other name that a statement uses, and for a `*` searches the rows that the statement selects.
+//! sample. The module `columns` decides where to search for the other columns.
 
 use super::Settings;
+use super::columns::Assumed;
 use crate::error::{Error, LIST_RELATIONS, Result, code};
-use crate::limits::{COLUMNS_MAX, OTHER_REGION_TIMEOUT, SAMPLE_ROWS, SAMPLE_TIMEOUT, TABLE_TTL};
+use crate::limits::{COLUMNS_MAX, OTHER_REGION_TIMEOUT, SAMPLE_ROWS, TABLE_TTL};
 use crate::scan::{Column, Form, Relation, Selection, Source};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use futures::stream::FuturesUnordered;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
-use tidemark_client::{Admin, AggregateRequest, Client, Family, Filter, Permission, Privilege, ScanRequest, TableInfo};
+use tidemark_client::{
+    Admin, AggregateRequest, Client, Family, Filter, Layout, Permission, Privilege, ScanRequest, TableInfo,
+};
 
 pub(super) struct Catalog {
     client: Client,
@@ -73,23 +75,22 @@ impl Catalog {
         name: &str,
         settings: &Settings,
         resamples: bool,
+        assumed: &[Assumed],
     ) -> Result<Relation> {
         let (mut source, form) = self.source(table, name).await?;
         if !self.columns.contains_key(&key(&source)) || (resamples && form == Form::Readings) {
-            let sample = sample(&source, ScanRequest::all(), Filter::new(), SAMPLE_ROWS);
-            // The statement itself reports why the family cannot be read.
-            let sample = tokio::time::timeout(SAMPLE_TIMEOUT, sample)
-                .await
-                .ok()
-                .and_then(Result::ok);
-            let sample = sample.unwrap_or_default();
+            let filter = Selection::all().filter(&source);
+            let sample = sample(&source, ScanRequest::all(), filter, SAMPLE_ROWS).await?;
             self.binary_tables
                 .extend(sample.has_binary_keys.then(|| table.to_owned()));
             self.add(&source, sample.qualifiers);
         }
         source.has_binary_keys = settings.has_binary_keys().unwrap_or(self.binary_tables.contains(table));
         let found = self.columns.get(&key(&source)).into_iter().flatten();
-        let all: BTreeSet<&Bytes> = source.types.declared().into_keys().chain(found).collect();
+        let assumed = assumed.iter().filter(|it| it.source.is_family_of(&source));
+        let assumed = Vec::from_iter(assumed.filter_map(|it| Column::qualifier_of(&source, &it.name)));
+        let declared = source.types.declared().into_keys();
+        let all: BTreeSet<&Bytes> = declared.chain(found).chain(&assumed).collect();
         let columns = all
             .into_iter()
             .flat_map(|qualifier| Column::new(&source, qualifier.clone()).with_others())
@@ -97,22 +98,16 @@ impl Catalog {
         Ok(Relation::new(Arc::new(source), form, columns, settings.pushes_down()))
     }
 
-    /// Looks for a column in these families, and returns whether one of them has gained it.
-    pub(super) async fn look_up(&mut self, name: &str, sources: &[Arc<Source>]) -> Result<bool> {
-        let mut searches = FuturesUnordered::new();
-        for source in sources {
-            let is_new = |qualifier: &Bytes| {
-                self.columns
-                    .get(&key(source))
-                    .is_none_or(|known| !known.contains(qualifier))
-            };
-            if let Some(qualifier) = Column::qualifier_of(source, name).filter(is_new) {
-                let found = sample(source, ScanRequest::all(), Filter::new().qualifiers([qualifier]), 1);
-                searches.push(async move { found.await.map(|found| (source, found.qualifiers)) });
-            }
-        }
-        while let Some((source, found)) = searches.try_next().await? {
-            if self.add(source, found) {
+    /// Looks for a column in a selection, and returns whether the family has gained it.
+    pub(super) async fn look_up(&mut self, name: &str, source: &Source, selection: &Selection) -> Result<bool> {
+        let known = self.columns.get(&key(source));
+        let is_new = |qualifier: &Bytes| known.is_none_or(|known| !known.contains(qualifier));
+        let Some(qualifier) = Column::qualifier_of(source, name).filter(is_new) else {
+            return Ok(false);
+        };
+        for part in selection.parts() {
+            let found = sample(source, part.scan(), part.filter(source).qualifiers([&qualifier]), 1).await?;
+            if self.add(source, found.qualifiers) {
                 return Ok(true);
             }
         }
@@ -125,13 +120,13 @@ impl Catalog {
         for part in selection.parts() {
             if let Some(rows) = rows {
                 found.extend(
-                    sample(source, part.scan(), part.filter(), rows.max(1) as u64)
+                    sample(source, part.scan(), part.filter(source), rows.max(1) as u64)
                         .await?
                         .qualifiers,
                 );
                 continue;
             }
-            let scan = part.scan().filter(part.filter().families([&source.family]).latest(1));
+            let scan = part.scan().filter(part.filter(source).latest(1));
             let mut groups = source.table.aggregate(AggregateRequest::of(scan));
             while let Some(group) = groups.try_next().await?.filter(|_| found.len() <= COLUMNS_MAX) {
                 found.insert(group.qualifier);
@@ -166,6 +161,7 @@ impl Catalog {
                     table: client.table(table),
                     family: family.name.clone(),
                     types: family.types.clone(),
+                    is_series: matches!(family.layout, Some(Layout::Series { .. })),
                     has_binary_keys: false,
                 };
                 Some((source, form))
@@ -211,7 +207,7 @@ fn key(source: &Source) -> (String, String) {
 
 /// Reads the first rows of a scan. It stops when they have too many qualifiers.
 async fn sample(source: &Source, scan: ScanRequest, filter: Filter, rows: u64) -> Result<Sample> {
-    let filter = filter.families([&source.family]).latest(1).strip_values();
+    let filter = filter.latest(1).strip_values();
     let mut chunks = source.table.scan_chunks(scan.filter(filter).limit(rows));
     let mut found = Sample::default();
     while found.qualifiers.len() <= COLUMNS_MAX

@@ -1,6 +1,7 @@
 //! Looks up what a query names, and runs it. A table is a schema, and each of its families is three relations.
 
 mod catalog;
+mod columns;
 mod settings;
 
 pub use settings::Settings;
@@ -8,11 +9,11 @@ pub use settings::Settings;
 use crate::binder::{Binder, Bound, Known, Listed, Listing, Missing, Parameter};
 use crate::error::Result;
 use crate::rules;
-use crate::scan::{Form, Relation, Selection, mark_drained};
+use crate::scan::mark_drained;
 use crate::types::Type;
 use catalog::Catalog;
+use columns::Searches;
 use datafusion::catalog::TableProvider;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{SendableRecordBatchStream, SessionState, SessionStateBuilder};
@@ -69,33 +70,35 @@ impl Planner {
     /// Binds a query, and looks up what it is missing. Each round finds another relation or column. Parameters without
     /// a type get one.
     pub async fn plan(&mut self, query: &Query, settings: &Settings, parameters: &mut Vec<Parameter>) -> Result<Bound> {
-        let (mut known, mut has_searched) = (Known::default(), false);
+        let mut known = Known::default();
+        let mut searches = Searches::default();
         self.stale_tables.clear();
         loop {
             let mut inferred = parameters.clone();
             let mut binder = Binder::new(&known, settings, &self.state, &mut inferred);
-            let (
-                bound,
-                Binder {
-                    missing,
-                    has_wildcard,
-                    mut subqueries,
-                    ..
-                },
-            ) = (binder.bind(query), binder);
+            let bound = binder.bind(query);
+            let Binder {
+                missing,
+                starred,
+                rivals,
+                subqueries: mut plans,
+                ..
+            } = binder;
             let has_new_columns = match (bound, missing) {
                 (Ok(bound), _) => {
-                    subqueries.push(bound.plan.clone());
-                    let needs_search = has_wildcard && !has_searched && !known.relations.is_empty();
-                    if !needs_search || !self.search_columns(&subqueries).await? {
+                    plans.push(bound.plan.clone());
+                    self.check_assumed(&plans, &mut searches).await?;
+                    let is_complete = !self.check_rivals(&rivals, &mut searches).await?
+                        && !self.expand(&plans, &starred, &mut searches).await?;
+                    if is_complete {
                         *parameters = inferred;
                         return Ok(bound);
                     }
-                    has_searched = true;
                     true
                 }
                 (Err(_), Some(Missing::Relation(table, name))) => {
-                    let relation = self.catalog.relation(&table, &name, settings, false).await?;
+                    let assumed = &searches.assumed;
+                    let relation = self.catalog.relation(&table, &name, settings, false, assumed).await?;
                     // The statement itself reports why the table cannot be read.
                     if relation.source.table.is_stale().await.unwrap_or(false) {
                         self.stale_tables.insert(table.clone());
@@ -107,10 +110,8 @@ impl Planner {
                     known.listing = Some(self.list(settings, with_columns).await?);
                     false
                 }
-                (Err(error), Some(Missing::Column(name))) => {
-                    let wide = known.relations.values().filter(|it| it.form != Form::Cells);
-                    let sources = Vec::from_iter(wide.map(|it| it.source.clone()));
-                    if name.is_empty() || !self.catalog.look_up(&name, &sources).await? {
+                (Err(error), Some(Missing::Column { name, families })) => {
+                    if name.is_empty() || !self.find_column(&name, &families, &mut searches).await? {
                         return Err(error);
                     }
                     true
@@ -135,7 +136,11 @@ impl Planner {
         for (table, name) in self.catalog.list().await? {
             let mut columns = Vec::new();
             if with_columns {
-                let schema = self.catalog.relation(&table, &name, settings, true).await?.schema();
+                let schema = self
+                    .catalog
+                    .relation(&table, &name, settings, true, &[])
+                    .await?
+                    .schema();
                 columns.extend(
                     schema
                         .fields()
@@ -146,25 +151,6 @@ impl Planner {
             listed.push(Listed { table, name, columns });
         }
         Ok(Listing::new(listed, with_columns))
-    }
-
-    /// Finds the columns of the rows that the plans read, and returns whether any is new.
-    async fn search_columns(&mut self, plans: &[LogicalPlan]) -> Result<bool> {
-        let (mut reads, mut has_new) = (Vec::new(), false);
-        for plan in plans {
-            self.state.optimize(plan)?.apply(|node| {
-                if let LogicalPlan::TableScan(scan) = node
-                    && let Some(relation) = Relation::of(scan).filter(|relation| relation.form != Form::Cells)
-                {
-                    reads.push((Selection::of(&relation, &scan.filters), scan.fetch, relation.source));
-                }
-                Ok(TreeNodeRecursion::Continue)
-            })?;
-        }
-        for (selection, rows, source) in reads {
-            has_new |= self.catalog.search(&source, &selection, rows).await?;
-        }
-        Ok(has_new)
     }
 }
 

@@ -148,7 +148,7 @@ impl Rewrite {
                 _ => None,
             });
         let results = results.collect::<Option<_>>()?;
-        Some((rewrite, results))
+        rewrite.groups.fits_one_request().then_some((rewrite, results))
     }
 
     /// Makes the groups so fine that the expression is constant in each.

@@ -1,8 +1,9 @@
 //! Optimizer rules for what DataFusion cannot push into a relation by itself. None may change an answer.
 //!
-//! They run after filters have been pushed down, and before columns are pruned.
+//! They run after filters have been pushed down. All but one run before columns are pruned.
 
 mod aggregates;
+mod joins;
 mod rows;
 pub mod times;
 
@@ -36,7 +37,7 @@ pub fn logical() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
         .position(|rule| rule.name() == "push_down_filter")
         .expect("DataFusion has this rule");
     let ours = [
-        Rule("push_down_join_keys", rows::from_join),
+        Rule("push_down_silence", joins::silent_rows),
         Rule("push_down_newest", rows::newest),
         Rule("push_down_first_records", rows::first_records),
         Rule("inline_projection", aggregates::inline_projection),
@@ -44,6 +45,8 @@ pub fn logical() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
         Rule("push_down_latest_time", rows::latest_time),
     ];
     rules.splice(at..at, ours.map(|rule| Arc::new(rule) as _));
+    // The records that give the keys are kept in memory, so their columns must have been pruned.
+    rules.push(Arc::new(Rule("push_down_join_keys", joins::keys_from_join)));
     rules
 }
 

@@ -60,6 +60,12 @@ pub fn mark_drained(plan: &Arc<dyn ExecutionPlan>, is_drained: bool) {
     }
 }
 
+/// The keys in a batch of the plan [`Relation::keys`].
+pub fn row_keys(batch: &RecordBatch) -> impl Iterator<Item = Bytes> {
+    let keys = batch.column(0).as_binary::<i32>();
+    keys.iter().flatten().map(Bytes::copy_from_slice)
+}
+
 impl Read {
     pub(super) fn batches(self: Arc<Self>, selection: &Selection) -> Batches {
         let read = move |part: Selection| match &self.relation.groups {
@@ -149,14 +155,7 @@ impl ExecutionPlan for TidemarkScan {
             Some(keys) => {
                 let of_keys = move |keys: RecordBatch| {
                     let mut selection = read.selection.clone();
-                    selection.keep_rows(
-                        keys.column(0)
-                            .as_binary::<i32>()
-                            .iter()
-                            .flatten()
-                            .map(Bytes::copy_from_slice)
-                            .collect(),
-                    );
+                    selection.keep_rows(row_keys(&keys).collect());
                     read.clone().batches(&selection)
                 };
                 execute_stream(keys.clone(), context)?

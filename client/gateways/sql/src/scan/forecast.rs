@@ -103,7 +103,7 @@ fn has_summaries(read: &Read, groups: &Groups, table: &TableInfo) -> bool {
 }
 
 fn cells(read: &Read, part: &Selection) -> Filter {
-    part.filter().families([&read.relation.source.family])
+    part.filter(&read.relation.source)
 }
 
 /// One cell of each row.

@@ -8,7 +8,7 @@ use super::{Column, ROW, Selection, TIMESTAMP, data_type, key_array};
 use crate::error::external;
 use crate::limits::BATCH_GROUPS;
 use datafusion::arrow::array::{
-    ArrayRef, BinaryArray, Decimal128Array, Float64Array, Int64Array, RecordBatch, RecordBatchOptions, new_null_array,
+    ArrayRef, BinaryArray, Decimal128Array, Float64Array, Int64Array, RecordBatch, RecordBatchOptions,
 };
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, SchemaRef};
@@ -16,6 +16,7 @@ use datafusion::common::{exec_datafusion_err, internal_datafusion_err};
 use datafusion::error::Result;
 use datafusion::logical_expr::Operator;
 use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,7 @@ pub struct Groups {
     pub values: Selection,
     /// Whether a cell of any other column makes a group too, whose statistics are NULL.
     pub needs_family: bool,
-    /// Whether further groups have the number of records, in the field [`RECORDS`].
+    /// Whether the groups have the number of records, in the field [`RECORDS`].
     pub counts_records: bool,
 }
 
@@ -93,40 +94,18 @@ impl Groups {
         statistics.chain(records)
     }
 
-    pub(super) fn read(&self, read: &Read, part: &Selection) -> Batches {
-        if !self.counts_records {
-            return self.request(read, part);
-        }
-        // Every record is in a group of the first request, so the second needs only its own columns.
-        let records = Groups {
-            needs_family: true,
-            ..self.clone()
-        };
-        let statistics = Groups {
-            counts_records: false,
-            needs_family: false,
-            ..self.clone()
-        };
-        let statistics = (!self.statistics.is_empty()).then(|| statistics.request(read, part));
-        let statistics = futures::stream::iter(statistics).flatten();
-        records.request(read, part).chain(statistics).boxed()
+    /// False for the one case that would take two reads: the number of records comes under the empty qualifier.
+    pub fn fits_one_request(&self) -> bool {
+        !self.counts_records || self.statistics.iter().all(|(column, _)| !column.qualifier.is_empty())
     }
 
-    /// Asks for the number of records, or else for the statistics.
-    fn request(&self, read: &Read, part: &Selection) -> Batches {
+    pub(super) fn read(&self, read: &Read, part: &Selection) -> Batches {
         let source = &read.relation.source;
-        let mut filter = part.filter().families([&source.family]);
-        if !self.needs_family {
-            let columns = self
-                .statistics
-                .iter()
-                .map(|(column, _)| column)
-                .chain(&self.values.required);
-            filter = filter.qualifiers(
-                columns
-                    .map(|column| &column.qualifier)
-                    .collect::<std::collections::BTreeSet<_>>(),
-            );
+        let mut filter = part.filter(source);
+        let columns = self.statistics.iter().map(|(column, _)| column);
+        let qualifiers = BTreeSet::from_iter(columns.chain(&self.values.required).map(|it| it.qualifier.clone()));
+        if !self.needs_family && !self.counts_records {
+            filter = filter.qualifiers(&qualifiers);
         }
         let test = |(_, op, operand): &(Column, Operator, Value)| (compare_op(*op), operand.clone());
         filter = match &self.values.conditions[..] {
@@ -139,7 +118,7 @@ impl Groups {
             request = request.interval(Interval::Micros(micros));
         }
         if self.counts_records {
-            request = request.count_records();
+            request = request.count_records_with(qualifiers);
         }
         let groups = source
             .table
@@ -173,10 +152,10 @@ impl Groups {
                     &Int64Array::from_iter_values(keys.map(|it| it.bucket.as_micros())),
                     field.data_type(),
                 )?,
-                RECORDS if self.counts_records => {
-                    Arc::new(Int64Array::from_iter_values(keys.map(|it| it.stats.count as i64)))
+                RECORDS => {
+                    let count = |group: &AggregateGroup| group.qualifier.is_empty().then_some(group.stats.count as i64);
+                    Arc::new(Int64Array::from_iter(keys.map(count)))
                 }
-                name if name == RECORDS || self.counts_records => new_null_array(field.data_type(), records.len()),
                 _ => self.statistic(field, &records)?,
             })
         };
@@ -248,7 +227,7 @@ impl fmt::Display for Groups {
     }
 }
 
-fn compare_op(op: Operator) -> CompareOp {
+pub(super) fn compare_op(op: Operator) -> CompareOp {
     match op {
         Operator::Eq => CompareOp::Equal,
         Operator::NotEq => CompareOp::NotEqual,

@@ -3,6 +3,8 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `selection` | Which filters the nodes can apply |
+//! | `selector` | Those of them that select rows by attributes or by silence |
+//! | `once` | Records that a statement uses in several places |
 //! | `exec` | The operator, and what `EXPLAIN` shows of it |
 //! | `records` | Readings, latest values and cells, from Flight |
 //! | `groups` | Partial aggregates, from `Data.Aggregate` |
@@ -11,11 +13,14 @@
 mod exec;
 mod forecast;
 mod groups;
+mod once;
 mod records;
 mod selection;
+mod selector;
 
-pub use exec::mark_drained;
+pub use exec::{mark_drained, row_keys};
 pub use groups::{Groups, RECORDS, Statistic};
+pub use once::Once;
 pub use selection::Selection;
 
 use crate::types::Type;
@@ -30,6 +35,7 @@ use datafusion::error::Result;
 use datafusion::logical_expr::{Expr, LogicalPlan, TableProviderFilterPushDown, TableScan, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 use exec::{Read, TidemarkScan};
+use selector::Silence;
 use std::sync::Arc;
 use tidemark_base::column_types::TypeSet;
 use tidemark_base::escape::{qualifier_name, unescape};
@@ -46,6 +52,8 @@ pub struct Source {
     pub table: Table,
     pub family: String,
     pub types: ColumnTypes,
+    /// It has the series layout. Any other family is taken for metadata, which is small.
+    pub is_series: bool,
     /// `row` is `bytea` instead of `text`.
     pub has_binary_keys: bool,
 }
@@ -82,10 +90,18 @@ pub struct Relation {
     pub pushes_down: bool,
     /// Only the rows whose keys this plan returns. They are distinct and ascend.
     pub keys: Option<LogicalPlan>,
+    /// Only the silent rows.
+    pub silence: Option<Silence>,
     /// Only this many of each column's newest versions.
     pub newest: Option<usize>,
     /// Partial aggregates instead of records.
     pub groups: Option<Groups>,
+}
+
+impl Source {
+    pub fn is_family_of(&self, other: &Source) -> bool {
+        self.table.name() == other.table.name() && self.family == other.family
+    }
 }
 
 impl Form {
@@ -159,6 +175,7 @@ impl Relation {
             schema,
             pushes_down,
             keys: None,
+            silence: None,
             newest: None,
             groups: None,
         }
@@ -170,6 +187,11 @@ impl Relation {
             .ok()?
             .downcast_ref::<Relation>()
             .cloned()
+    }
+
+    /// True if it has this form, and no rule has restricted its rows.
+    pub fn is_plain(&self, form: Form) -> bool {
+        self.form == form && self.keys.is_none() && self.silence.is_none()
     }
 
     pub fn column(&self, name: &str) -> Option<&Column> {

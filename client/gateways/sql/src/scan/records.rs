@@ -1,6 +1,7 @@
 //! Reads records with a Flight command. docs/reference/flight.md describes its keys.
 
 use super::exec::{Batches, Read};
+use super::selector::Attribute;
 use super::{Column, Form, ROW, Selection, TIMESTAMP, fields, key_array};
 use crate::error::external;
 use crate::limits::CONDITIONS_MAX;
@@ -25,6 +26,7 @@ pub(super) struct Records<'a> {
     /// Whether the cells of other columns matter: they make records, and the time of the latest values.
     needs_family: bool,
     conditions: &'a [(Column, Operator, Value)],
+    attributes: &'a [Attribute],
     latest: Option<usize>,
 }
 
@@ -50,8 +52,11 @@ impl<'a> Records<'a> {
                 .collect();
             needs_family = false;
         }
-        // A condition keeps the cells of one time, and the latest values of a row can have several.
-        let may_compare = !is_latest || (columns.len() == 1 && !needs_family);
+        // A condition keeps the cells of one time, and the latest values of a row can have several. The selector has no
+        // such limit, but takes a second read.
+        let attributes = &selection.selector.attributes[..];
+        let has_list = attributes.iter().any(|it| it.values.len() > 1);
+        let may_compare = !is_latest || (columns.len() == 1 && !needs_family && !has_list);
         let conditions = if may_compare {
             selection.conditions.len().min(CONDITIONS_MAX)
         } else {
@@ -62,6 +67,7 @@ impl<'a> Records<'a> {
             columns,
             needs_family,
             conditions: &selection.conditions[..conditions],
+            attributes: if may_compare { &[] } else { attributes },
             latest: if is_latest { Some(1) } else { relation.newest },
         }
     }
@@ -97,20 +103,16 @@ impl<'a> Records<'a> {
                 name
             }
         };
-        let condition = |(column, op, operand): &(Column, Operator, Value)| {
-            let value = match operand {
-                Value::Float64(number) => json!({"float": format!("{number:?}")}),
-                Value::Int64(number) => json!(number),
-                Value::String(text) => json!(text),
-                _ => unreachable!("a selection has no other operands"),
-            };
-            json!({"column": name(column), "op": op.to_string(), "value": value})
+        let condition = |(column, op, operand): &(Column, Operator, Value)| json!({"column": name(column), "op": op.to_string(), "value": operand_json(operand)});
+        let attribute = |Attribute { column, op, values }: &Attribute| {
+            let values = Vec::from_iter(values.iter().map(operand_json));
+            json!({"column": name(column), "op": op.to_string(), "values": values})
         };
         let (key, time) = (
             |key: &[u8]| json!({"hex": hex::encode(key)}),
             |micros| json!({"micros": micros}),
         );
-        let command = json!({
+        let mut command = json!({
             "form": if is_long { "long" } else { "wide" },
             "row_type": "binary",
             "rows": part.rows.as_ref().map(|rows| Vec::from_iter(rows.iter().map(|row| key(row)))),
@@ -128,6 +130,14 @@ impl<'a> Records<'a> {
             // This many rows have at least this many records.
             "limit": self.read.limit.filter(|limit| part.rows.as_ref().is_none_or(|rows| rows.len() > *limit)),
         });
+        // A node of 0.2.0 refuses these keys, even without a value.
+        if !self.attributes.is_empty() {
+            command["attributes"] = self.attributes.iter().map(attribute).collect();
+        }
+        if let Some(silence) = &part.selector.silence {
+            command["silent_since"] = time(silence.since_micros);
+            command["silent_in"] = json!(silence.family);
+        }
         command.as_object().cloned().unwrap_or_default()
     }
 }
@@ -139,9 +149,21 @@ impl fmt::Display for Records<'_> {
         for (column, op, operand) in self.conditions {
             write!(f, ", where={} {op} {operand}", column.name)?;
         }
+        for attribute in self.attributes {
+            write!(f, ", attribute={attribute}")?;
+        }
         self.latest.map_or(Ok(()), |latest| write!(f, ", latest={latest}"))?;
         self.read.limit.map_or(Ok(()), |limit| write!(f, ", limit={limit}"))?;
         f.write_str(if self.needs_family { ", whole_family" } else { "" })
+    }
+}
+
+fn operand_json(operand: &Value) -> serde_json::Value {
+    match operand {
+        Value::Float64(number) => json!({"float": format!("{number:?}")}),
+        Value::Int64(number) => json!(number),
+        Value::String(text) => json!(text),
+        _ => unreachable!("a selection has no other operands"),
     }
 }
 

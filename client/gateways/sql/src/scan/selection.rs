@@ -2,9 +2,10 @@
 //!
 //! Keys and times are exact. Everything else selects too much at worst, and DataFusion checks it again.
 
-use super::{Column, Form, QUALIFIER, ROW, Relation};
+use super::selector::{Attribute, Selector, Silence};
+use super::{Column, Form, QUALIFIER, ROW, Relation, Source};
 use crate::functions::Call;
-use crate::limits::{CONDITIONS_MAX, OPERAND_BYTES_MAX, REQUEST_ROW_BYTES_MAX, REQUEST_ROWS_MAX};
+use crate::limits::{CONDITIONS_MAX, OPERAND_BYTES_MAX, REQUEST_ROW_BYTES_MAX, REQUEST_ROWS_MAX, SILENCE_MICROS};
 use crate::rules::times;
 use crate::types;
 use bytes::Bytes;
@@ -32,6 +33,8 @@ pub struct Selection {
     pub required: Vec<Column>,
     /// In the form of cells.
     pub(super) qualifiers: Option<BTreeSet<Bytes>>,
+    /// In the form of latest values. It repeats the `conditions`, and adds lists of values.
+    pub(super) selector: Selector,
 }
 
 impl Selection {
@@ -45,11 +48,13 @@ impl Selection {
             conditions: Vec::new(),
             required: Vec::new(),
             qualifiers: None,
+            selector: Selector::default(),
         }
     }
 
     pub fn of(relation: &Relation, filters: &[Expr]) -> Selection {
         let mut selection = Selection::all();
+        selection.selector.silence = relation.silence.clone();
         for filter in filters {
             selection.add(relation, filter);
         }
@@ -75,6 +80,9 @@ impl Selection {
             });
             return Inexact;
         }
+        if let Some(pushdown) = self.match_list(relation, filter) {
+            return pushdown;
+        }
         let added = match filter {
             Expr::BinaryExpr(BinaryExpr { left, op, right }) => match (left.as_literal(), right.as_literal()) {
                 (_, Some(value)) => self.compare(relation, left, *op, value),
@@ -90,7 +98,22 @@ impl Selection {
         added.unwrap_or(Unsupported)
     }
 
-    pub(super) fn keep_rows(&mut self, mut rows: BTreeSet<Bytes>) {
+    /// The silence of the rows that have no record in this selection. `None` unless it selects only by a first time.
+    pub fn as_silence(&self, source: &Source) -> Option<Silence> {
+        let has_all_rows = self.rows.is_none() && self.range == RowRange::all() && self.fragment.is_empty();
+        let has_all_cells = self.until.is_none() && self.required.is_empty();
+        let since_micros = self.since.filter(|since| SILENCE_MICROS.contains(since))?;
+        let family = source.family.clone();
+        (has_all_rows && has_all_cells).then_some(Silence { family, since_micros })
+    }
+
+    /// Also selects the rows that fail a condition on this column.
+    pub fn without_attribute(mut self, name: &str) -> Selection {
+        self.selector.attributes.retain(|it| it.column.name != name);
+        self
+    }
+
+    pub fn keep_rows(&mut self, mut rows: BTreeSet<Bytes>) {
         rows.retain(|row| self.rows.as_ref().is_none_or(|earlier| earlier.contains(row)));
         self.rows = Some(rows);
     }
@@ -125,10 +148,12 @@ impl Selection {
         }
     }
 
-    /// The times and the pattern of the keys.
-    pub fn filter(&self) -> Filter {
+    /// The family, the times, the pattern of the keys and the selector.
+    pub fn filter(&self, source: &Source) -> Filter {
         let [start, end] = [self.since, self.until].map(|micros| micros.map(Timestamp::from_micros));
-        let filter = Filter::new().timestamps(TimestampRange { start, end });
+        let filter = Filter::new().families([&source.family]);
+        let filter = filter.timestamps(TimestampRange { start, end });
+        let filter = self.selector.narrow(filter, &source.family);
         self.row_regex().into_iter().fold(filter, Filter::row_regex)
     }
 
@@ -167,7 +192,31 @@ impl Selection {
             }
             _ => return None,
         };
+        if relation.form == Form::Latest {
+            self.selector.add(Attribute {
+                column: column.clone(),
+                op,
+                values: vec![operand.clone()],
+            });
+        }
         self.conditions.push((column.clone(), op, operand));
+        Some(self.require(column))
+    }
+
+    /// `site IN ('oslo', 'rome')`, for the latest values of a column of text.
+    fn match_list(&mut self, relation: &Relation, filter: &Expr) -> Option<Pushdown> {
+        let name = filter.column_refs().into_iter().next()?.name();
+        let column = relation.column(name).filter(|it| it.value_type == ValueType::String)?;
+        let texts = listed(filter, name).filter(|texts| relation.form == Form::Latest && texts.len() > 1)?;
+        let text = |bytes: &Bytes| {
+            let text = std::str::from_utf8(bytes).ok()?;
+            (text.len() <= OPERAND_BYTES_MAX).then(|| Value::String(text.into()))
+        };
+        self.selector.add(Attribute {
+            column: column.clone(),
+            op: Operator::Eq,
+            values: texts.iter().map(text).collect::<Option<_>>()?,
+        });
         Some(self.require(column))
     }
 
@@ -267,6 +316,10 @@ impl fmt::Display for Selection {
             ("key_contains", key(self.fragment.as_bytes())),
             ("since", time(self.since)),
             ("until", time(self.until)),
+            (
+                "silent_since",
+                time(self.selector.silence.as_ref().map(|it| it.since_micros)),
+            ),
         ];
         parts
             .into_iter()
