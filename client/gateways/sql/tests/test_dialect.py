@@ -161,6 +161,7 @@ def test_buckets_are_those_that_timescaledb_documents(connection, bucket, expect
         "SELECT first_value(energy) OVER () FROM (SELECT energy FROM telemetry.m ORDER BY timestamp DESC) a",
         "SELECT sum(energy) OVER (ROWS 2 PRECEDING) FROM (SELECT energy FROM telemetry.m ORDER BY timestamp) a",
         "SELECT format('%L', 1)",
+        "WITH l AS (SELECT energy FROM telemetry.m) SELECT (SELECT max(energy + g) FROM l) FROM generate_series(1, 4) g",
     ],
 )
 def test_it_is_refused(connection, query):

@@ -119,11 +119,14 @@ def test_a_name_does_not_pass_over_a_family_or_hide_in_the_unsampled_rows(node, 
     for query in [
         "SELECT 1 FROM rare.m WHERE EXISTS (SELECT 1 FROM rare.meta d WHERE d.row = m.row AND status = 'retired')",
         "SELECT row FROM rare.m_latest JOIN rare.meta_latest USING (row) WHERE status = 'retired'",
+        "SELECT 1 FROM rare.m WHERE EXISTS (SELECT 1 FROM (SELECT * FROM rare.meta) d WHERE status = 'retired')",
+        "SELECT site AS status, count(*) FROM rare.meta_latest GROUP BY status, site",
     ]:
         with gateway.connect() as connection, pytest.raises(errors.AmbiguousColumn):
             connection.execute(query)
     with gateway.connect() as connection:
-        assert connection.execute("SELECT row FROM rare.meta_latest WHERE status = 'retired'").fetchall() == [("d199",)]
+        query = "SELECT row FROM (SELECT * FROM rare.meta_latest) d WHERE status = 'retired'"
+        assert connection.execute(query).fetchall() == [("d199",)]
     with gateway.connect() as connection:
         assert "status" in [it.name for it in connection.execute("SELECT * FROM rare.meta WHERE 1 = 0").description]
     cli(node, "table", "drop", "rare", "--yes")

@@ -65,6 +65,8 @@ def test_the_sample_alert_agrees_with_postgresql(connection, postgres):
 def test_what_a_statement_defines_once_is_read_once(connection):
     numbers = "WITH r AS (SELECT random() AS x) SELECT a.x = b.x FROM r a, r b"
     assert connection.execute(numbers).fetchall() == [(True,)]
+    each = "WITH r AS MATERIALIZED (SELECT random() AS x) SELECT count(DISTINCT (SELECT x FROM r WHERE g > 0))"
+    assert connection.execute(f"{each} FROM generate_series(1, 4) g").fetchall() == [(1,)]
     twice = "WITH l AS (SELECT row FROM telemetry.m_latest) SELECT count(*) FROM l a, l b"
     assert "ReadOnce" in connection.execute(f"EXPLAIN {twice}").fetchone()[1]
     plan = scans(connection, "SELECT count(*) - count(energy) FROM telemetry.m")

@@ -2,7 +2,7 @@
 
 use super::comparisons::fields;
 use super::select::{Output, output};
-use super::{Binder, Context, Records, Steps, Typed, normalized, project, refuse, unnested};
+use super::{Binder, Context, Records, Steps, Typed, families_of, normalized, project, refuse, unnested};
 use crate::error::{Error, Result, code};
 use crate::types::{Type, Value};
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
@@ -30,6 +30,12 @@ impl Default for Grouping {
     }
 }
 
+/// A key as the statement has written it, and its position among the distinct keys.
+struct WrittenKey<'a> {
+    sql: &'a Sql,
+    at: usize,
+}
+
 impl Binder<'_> {
     pub(super) fn grouping(
         &mut self,
@@ -42,13 +48,17 @@ impl Binder<'_> {
             _ => return Err(Error::unsupported(clause)),
         };
         let mut grouping = Grouping::default();
+        let mut written = Vec::new();
         for item in items {
             let mut alternatives = Vec::new();
             for set in sets_of(item)? {
-                let keys = set
-                    .into_iter()
-                    .map(|key| self.group_key(&mut grouping, input, key, outputs));
-                alternatives.push(keys.collect::<Result<Vec<_>>>()?);
+                let mut keys = Vec::new();
+                for sql in set {
+                    let at = self.group_key(&mut grouping, input, sql, outputs)?;
+                    written.push(WrittenKey { sql, at });
+                    keys.push(at);
+                }
+                alternatives.push(keys);
             }
             let sets = grouping
                 .sets
@@ -57,6 +67,7 @@ impl Binder<'_> {
             grouping.sets = sets.collect();
             refuse(&[(grouping.sets.len() > SETS_MAX, "so many grouping sets")])?;
         }
+        grouping.check_aliases(&written, input)?;
         let has_constant = grouping.keys.iter().any(|(key, _)| key.expr.as_literal().is_some());
         refuse(&[(has_constant && grouping.sets.len() > 1, "a constant in grouping sets")])?;
         Ok((!items.is_empty()).then_some(grouping))
@@ -94,6 +105,30 @@ impl Binder<'_> {
 }
 
 impl Grouping {
+    /// A key that names an output would mean a family's column instead, if the family had one of that name. That makes
+    /// the statement invalid, unless the other keys determine the output. Such a statement has two meanings.
+    fn check_aliases(&self, written: &[WrittenKey], input: &Records) -> Result<()> {
+        if families_of(&input.columns, &[]).is_empty() {
+            return Ok(());
+        }
+        for key in written {
+            let Sql::Identifier(name) = unnested(key.sql) else {
+                continue;
+            };
+            let others = written.iter().filter(|other| other.sql != key.sql);
+            let others = Grouping {
+                keys: others.map(|other| self.keys[other.at].clone()).collect(),
+                ..Grouping::default()
+            };
+            let is_output = input.columns.iter().all(|it| it.name != normalized(name));
+            if is_output && others.rebase(&mut self.keys[key.at].0.expr.clone(), input).is_ok() {
+                let message = format!("in GROUP BY, {name} could be an output or a column of a family");
+                return Err(Error::new(code::AMBIGUOUS_COLUMN, message).hint("write the output's number instead"));
+            }
+        }
+        Ok(())
+    }
+
     /// Whether there is a group even without records.
     pub(super) fn has_total(&self) -> bool {
         self.sets.iter().any(Vec::is_empty)

@@ -84,6 +84,8 @@ pub struct Binder<'a> {
     names: usize,
     /// The reads of families and the calls of `random()` so far.
     unrepeatable_steps: usize,
+    /// The plan of each `WITH` that has such a step, and that became a part of a subquery.
+    inlined: Vec<LogicalPlan>,
     pub missing: Option<Missing>,
     /// The families whose columns a `*` has expanded.
     pub starred: Vec<Arc<Source>>,
@@ -116,7 +118,7 @@ struct Named {
     is_merged: bool,
     /// It is a quoted constant, which a `UNION` may give another type than text.
     is_quoted: bool,
-    /// It comes directly from this family, which may have further columns that the connection does not know.
+    /// It comes from this family, directly or through a `*`. The family may have further columns that are not known.
     family: Option<Arc<Source>>,
 }
 
@@ -167,6 +169,7 @@ impl<'a> Binder<'a> {
             ctes: Vec::new(),
             names: 0,
             unrepeatable_steps: 0,
+            inlined: Vec::new(),
             missing: None,
             starred: Vec::new(),
             rivals: Vec::new(),

@@ -24,7 +24,7 @@ pub(super) struct Cte {
     /// The number of enclosing queries.
     depth: usize,
     uses: usize,
-    /// The statement names it more than once.
+    /// The statement names it more than once, or calls it `MATERIALIZED`.
     is_repeated: bool,
     /// The records of the first use, if a second read could give others.
     shared: Option<Shared>,
@@ -55,7 +55,8 @@ impl Binder<'_> {
                 is_recursive: query.with.as_ref().is_some_and(|with| with.recursive),
                 depth: self.outer.len(),
                 uses: 0,
-                is_repeated: mentions(query, definition) - mentions(&definition.query, definition) > 1,
+                is_repeated: definition.materialized == Some(ast::CteAsMaterialized::Materialized)
+                    || mentions(query, definition) - mentions(&definition.query, definition) > 1,
                 shared: None,
                 previous_round: None,
             });
@@ -146,11 +147,11 @@ impl Binder<'_> {
             if pair.0.is_quoted || pair.1.is_quoted {
                 of = of.without_scale();
             }
-            columns.push(Named::new(
-                &pair.0.name,
-                Column::from_name(self.fresh(&pair.0.name)),
-                of,
-            ));
+            let column = Column::from_name(self.fresh(&pair.0.name));
+            columns.push(Named {
+                family: pair.0.family.clone(),
+                ..Named::new(&pair.0.name, column, of)
+            });
         }
         let (side, is_empty) = (self.fresh("side"), left.is_empty && right.is_empty);
         let mut plans = Vec::new();
@@ -253,10 +254,17 @@ impl Binder<'_> {
         let records = records.and_then(|it| it.aliased(Some(&definition.alias)));
         self.outer.extend(inner);
         self.ctes.extend(later);
-        if !self.ctes[at].is_repeated || self.unrepeatable_steps == earlier_steps {
-            return records.map(Some);
+        let records = records?;
+        if self.unrepeatable_steps == earlier_steps {
+            return Ok(Some(records));
         }
-        let shared = self.share(records?)?;
+        if !self.ctes[at].is_repeated {
+            if self.outer.len() > self.ctes[at].depth {
+                self.inlined.push(records.plan.clone());
+            }
+            return Ok(Some(records));
+        }
+        let shared = self.share(records)?;
         self.ctes[at].shared = Some(shared.clone());
         self.shared_records(shared).map(Some)
     }
@@ -264,7 +272,7 @@ impl Binder<'_> {
     fn share(&mut self, records: Records) -> Result<Shared> {
         for columns in &self.outer {
             let outer = Records::new(records.plan.clone(), columns.clone());
-            let refused = "a WITH that is used twice, and that uses a column of an outer query";
+            let refused = "a WITH that is materialized or used twice, and that uses a column of an outer query";
             refuse(&[(is_correlated(&records.plan, &outer)?, refused)])?;
         }
         let values = records.columns.iter();

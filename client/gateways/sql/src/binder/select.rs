@@ -5,7 +5,7 @@ use super::subqueries::unnest;
 use super::windows::{Window, add_windows};
 use super::{Binder, Context, Named, Records, Steps, Typed, families_of, name_parts, normalized, refuse, unnested};
 use crate::error::{Error, Result, code};
-use crate::scan::Once;
+use crate::scan::{Once, Source};
 use crate::types::Type;
 use datafusion::functions_window::row_number::row_number_udwf;
 use datafusion::logical_expr::{
@@ -20,6 +20,8 @@ pub(super) struct Output {
     pub(super) name: String,
     pub(super) value: Typed,
     is_quoted: bool,
+    /// A `*` has taken it from this family.
+    family: Option<Arc<Source>>,
 }
 
 pub(super) struct SortKey {
@@ -33,6 +35,7 @@ impl Output {
             name: column.name.clone(),
             value: column.value(),
             is_quoted: false,
+            family: column.family.clone(),
         }
     }
 }
@@ -111,7 +114,12 @@ impl Binder<'_> {
             if is_quoted || matches!(value.expr, Expr::Placeholder(_)) {
                 value = self.with_type(value, Type::Text)?;
             }
-            outputs.push(Output { name, value, is_quoted });
+            outputs.push(Output {
+                name,
+                value,
+                is_quoted,
+                family: None,
+            });
         }
         Ok(outputs)
     }
@@ -247,6 +255,7 @@ impl Binder<'_> {
         let sorts = sorts.collect::<Result<_>>()?;
         let named = |(output, column): (Output, _)| Named {
             is_quoted: output.is_quoted,
+            family: output.family,
             ..Named::new(output.name, column, output.value.of)
         };
         Ok(Records::new(plan, outputs.into_iter().zip(columns).map(named).collect()).sorted(sorts))

@@ -163,6 +163,10 @@ impl Binder<'_> {
 
     fn as_function(&mut self, outer: &Records, plan: LogicalPlan, result: (DataType, bool)) -> Result<Expr> {
         let (names, placeholders): (Vec<String>, Vec<Expr>) = placeholders(&plan)?.into_iter().unzip();
+        if is_correlated(&plan, outer)? && plan.exists(|node| Ok(self.inlined.contains(node)))? {
+            let error = Error::unsupported("a WITH that a subquery would read again for each outer record");
+            return Err(error.hint("to read it once and keep it in memory, write WITH name AS MATERIALIZED (…)"));
+        }
         // The others belong to queries further out.
         let arguments = placeholders
             .into_iter()
