@@ -17,7 +17,8 @@ Examples:
 
 Usage: tidemark COMMAND [OPTIONS]
 
-Data      get, scan, state, count, aggregate Read rows, or statistics of them
+Data      get, scan, state                   Read rows, or one record for each device
+          count, aggregate                   Compute statistics
           put, delete, increment, check-put  Change rows
           import, export, changes, archive   Load or save files; follow or archive changes
 Tables    table, rollup, digest              Manage tables, and their statistics by time; hash one

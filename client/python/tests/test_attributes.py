@@ -45,6 +45,20 @@ def test_a_value_of_the_wrong_type_is_an_error_and_not_an_empty_answer(table):
     assert len(table.scan(attributes=[("meta:floor", "<", "10")], form="state").to_pandas()) == 10
 
 
+def test_a_state_that_would_lack_attributes_or_devices_is_refused(node, table):
+    with pytest.raises(tidemark.InvalidArgumentError, match="older attributes"):
+        table.scan(form="state", since=START).to_pandas()
+    with pytest.raises(tidemark.InvalidArgumentError, match="never reported"):
+        table.scan(form="state", silent_since="-1h", columns=["m:t"]).to_pandas()
+    assert not cli(node, "state", "fleet", "--since", "2026-01-01", check=False)
+    assert not cli(node, "state", "fleet", "--silent-since", "-1h", "--column", "m:t", check=False)
+
+
+def test_the_timestamp_of_a_state_is_never_that_of_an_attribute(node, table):
+    assert table.scan(form="state", families=["meta"], limit=1).to_arrow()["timestamp"].to_pylist() == [None]
+    assert json.loads(cli(node, "state", "fleet", "--column", "meta", "--limit", 1))["timestamp"] is None
+
+
 @pytest.mark.parametrize("attributes", [None, {"meta:site": "rome"}])
 def test_the_parts_of_a_tablet_have_each_reading_once(node, table, attributes):
     scan = table.scan(columns=["m:t"], attributes=attributes)

@@ -5,7 +5,7 @@
 
 use crate::aggregate::Groups;
 use crate::command::{Command, Function, KeyType};
-use crate::selector::move_conditions;
+use crate::selector::{check_silence, move_conditions};
 use tidemark_arrow::layout::{COLUMNS_MAX, Column, Families, Form, too_many_columns};
 use tidemark_base::column_types::ColumnType;
 use tidemark_base::{Error, ErrorKind, Reason, Result, ValueType};
@@ -22,8 +22,11 @@ pub(crate) async fn resolve(
     mut command: Command,
 ) -> std::result::Result<Command, Failure> {
     // The conditions of a ticket were checked when it was issued. SQL writes its own tickets, and has its own rules.
-    if command.types.is_none() && !command.conditions.is_empty() {
-        let moved = |table: &TableView| Ok(move_conditions(table, &command)?);
+    if command.types.is_none() && (!command.conditions.is_empty() || command.silent_since.is_some()) {
+        let moved = |table: &TableView| {
+            check_silence(table, &command)?;
+            Ok(move_conditions(table, &command)?)
+        };
         command = context.with_table(&command.table, moved).await?;
     }
     let mut command = crate::keys::apply_limit(context, call, command).await?;

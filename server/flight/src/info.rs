@@ -14,7 +14,7 @@ use tidemark_services::rpc::call::Call;
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
 use tidemark_services::rpc::forward::hint;
 use tidemark_services::{Failure, ServiceContext};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 /// The size of all tickets of a response, which leaves space for the schema and the descriptor.
 const TICKETS_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 2 * COMMAND_BYTES_MAX;
@@ -47,7 +47,7 @@ pub(crate) async fn get_flight_info(
     if command.aggregate.is_some() || query.parts.is_empty() {
         endpoints.push(endpoint(&command)?.with_app_metadata(json!({"tablet": null, "leader": null}).to_string()));
     } else {
-        let deadline = Instant::now() + SPLITTING_TIMEOUT;
+        let deadline = context.clock.monotonic() + SPLITTING_TIMEOUT;
         for part in &query.parts {
             let leader = hint(context, part.tablet.id).map(|leader| leader.address);
             let metadata = json!({"tablet": part.tablet.id.0, "leader": leader}).to_string();
@@ -70,19 +70,21 @@ pub(crate) async fn get_flight_info(
     Ok(info.with_endpoints(endpoints).with_ordered(true))
 }
 
-/// Divides a tablet's rows into adjacent ranges, as `parts_per_tablet` asks. After the deadline, the tablet stays whole.
+/// Divides a tablet's rows into adjacent ranges, as `parts_per_tablet` asks. After the deadline, the tablet stays
+/// whole.
 async fn divide(
     context: &ServiceContext,
     call: &Call,
     command: &Command,
     tablet: &RowRange,
-    deadline: Instant,
+    deadline: Duration,
 ) -> Result<Vec<RowRange>, Failure> {
     let mut ranges = Vec::new();
     let mut rest = tablet.clone();
     if let Some(parts @ 2..) = command.parts_per_tablet {
         let of_tablet = command.within(tablet)?;
-        let keys = timeout_at(deadline, keys::split_keys(context, call, &of_tablet, parts as usize)).await;
+        let remaining = deadline.saturating_sub(context.clock.monotonic());
+        let keys = timeout(remaining, keys::split_keys(context, call, &of_tablet, parts as usize)).await;
         for key in keys.unwrap_or(Ok(Vec::new()))? {
             let start = std::mem::replace(&mut rest.start, key.clone());
             ranges.push(RowRange { start, end: Some(key) });

@@ -4,9 +4,9 @@ use crate::aggregate::wire_comparison;
 use crate::columns::{families, named, whole_families};
 use crate::command::{Command, Op, Operand, invalid};
 use serde::{Deserialize, Serialize};
-use tidemark_arrow::layout::{Column, unescape};
+use tidemark_arrow::layout::{Column, Form, unescape};
 use tidemark_base::value::excerpt;
-use tidemark_base::{Error, Reason, Result, TableSchema};
+use tidemark_base::{Error, Reason, Result, TableSchema, ValueType};
 use tidemark_proto::v1;
 use tidemark_services::context::TableView;
 
@@ -55,14 +55,35 @@ pub(crate) fn wire_attribute(name: &str) -> Result<v1::Column> {
 fn is_attribute(column: &Column, schema: &TableSchema) -> bool {
     schema.family_named(&column.family).is_some_and(|family| {
         let is_series = family.layout.block_micros().is_some();
-        !is_series && !column.is_other() && (family.max_versions.is_some() || !column.value_type.is_numeric())
+        let is_metadata = family.max_versions.is_some() || family.types.default == ValueType::String;
+        !is_series && !column.is_other() && (is_metadata || !column.value_type.is_numeric())
     })
+}
+
+/// Refuses the state of silent devices if only readings are selected. A device that has never reported has no reading,
+/// so it gets a record only through another column.
+pub(crate) fn check_silence(table: &TableView, command: &Command) -> Result<()> {
+    if command.form != Form::State || command.silent_since.is_none() {
+        return Ok(());
+    }
+    let holds_readings = |name: &str| match (&command.silent_in, table.schema.family_named(name)) {
+        (Some(silent_in), _) => name == silent_in,
+        (None, family) => family.is_some_and(|family| family.layout.block_micros().is_some()),
+    };
+    let families = families(table, command)?;
+    let mut selected = whole_families(&families, command);
+    selected.extend(named(&families, command)?.into_iter().map(|column| column.family));
+    if selected.iter().all(|name| holds_readings(name)) && !families.unhidden().all(holds_readings) {
+        let error = invalid("with only readings selected, the devices that never reported would be missing");
+        return Err(error.action("also select an attribute that every device has, such as meta:site"));
+    }
+    Ok(())
 }
 
 /// Turns each `where` on an attribute into a condition of the selector, if the command asks for the latest values.
 ///
-/// Otherwise a `where` compares the cells of one timestamp. Beside a second column, that would silently omit each device
-/// whose attributes were written at different times, so the command is refused.
+/// Otherwise a `where` compares the cells of one timestamp. Beside a second column, that would silently omit each
+/// device whose attributes were written at different times, so the command is refused.
 pub(crate) fn move_conditions(table: &TableView, command: &Command) -> Result<Command> {
     let families = families(table, command)?;
     let mut moved = command.clone();

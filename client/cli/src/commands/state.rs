@@ -12,7 +12,7 @@ use crate::syntax::time::format_time;
 use clap::Args;
 use futures::TryStreamExt;
 use serde_json::Value;
-use tidemark_client::{Layout, Row};
+use tidemark_client::{Family, Layout, Row};
 
 /// Show each device's attributes and latest readings side by side
 #[derive(Debug, Args)]
@@ -25,6 +25,7 @@ Examples:
     after_help = "The timestamp is that of the newest selected reading. It is empty if the device has no such reading."
 )]
 #[command(mut_arg("latest", |arg| arg.hide(true)))]
+#[command(mut_arg("since", |arg| arg.hide(true)), mut_arg("until", |arg| arg.hide(true)))]
 pub(crate) struct State {
     /// Table name
     table: String,
@@ -38,7 +39,7 @@ pub(crate) struct State {
 struct Fields {
     /// `FAMILY:QUALIFIER`, sorted.
     columns: Vec<String>,
-    /// The selected families that hold readings.
+    /// The families that hold readings.
     series: Vec<String>,
 }
 
@@ -49,6 +50,10 @@ pub(crate) async fn run(mut state: State, context: &Context) -> Result<()> {
             Failure::usage("state shows the newest value of each column, so it does not select cells")
                 .hint("select devices by a newest value, as in: --attribute 'm:temperature>90'"),
         );
+    }
+    if cells.since.is_some() || cells.until.is_some() {
+        let failure = Failure::usage("state takes no time range, because that would hide the older attributes");
+        return Err(failure.hint("use --silent-since, --as-of, or: tidemark scan --latest 1"));
     }
     let client = context.client().await?;
     let table = client
@@ -67,13 +72,10 @@ pub(crate) async fn run(mut state: State, context: &Context) -> Result<()> {
     }
     fields.columns.sort();
     fields.columns.dedup();
-    for family in client.admin().get_table(&state.table).await?.families {
-        if family.layout.is_some_and(|layout| layout != Layout::Cells)
-            && state.selection.cells.selects_family(&family.name)
-        {
-            fields.series.push(family.name);
-        }
-    }
+    let families = client.admin().get_table(&state.table).await?.families;
+    let series = families.iter().filter(|family| is_series(family));
+    fields.series.extend(series.map(|family| family.name.clone()));
+    check_silence(&state.selection, &families)?;
     let names = fields.columns.iter().map(String::as_str);
     let header = Vec::from_iter(["row", "timestamp"].into_iter().chain(names));
     let mut printer = Printer::stdout(context.format, &header)?;
@@ -82,6 +84,25 @@ pub(crate) async fn run(mut state: State, context: &Context) -> Result<()> {
         printer.push(fields.record(&row))?;
     }
     printer.finish()
+}
+
+fn is_series(family: &Family) -> bool {
+    family.layout.is_some_and(|layout| layout != Layout::Cells)
+}
+
+/// A device that has never reported has no reading, so it gets a record only through another selected column.
+fn check_silence(selection: &Selection, families: &[Family]) -> Result<()> {
+    let holds_readings = |family: &Family| match &selection.silent_in {
+        Some(name) => family.name == *name,
+        None => is_series(family),
+    };
+    let mut others = families.iter().filter(|family| !holds_readings(family)).peekable();
+    let may_omit = selection.silent_since.is_some() && others.peek().is_some();
+    if may_omit && !others.any(|family| selection.cells.selects_family(&family.name)) {
+        let failure = Failure::usage("with only readings selected, the devices that never reported would be missing");
+        return Err(failure.hint("also select an attribute that every device has, as in: --column meta:site"));
+    }
+    Ok(())
 }
 
 impl Fields {
@@ -94,7 +115,7 @@ impl Fields {
             if let Ok(at) = self.columns.binary_search(&name) {
                 values[at] = cell_value(cell, &[]);
             }
-            if self.series.is_empty() || self.series.iter().any(|family| **family == *cell.family) {
+            if self.series.iter().any(|family| **family == *cell.family) {
                 newest = newest.max(Some(cell.timestamp));
             }
         }

@@ -308,10 +308,12 @@ class Table:
                 result's timestamps, and of `since` and `until` if they have none. Default: UTC.
             by_row: False combines all rows.
             by: Groups the rows by the newest value of an attribute, such as `"meta:site"`. That field replaces `row`,
-                and has the value as text, or `"(none)"`.
+                and has the value as text, or `"(none)"`. It overrides `by_row`.
             selection: The arguments of `scan`. `where` takes one condition, on the only column or on the column None.
         """
         options = {"functions": convert.several(functions), "every": every, "timezone": timezone, "by_row": by_row}
+        if not isinstance(by, str | None):
+            raise ValueError('`by` takes one attribute, such as "meta:site"')
         options["by"] = by
         for bound in ("since", "until", "as_of", "silent_since"):
             if timezone and selection.get(bound) is not None:

@@ -86,11 +86,10 @@ impl Wide {
     fn align_state(&mut self) -> Option<i64> {
         let Selection { families, sources, .. } = &*self.selection;
         let is_series = |family: &FamilySettings| family.layout.block_micros().is_some();
-        let has_series = families.iter().any(is_series);
         let mut newest = None;
         for (source, cells) in sources.iter().zip(&mut self.columns) {
             for cell in cells {
-                if !has_series || is_series(&families[source.family]) {
+                if is_series(&families[source.family]) {
                     newest = newest.max(Some(cell.0));
                 }
                 cell.0 = STATE_TIMESTAMP;

@@ -235,6 +235,10 @@ impl Command {
             let error = invalid("the form state has only the newest value of each column");
             return Err(error.action("omit \"latest\" and \"aggregate\", or use the wide form"));
         }
+        if command.form == Form::State && (command.since.is_some() || command.until.is_some()) {
+            let error = invalid("the form state takes no time range, because that would hide the older attributes");
+            return Err(error.action("use \"silent_since\", \"as_of\", or the wide form with \"latest\""));
+        }
         if command.silent_in.is_some() && command.silent_since.is_none() {
             return Err(invalid("\"silent_in\" has no effect by itself").action("add \"silent_since\""));
         }
