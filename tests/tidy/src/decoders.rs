@@ -25,6 +25,11 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "called by `batch::decompress` in tests/decoders",
     ),
     ("packed::unpack_groups", "registered by its public path in `aggregate`"),
+    ("Groups::unpack", "reads its bytes only through `unpack_groups`"),
+    (
+        "Groups::unpack_selected",
+        "reads its bytes only through `unpack_groups`",
+    ),
     (
         "Inside::decode",
         "reads fixed-size numbers with checked lengths; the rest is a qualifier",

@@ -1,7 +1,7 @@
 //! Invalid input produces a clear error end to end and writes nothing.
 
 use anyhow::{Context, ensure};
-use tidemark_base::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
+use tidemark_base::limits::{MAX_FUTURE_MICROS_OF_READINGS, QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
 use tidemark_client::{ErrorKind, Filter, RowMutation, ScanRequest, Timestamp};
 use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
@@ -154,13 +154,13 @@ async fn limits_are_enforced_at_the_boundary() {
         let put = |row: &str, qualifier: &str| RowMutation::new(row).put(FAMILY, qualifier, Timestamp::now(), 1.0);
         table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX), "x")).await?;
         table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX))).await?;
-        let day = 24 * 3600 * 1_000_000;
+        let max_future = MAX_FUTURE_MICROS_OF_READINGS;
         table
             .put(
                 "r",
                 FAMILY,
                 "q",
-                Timestamp::from_micros(Timestamp::now().as_micros() + day - 60_000_000),
+                Timestamp::from_micros(Timestamp::now().as_micros() + max_future - 60_000_000),
                 "v",
             )
             .await?;
@@ -175,7 +175,7 @@ async fn limits_are_enforced_at_the_boundary() {
                 .mutate_row(RowMutation::new("r").put(
                     FAMILY,
                     "q",
-                    Timestamp::from_micros(Timestamp::now().as_micros() + day + 60_000_000),
+                    Timestamp::from_micros(Timestamp::now().as_micros() + max_future + 60_000_000),
                     "v",
                 ))
                 .await,

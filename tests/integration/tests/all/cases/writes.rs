@@ -28,7 +28,8 @@ async fn rejected(fixture: &Fixture, line: &str, code: i32, fragment: &str) -> R
 async fn only_one_caller_wins_a_lock_whose_value_is_ahead_of_the_clock() {
     run_test(async {
         let f = Fixture::start().await?;
-        f.ok("table create jobs --family m --family s:layout=series").await?;
+        f.ok("table create jobs --family m --family s:layout=series --max-future 1d")
+            .await?;
         for family in ["m", "s"] {
             let (row, state) = (format!("jobs job-{family}"), format!("{family}:state"));
             f.ok(&format!("put {row} {state}=free --timestamp +1h")).await?;
@@ -48,7 +49,7 @@ async fn increments_count_after_a_future_version_was_deleted() {
         let f = Fixture::start().await?;
         for layout in ["cells", "series"] {
             f.ok(&format!(
-                "table create {layout} --family m:max-versions=1,layout={layout}"
+                "table create {layout} --family m:max-versions=1,layout={layout} --max-future 1d"
             ))
             .await?;
             f.ok(&format!("put {layout} gate-2 m:n=x --timestamp +1h")).await?;

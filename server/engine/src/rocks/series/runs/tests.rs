@@ -220,6 +220,7 @@ impl World {
         assert_eq!(by_row, expected, "wrong latest values by row: {read:?}");
     }
 
+    /// INV-159: an aggregate has each cell of a plain scan exactly once.
     fn check(&self, read: &ReadSpec, spec: &AggregateSpec) {
         let new = || Aggregates::new(spec.clone(), &self.schema, Window::default());
         let (mut found, mut expected) = (new(), new());
