@@ -93,7 +93,7 @@ impl RocksEngine {
                 through: spec.filter.timestamps.to,
             };
             let row_families = match versions {
-                _ if !self.db.uses_series() => None,
+                _ if !self.db.uses_series() || !may_select_series(spec, schema.as_deref()) => None,
                 Versions::Latest => Some(series.latest_row_families(&view, needed, latest_scope)?),
                 Versions::All => Some(series.row_families(&view, needed)),
             };
@@ -255,6 +255,15 @@ impl RocksEngine {
         let open = |at| (at, self.db.raw_iterator_cf_opt(self.db.entries_cf(at), view.options()));
         CellIterator::new(self, self.db.cell_cfs_in_use().map(open))
     }
+}
+
+/// False if the read names only families with the cells layout. A scan of attributes then touches no reading.
+fn may_select_series(spec: &ReadSpec, schema: Option<&TableSchema>) -> bool {
+    let (Some(families), Some(schema)) = (&spec.filter.families, schema) else {
+        return true;
+    };
+    let has_cells_layout = |id: &FamilyId| schema.family(*id).is_some_and(|it| it.layout.block_micros().is_none());
+    !families.iter().all(has_cells_layout)
 }
 
 /// Adds the series cells, if there are any, to an iterator over cell records of the same snapshot.

@@ -19,6 +19,8 @@ pub(crate) struct HeadCursor {
     may_wait: bool,
     /// `None` before the first move.
     order: Option<Arc<Vec<u32>>>,
+    /// No row from this position of `order` on has a visible record within the bounds.
+    end: usize,
     row: LoadedRow,
     /// The current one of `row.records`; `None` at the end.
     at: Option<usize>,
@@ -97,6 +99,7 @@ impl HeadCursor {
             only_row,
             may_wait,
             order: None,
+            end: 0,
             row: LoadedRow::default(),
             at: None,
             buffers: PartBuffers::default(),
@@ -129,7 +132,7 @@ impl HeadCursor {
         let target = std::cmp::max_by(target, &self.lower, |a, b| compare_names(a, b));
         let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
         let content = self.head.content.read();
-        let found = (self.row.locate(&content, order, target)..order.len()).find_map(|position| {
+        let found = (self.row.locate(&content, order, target)..self.end).find_map(|position| {
             self.row.load(&content, order, position, &self.commits);
             Some(self.row.before(target)).filter(|at| *at < self.row.records.len())
         });
@@ -146,7 +149,7 @@ impl HeadCursor {
         if found.is_none() {
             let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
             let content = self.head.content.read();
-            found = (self.row.position + 1..order.len()).find_map(|position| {
+            found = (self.row.position + 1..self.end).find_map(|position| {
                 self.row.load(&content, order, position, &self.commits);
                 (!self.row.records.is_empty()).then_some(0)
             });
@@ -161,7 +164,7 @@ impl HeadCursor {
         let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
         let content = self.head.content.read();
         let end = target.map_or(usize::MAX, |target| self.row.locate(&content, order, target) + 1);
-        let found = (0..end.min(order.len())).rev().find_map(|position| {
+        let found = (0..end.min(self.end)).rev().find_map(|position| {
             self.row.load(&content, order, position, &self.commits);
             let before = target.map_or(self.row.records.len(), |target| self.row.before(target));
             let (last, _) = self.row.records[before.checked_sub(1)?];
@@ -186,7 +189,17 @@ impl HeadCursor {
             let only = |len: usize| Vec::from_iter(self.head.content.read().find_row(&self.lower[..len]));
             let order = self.only_row.map(only).map(Arc::new);
             let order = order.or_else(|| self.head.sorted_rows(self.may_wait));
-            self.order = Some(order.ok_or_else(|| EngineError::NotInMemory("the head is unsorted".to_owned()))?);
+            let order = order.ok_or_else(|| EngineError::NotInMemory("the head is unsorted".to_owned()))?;
+            // Without this limit, a cursor that sees few commits would load every later row in its search for one.
+            self.end = match &self.upper {
+                _ if self.commits.is_empty() => 0,
+                None => order.len(),
+                Some(upper) => {
+                    let content = self.head.content.read();
+                    order.partition_point(|row| content.key(*row) < &upper[..])
+                }
+            };
+            self.order = Some(order);
         }
         Ok(())
     }
