@@ -76,8 +76,11 @@ impl Run<'_> {
         let cluster = self.setup.start()?;
         let fleet = format!("--devices {} --points 4", self.wide_devices());
         cluster.bench(&format!("ingest --layout series {fleet} --no-settle"))?;
-        let reads_per_second = || {
-            let reads = cluster.bench(&format!("latest {fleet} --seconds 10"))?;
+        // Each run has its own seed. With the same seed, it would find the devices of the earlier runs in the row cache.
+        let mut seed = 0;
+        let mut reads_per_second = || {
+            seed += 1;
+            let reads = cluster.bench(&format!("latest {fleet} --seconds 10 --seed {seed}"))?;
             reads.number("ops_per_s")
         };
         let mut slowest = f64::INFINITY;
