@@ -26,8 +26,7 @@ Tables    table, rollup, digest              Manage tables, and their statistics
 Regions   peer, replication                  Connect regions, and replicate tables
           dr                                 Switch over, fail over, run a drill
           review                             Review rows that replication has set aside
-Cluster   cluster, node, request             Check health; manage nodes and requests
-          bench                              Measure a cluster
+Cluster   cluster, node, request, bench      Check health; manage nodes and requests; measure
 Security  cert, token, access                Issue credentials, and grant permissions
 Shell     profile, completions               Save connection options; complete commands
 

@@ -76,7 +76,7 @@ impl Run<'_> {
         let cluster = self.setup.start()?;
         let fleet = format!("--devices {} --points 4", self.wide_devices());
         cluster.bench(&format!("ingest --layout series {fleet} --no-settle"))?;
-        // Each run has its own seed. With the same seed, it would find the devices of the earlier runs in the row cache.
+        // Each run has its own seed. Otherwise it would find the devices of the earlier runs in the row cache.
         let mut seed = 0;
         let mut reads_per_second = || {
             seed += 1;
