@@ -84,8 +84,8 @@ def test_a_gap_is_an_error_unless_it_is_healed(node):
             if gaps and page.checkpoint and not page.checkpoint.snapshots_pending:
                 break
     assert (gaps[0].row, gaps[0].end_row) == (b"o", b"p") and gaps[0].cause
-    assert (changes[0].row, changes[-1].operation) == (b"old", "snapshot_end")
-    assert changes[0].snapshot == changes[-1].snapshot > 0
+    assert [(change.row, change.operation) for change in changes] == [(b"old", "put")]
+    assert changes[0].snapshot > 0
 
 
 def test_the_guide(start_node, tmp_path):

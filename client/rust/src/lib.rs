@@ -122,8 +122,9 @@ pub use admin::{
 };
 #[cfg(feature = "admin")]
 pub use admin::{
-    Admin, Compression, DisableOutcome, Erasure, Family, FamilyChange, Layout, LinkOptions, Peer, RecoveredTablet,
-    Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage, VerifyRun,
+    Admin, Compression, DisableOutcome, Erasure, Family, FamilyChange, Layout, LinkOptions, Peer, RaisedTtl,
+    RecoveredTablet, Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
+    VerifyRun,
 };
 #[cfg(feature = "admin")]
 pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, Witness};

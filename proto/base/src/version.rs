@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | The change log: a table setting, a state record, a command, and records in `changes` |
+//! | 3 | 0.3.0 | Fields in the change log's marks and in tokens, copies without a gap, and two columns in rollups |
 //!
 //! docs/internals/formats/README.md says how to add one.
 
@@ -19,6 +20,10 @@ impl ClusterVersion {
     pub const FIRST: ClusterVersion = ClusterVersion(1);
     /// The first version in which a table can have a change log.
     pub const CHANGES: ClusterVersion = ClusterVersion(2);
+    /// The first version that heals a gap without sending the whole table, and that supports a backfill (ADR 111).
+    pub const BOUNDED_HEALS: ClusterVersion = ClusterVersion(3);
+    /// The first version in which a rollup keeps the first and the last value of each bucket.
+    pub const FIRST_AND_LAST: ClusterVersion = ClusterVersion(3);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {
@@ -51,7 +56,7 @@ impl VersionRange {
     /// The range of this release.
     pub const RELEASE: VersionRange = VersionRange {
         oldest: ClusterVersion::FIRST,
-        newest: ClusterVersion::CHANGES,
+        newest: ClusterVersion::BOUNDED_HEALS,
     };
 
     /// Fails with `VERSION_UNSUPPORTED` unless the range includes `version`, which is that of `what`.

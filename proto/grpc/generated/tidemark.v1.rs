@@ -1180,6 +1180,21 @@ pub struct Table {
     /// How long the change log keeps a change for Data.ReadChanges; 0 = there is none.
     #[prost(uint64, tag = "18")]
     pub changes_ms: u64,
+    /// The families whose TTL has been raised or removed.
+    #[prost(message, repeated, tag = "19")]
+    pub raised_ttls: ::prost::alloc::vec::Vec<RaisedTtl>,
+}
+/// How far a family's cells had expired under the shorter TTLs that it has had.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaisedTtl {
+    #[prost(string, tag = "1")]
+    pub family: ::prost::alloc::string::String,
+    /// The cells with an earlier timestamp are gone, unless they were written after `changed_micros`.
+    #[prost(int64, tag = "2")]
+    pub expired_until_micros: i64,
+    /// When the TTL was last changed.
+    #[prost(int64, tag = "3")]
+    pub changed_micros: i64,
 }
 /// How far a restore has loaded a table. Until it ends, the table keeps all tombstones and cannot be replicated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3694,14 +3709,15 @@ pub struct LoadResponse {
 pub struct ReadChangesRequest {
     #[prost(string, tag = "1")]
     pub table: ::prost::alloc::string::String,
-    /// At a gap, report it in `gaps` and send a snapshot of its rows, instead of failing with CHANGES_GAP.
+    /// At a gap, report it in `gaps` and send the cells that were written during the gap, instead of failing with
+    /// CHANGES_GAP.
     #[prost(bool, tag = "5")]
     pub heal_gaps: bool,
     /// Absent = all rows. A token has its own rows, so do not set both.
     #[prost(message, optional, tag = "6")]
     pub range: ::core::option::Option<RowRange>,
     /// Absent = the changes from now on.
-    #[prost(oneof = "read_changes_request::Start", tags = "2, 3, 4")]
+    #[prost(oneof = "read_changes_request::Start", tags = "2, 3, 4, 7")]
     pub start: ::core::option::Option<read_changes_request::Start>,
 }
 /// Nested message and enum types in `ReadChangesRequest`.
@@ -3719,6 +3735,10 @@ pub mod read_changes_request {
         /// A snapshot of the table, and the changes from now on.
         #[prost(bool, tag = "4")]
         Snapshot(bool),
+        /// A snapshot of the cells with these timestamps, and no changes from the log. It is complete at the first
+        /// checkpoint without `snapshots_pending`.
+        #[prost(message, tag = "7")]
+        Backfill(super::TimestampRange),
     }
 }
 /// About 256 KiB of changes, or one larger row. An empty message is a keepalive, which is sent twice a second.
@@ -3729,6 +3749,7 @@ pub struct ReadChangesResponse {
     pub rows: ::prost::alloc::vec::Vec<RowChange>,
     #[prost(message, repeated, tag = "2")]
     pub gaps: ::prost::alloc::vec::Vec<ChangeGap>,
+    /// Only servers of release 0.2.0 send these.
     #[prost(message, repeated, tag = "3")]
     pub snapshot_ends: ::prost::alloc::vec::Vec<SnapshotEnd>,
     /// Sent first, and then about once a second. It covers this message and the earlier ones.
@@ -3824,6 +3845,9 @@ pub struct ReadChangesPageRequest {
     /// Instead of reading, wait at most this long until there is something to read.
     #[prost(uint32, optional, tag = "5")]
     pub wait_ms: ::core::option::Option<u32>,
+    /// Read only the log, and no page of a snapshot.
+    #[prost(bool, tag = "6")]
+    pub log_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadChangesPageResponse {
@@ -3841,6 +3865,9 @@ pub struct ReadChangesPageResponse {
     /// A read would make progress at once.
     #[prost(bool, tag = "5")]
     pub has_more: bool,
+    /// The position is before the end of the log.
+    #[prost(bool, tag = "6")]
+    pub is_behind: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteRequest {
@@ -4591,6 +4618,9 @@ pub struct UndoResponse {
     /// In the last page: why a peer may not have all restored cells yet; empty if all peers have them.
     #[prost(string, tag = "4")]
     pub peer_pending: ::prost::alloc::string::String,
+    /// The span of the changed cells' timestamps; absent if no cell has changed.
+    #[prost(message, optional, tag = "5")]
+    pub timestamps: ::core::option::Option<TimestampRange>,
 }
 /// How the values of untyped columns are read as numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -78,7 +78,10 @@ impl Finding {
     /// False for a problem that does not make it riskier to restart a node or to run a drill. Such a problem must not
     /// hold up maintenance, because the maintenance may be what resolves it.
     pub fn blocks_maintenance(&self) -> bool {
-        !matches!(self.kind.as_str(), "CREDENTIAL_EXPIRING" | "BUDGET_SHORT")
+        !matches!(
+            self.kind.as_str(),
+            "CREDENTIAL_EXPIRING" | "BUDGET_SHORT" | "ROLLUP_INCOMPLETE"
+        )
     }
 }
 

@@ -91,6 +91,10 @@ fn remote() -> RemoteBatch {
     }
 }
 
+fn copy_of_round(round: u64) -> import::Copied {
+    import::Copied { round, is_known: false }
+}
+
 #[test]
 fn commands() {
     let request_id_params = RequestIdParams {
@@ -129,7 +133,7 @@ fn commands() {
     };
     let imported = import::Import {
         commit_ts: FIRST,
-        source: import::Source::Copy { round: 3 },
+        source: import::Source::Copy(copy_of_round(3)),
         entries: EntryBatch::default(),
         salvage: EntryBatch::default(),
     };
@@ -174,7 +178,7 @@ fn commands() {
             "ingest",
             ingest::encode(&ingest::Ingest {
                 commit_ts: FIRST,
-                source: ingest::Source::Copy { round: 7 },
+                source: ingest::Source::Copy(copy_of_round(7)),
                 families: vec![tidemark_base::FamilyId(3)],
                 bounds: vec![FIRST],
             }),
@@ -333,6 +337,7 @@ fn change_log_records() {
         bytes: 4,
         greatest: [(1, 3)].into(),
         frontier: [(1, 3), (2, 2)].into(),
+        ..Default::default()
     };
     let mut parts = Vec::new();
     let rows = crate::peer::feed::encode_write(CommitTs::MIN, None, None, &batch());

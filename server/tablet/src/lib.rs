@@ -95,7 +95,9 @@ mod write_sampler;
 pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
 pub use changes::log::ChangeLog;
-pub use changes::{ChangeGap, ChangeLogSize, ChangePage, ChangePosition, ChangeToken, LoggedRows, SnapshotEnd};
+pub use changes::{
+    ChangeGap, ChangeLogSize, ChangePage, ChangePosition, ChangeRead, ChangeToken, LoggedRows, SnapshotPage,
+};
 pub use command::operation::record_backup::BackupRecord;
 pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};

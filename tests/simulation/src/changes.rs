@@ -1,7 +1,8 @@
 //! Readers of the replicated tables' change streams, which move to another region every few seconds (INV-153).
 //!
 //! A reader keeps only the changes that a checkpoint has covered, so a token that claims too much loses one. The audit
-//! compares what follows from those changes with a scan.
+//! compares what follows from those changes with a scan. A reader may keep a deleted cell only if the stream has said
+//! that it may lack deletes.
 
 use crate::audit::{PAUSE, connect_all, until_done};
 use crate::control::{Control, Stage};
@@ -73,6 +74,8 @@ pub(crate) struct Reader {
     region: String,
     changes: Vec<Change>,
     gaps: Vec<String>,
+    /// The puts before this index in `changes` may have been deleted in a gap, as a permanent gap has reported.
+    doubtful_until: usize,
     snapshots_pending: bool,
     last_error: Option<ClientError>,
 }
@@ -85,6 +88,7 @@ impl Reader {
             region: String::new(),
             changes: Vec::new(),
             gaps: Vec::new(),
+            doubtful_until: 0,
             snapshots_pending: true,
             last_error: None,
         }
@@ -98,18 +102,22 @@ impl Reader {
         let end = tokio::time::sleep(duration);
         let mut pages = std::pin::pin!(table.changes(request.heal_gaps(true)).take_until(end));
         let mut uncovered = Vec::new();
+        let mut may_lack_deletes = false;
         while let Some(page) = pages.next().await {
             let page = match page {
                 Ok(page) => page,
                 Err(error) => return self.last_error = Some(error),
             };
             uncovered.extend(page.changes);
+            may_lack_deletes |= page.gaps.iter().any(|gap| gap.permanent);
             self.gaps.extend(page.gaps.into_iter().map(|gap| gap.cause));
             let Some(checkpoint) = page.checkpoint else { continue };
-            let is_end = |change: &Change| matches!(change.operation, Operation::SnapshotEnd { .. });
-            control.mark(GAP_HEALED, uncovered.iter().any(is_end));
+            control.mark(GAP_HEALED, !self.gaps.is_empty() && checkpoint.snapshots_pending == 0);
             control.mark(READER_MOVED, self.token.is_some() && self.region != checkpoint.region);
             self.changes.append(&mut uncovered);
+            if std::mem::take(&mut may_lack_deletes) {
+                self.doubtful_until = self.changes.len();
+            }
             self.token = Some(checkpoint.token);
             self.region = checkpoint.region;
             self.snapshots_pending = checkpoint.snapshots_pending > 0;
@@ -139,19 +147,24 @@ impl Reader {
     /// Cells of other families expire or are evicted, so the reader may have more of those than the table.
     fn difference(&self, scanned: &BTreeMap<Coordinate, Bytes>) -> Option<String> {
         let live = self.live_cells();
-        if let Some((missed, _)) = scanned.iter().find(|(cell, value)| live.get(*cell) != Some(*value)) {
-            return Some(format!("the reader lacks {missed:?}"));
+        for (cell, value) in scanned {
+            let winner = live.get(cell).and_then(|puts| puts.values().next_back());
+            if winner.is_none_or(|put| put.value != value) {
+                return Some(format!("the reader lacks {cell:?}"));
+            }
         }
-        let is_surplus = |cell: &&Coordinate| *cell.1 == *FAMILY && !scanned.contains_key(*cell);
-        let surplus = live.keys().find(is_surplus)?;
+        let is_surplus = |(cell, puts): &(&Coordinate, &BTreeMap<CommitTs, Put>)| {
+            *cell.1 == *FAMILY && !scanned.contains_key(*cell) && puts.values().any(|put| !put.is_doubtful)
+        };
+        let (surplus, _) = live.iter().find(is_surplus)?;
         Some(format!("the reader has missed the delete of {surplus:?}"))
     }
 
-    /// Applies the rules in the documentation of [`Operation`].
-    fn live_cells(&self) -> BTreeMap<Coordinate, Bytes> {
-        let mut puts: BTreeMap<Coordinate, BTreeMap<CommitTs, (u64, Bytes)>> = BTreeMap::new();
+    /// The puts that no delete hides, by the rules in the documentation of [`Operation`].
+    fn live_cells(&self) -> BTreeMap<Coordinate, BTreeMap<CommitTs, Put>> {
+        let mut puts: BTreeMap<Coordinate, BTreeMap<CommitTs, Put>> = BTreeMap::new();
         let mut deletes = Vec::new();
-        for change in &self.changes {
+        for (index, change) in self.changes.iter().enumerate() {
             let Operation::Put(cell) = &change.operation else {
                 deletes.push(change);
                 continue;
@@ -163,17 +176,22 @@ impl Reader {
                 cell.timestamp,
             );
             let put = puts.entry(coordinate).or_default().entry(change.commit).or_default();
-            *put = (change.snapshot.max(put.0), cell.value.clone());
+            put.snapshot = put.snapshot.max(change.snapshot);
+            put.value = cell.value.clone();
+            put.is_doubtful = index < self.doubtful_until;
         }
-        let winner = |(cell, puts): (Coordinate, BTreeMap<CommitTs, (u64, Bytes)>)| {
-            let is_live = |commit, snapshot| !deletes.iter().any(|delete| hides(delete, &cell, commit, snapshot));
-            let (_, (_, value)) = puts
-                .into_iter()
-                .rfind(|(commit, (snapshot, _))| is_live(*commit, *snapshot))?;
-            Some((cell, value))
-        };
-        puts.into_iter().filter_map(winner).collect()
+        for (cell, puts) in &mut puts {
+            puts.retain(|commit, put| !deletes.iter().any(|delete| hides(delete, cell, *commit, put.snapshot)));
+        }
+        puts
     }
+}
+
+#[derive(Default)]
+struct Put {
+    snapshot: u64,
+    value: Bytes,
+    is_doubtful: bool,
 }
 
 fn hides(delete: &Change, (row, family, qualifier, timestamp): &Coordinate, commit: CommitTs, snapshot: u64) -> bool {
@@ -183,7 +201,7 @@ fn hides(delete: &Change, (row, family, qualifier, timestamp): &Coordinate, comm
     let has_row = |end: &Option<Bytes>| delete.row <= *row && end.as_ref().is_none_or(|end| row < end);
     let is_later = commit < delete.commit && (delete.commit.hlc.0 > snapshot || delete.snapshot >= snapshot);
     match &delete.operation {
-        Operation::Put(_) => false,
+        Operation::Put(_) | Operation::SnapshotEnd { .. } => false,
         Operation::Delete {
             family: only_family,
             qualifier: only_qualifier,
@@ -194,14 +212,6 @@ fn hides(delete: &Change, (row, family, qualifier, timestamp): &Coordinate, comm
             delete.row == *row && has_column && has_time(timestamps) && is_later
         }
         Operation::DeleteRange { end, timestamps } => has_row(end) && has_time(timestamps) && is_later,
-        Operation::SnapshotEnd {
-            end,
-            family: only,
-            timestamps,
-        } => {
-            let was_due = commit.region == delete.commit.region && commit.hlc <= delete.commit.hlc;
-            has_row(end) && only == family && has_time(timestamps) && was_due && snapshot < delete.snapshot
-        }
     }
 }
 

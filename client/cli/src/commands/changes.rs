@@ -57,7 +57,7 @@ pub(crate) struct Changes {
     /// Keep the stream's token in this file. If it exists, continue there, whatever the start and the rows given
     #[arg(long, value_name = "FILE")]
     checkpoint: Option<PathBuf>,
-    /// If the log lacks changes, print a snapshot of the affected rows instead of failing
+    /// If the log lacks changes, print the cells that were written during the gap instead of failing
     #[arg(long)]
     heal_gaps: bool,
     /// Read this archive first, and then continue with the table's log; it needs the program tidemark-archive
@@ -65,7 +65,7 @@ pub(crate) struct Changes {
         long,
         value_name = "URL",
         requires = "from",
-        conflicts_with_all = ["snapshot", "checkpoint", "heal_gaps", "prefix", "start", "end"]
+        conflicts_with_all = ["snapshot", "checkpoint", "heal_gaps"]
     )]
     archive: Option<String>,
     /// Only rows whose key starts with this prefix
@@ -180,6 +180,13 @@ impl Changes {
                 arguments.extend([flag.to_owned(), format_time(time.as_micros())]);
             }
         }
+        for (flag, key) in [
+            ("--prefix", &self.prefix),
+            ("--start", &self.start),
+            ("--end", &self.end),
+        ] {
+            arguments.extend(key.as_ref().map(|key| format!("{flag}={key}")));
+        }
         arguments
     }
 
@@ -198,7 +205,7 @@ impl Changes {
         let failure = Failure::from(error);
         match reason {
             Reason::ChangesGap => failure.replace_hint(
-                "add --heal-gaps for a snapshot of the affected rows, or read older changes with --from and --archive",
+                "add --heal-gaps for the cells of the gap, or read older changes with --from and --archive",
             ),
             Reason::ChangesOff => {
                 failure.replace_hint(format!("tidemark table alter {} --changes 6h", quote(&self.table)))

@@ -37,7 +37,8 @@ class Commit(NamedTuple):
 class Change:
     """One put or delete, with the fields of docs/guides/changes.md. Times are microseconds since 1970.
 
-    In a delete, None stands for all families, all columns, or no bound.
+    In a delete, None stands for all families, all columns, or no bound. Only servers of release 0.2.0 send
+    a `snapshot_end`.
     """
 
     operation: Literal["put", "delete", "delete_range", "snapshot_end"]
@@ -89,7 +90,7 @@ class ChangePage:
     """One message of a change stream. Any part of it may be empty."""
 
     changes: list[Change]
-    #: The gaps that a snapshot is going to heal.
+    #: The gaps that the stream has passed. A snapshot heals those that are not permanent.
     gaps: list[ChangeGap]
     #: It covers this page and the earlier ones. The first page has one, and then about one page a second.
     checkpoint: Checkpoint | None

@@ -338,7 +338,7 @@ class Table:
             token: Continue after this `Checkpoint.token`. It replaces the start and the rows.
             from_time: Start with the changes committed at this time. Default: at the first page.
             snapshot: Also deliver the cells that the table already has.
-            heal_gaps: At a gap, deliver a snapshot of its rows instead of raising `ChangesGapError`.
+            heal_gaps: At a gap, deliver the cells that were written meanwhile instead of raising `ChangesGapError`.
             prefix, start, end: Select row keys. `start` is included and `end` is not.
         """
         _changes.import_grpc()

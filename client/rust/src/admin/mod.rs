@@ -45,6 +45,17 @@ pub use verify::{Verification, VerifyPage, VerifyRun};
 /// The longest that a node reads a table to list its columns.
 const COLUMN_SCAN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
+/// How far a family's cells had expired under the shorter TTLs that the family has had.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RaisedTtl {
+    /// The family's name.
+    pub family: String,
+    /// The cells with an earlier timestamp are gone, unless they were written after `changed_at`.
+    pub expired_until: crate::Timestamp,
+    /// When the TTL was last changed.
+    pub changed_at: crate::Timestamp,
+}
+
 /// The schema and metadata of an existing table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableInfo {
@@ -67,6 +78,8 @@ pub struct TableInfo {
     pub history_window: Option<Duration>,
     /// How long the change log keeps a change, for [`crate::Table::changes`].
     pub changes_window: Option<Duration>,
+    /// The families whose TTL has been raised or removed.
+    pub raised_ttls: Vec<RaisedTtl>,
     /// The longest replication lag that the table tolerates.
     pub max_rpo: Option<Duration>,
     /// Whether writes fail with `RPO_EXCEEDED` beyond `max_rpo`. Otherwise the lag is only reported.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::ops::Range;
 use std::time::Duration;
 use tidemark_base::aggregate::Interval;
-use tidemark_base::rollup::{Grouping, Refresh, Rollup, STATUS_FAMILY, STATUS_ROW, Status};
+use tidemark_base::rollup::{ACCEPTED_COLUMN, Grouping, Refresh, Rollup, STATUS_FAMILY, STATUS_ROW, Status};
 use tidemark_base::{ErrorKind, Reason, ValueType};
 use tidemark_proto::v1::{self, rollup::Grouping as WireGrouping, rollup::Interval as WireInterval};
 
@@ -46,6 +46,15 @@ impl Table {
         let cells = row.iter().flat_map(|row| &row.cells);
         let texts = cells.filter_map(|cell| Some((&cell.qualifier[..], std::str::from_utf8(&cell.value).ok()?)));
         Ok(Status::of_cells(texts))
+    }
+
+    /// Accepts the buckets that `status` lists as lost, so that health and the metrics no longer report them.
+    pub async fn accept_lost_buckets(&self, status: &Status) -> Result<()> {
+        let Some(span) = status.acceptance() else {
+            return Ok(());
+        };
+        let request = RowMutation::new(STATUS_ROW).put(STATUS_FAMILY, ACCEPTED_COLUMN, SERVER_TIMESTAMP, span);
+        self.mutate_row(request).await.map(drop)
     }
 
     /// Asks the nodes to compute this rollup's buckets again, as far as they overlap `times` and no reading of theirs

@@ -43,7 +43,8 @@ pub enum Operation {
         /// The timestamps of the cells.
         timestamps: TimestampRange,
     },
-    /// Ends the snapshot that heals a gap, and stands for the deletes that the table no longer remembers.
+    /// Ends the snapshot that heals a gap, and stands for the deletes that the table no longer remembers. Only servers
+    /// of release 0.2.0 send this operation; later releases report a permanent [`ChangeGap`] instead.
     ///
     /// A put in these rows, family and timestamps is deleted if it has the region of [`Change::commit`] and at most
     /// its hlc, and was not part of [`Change::snapshot`] or of a later snapshot.
@@ -63,7 +64,7 @@ pub enum Operation {
 pub struct ChangePage {
     /// The changes of one row mutation are adjacent.
     pub changes: Vec<Change>,
-    /// The gaps that a snapshot is going to heal.
+    /// The gaps that the stream has passed. A snapshot heals those that are not permanent.
     pub gaps: Vec<ChangeGap>,
     /// It covers this page and the earlier ones. The first page has one, and then about one page a second.
     pub checkpoint: Option<Checkpoint>,

@@ -44,12 +44,19 @@ impl ChangesRequest {
         ChangesRequest::starting(Start::Snapshot(true))
     }
 
+    /// A snapshot of the cells with these timestamps, without any changes from the log. The snapshot is complete at the
+    /// first [`Checkpoint`] that has no pending snapshot. All regions of the table must be finalized on release 0.3.
+    pub fn backfill(timestamps: impl Into<TimestampRange>) -> ChangesRequest {
+        ChangesRequest::starting(Start::Backfill(timestamps.into().to_wire().unwrap_or_default()))
+    }
+
     /// Continues after the [`Checkpoint`] that had this token, in any region of the table.
     pub fn resume(token: impl Into<Bytes>) -> ChangesRequest {
         ChangesRequest::starting(Start::Token(token.into()))
     }
 
-    /// At a gap, reports it in [`ChangePage::gaps`] and delivers a snapshot of its rows, instead of failing.
+    /// At a gap, reports it in [`ChangePage::gaps`] and delivers the cells that were written during the gap, instead of
+    /// failing.
     pub fn heal_gaps(mut self, heal: bool) -> ChangesRequest {
         self.0.heal_gaps = heal;
         self

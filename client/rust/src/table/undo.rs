@@ -70,6 +70,8 @@ pub struct UndoPage {
     pub cells: u64,
     /// In the last page: why another region may not have all restored cells yet. They are still being replicated.
     pub peer_pending: Option<String>,
+    /// The span of the changed cells' timestamps. A server of release 0.2.0 does not report it.
+    pub timestamps: Option<Range<Timestamp>>,
 }
 
 impl Table {
@@ -91,8 +93,11 @@ impl Table {
                 cells,
                 resume_token,
                 peer_pending,
+                timestamps,
             } = self.undo_page(&request).await?;
             let peer_pending = Some(peer_pending).filter(|cause| !cause.is_empty());
+            let timestamps =
+                timestamps.and_then(|it| Some(Timestamp::from_micros(it.start?)..Timestamp::from_micros(it.end?)));
             let next = (!resume_token.is_empty()).then_some(v1::UndoRequest {
                 resume_token,
                 ..request
@@ -102,6 +107,7 @@ impl Table {
                     rows,
                     cells,
                     peer_pending,
+                    timestamps,
                 },
                 next,
             )))

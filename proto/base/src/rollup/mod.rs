@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! source   device-17  m:temperature        at 10:04:00   21.5       meta:site = oslo
-//! rollup   oslo       m:temperature_count  at 10:00:00   60000      and _sum, _min, _max
+//! rollup   oslo       m:temperature_count  at 10:00:00   60000      and _sum, _min, _max, _first, _last
 //!          (status)   _rollup:complete_until             2026-03-01T11:00:00Z
 //! ```
 //! The catalog has the definition, a [`Rollup`]. The table itself has the progress, a [`Status`].
 
 mod status;
 
-pub use status::{Refresh, STATUS_FAMILY, STATUS_ROW, Status};
+pub use status::{ACCEPTED_COLUMN, Hole, Refresh, STATUS_FAMILY, STATUS_ROW, Status};
 
 use crate::aggregate::{Buckets, Interval, time_zone};
 use crate::error::{Error, Result};
@@ -26,8 +26,8 @@ use std::fmt;
 pub const FLEET_ROW: &[u8] = b"all";
 /// The row of the devices that have no usable value in the column that a rollup groups by.
 pub const UNGROUPED_ROW: &[u8] = b"(none)";
-/// What follows a source column's name in the columns of its count, sum, minimum and maximum.
-pub const SUFFIXES: [&str; 4] = ["_count", "_sum", "_min", "_max"];
+/// What follows a source column's name in the columns of its count, sum, minimum, maximum, first and last value.
+pub const SUFFIXES: [&str; 6] = ["_count", "_sum", "_min", "_max", "_first", "_last"];
 /// A column with a longer name, in bytes, has no room for the suffixes, and is left out.
 pub const COLUMN_BYTES_MAX: usize = QUALIFIER_BYTES_MAX - "_count".len();
 /// The buckets that are not final. A node keeps a few words for each.

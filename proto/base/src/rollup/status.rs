@@ -8,13 +8,15 @@ use std::ops::Range;
 pub const STATUS_FAMILY: &str = "_rollup";
 /// The only row of that family.
 pub const STATUS_ROW: &[u8] = b"(status)";
+/// The column of [`Status::accepted`]. A client writes it, and the nodes only read it.
+pub const ACCEPTED_COLUMN: &str = "accepted";
 const REFRESH_PREFIX: &str = "refresh_";
 
 /// How far a rollup is. Times are in microseconds since the Unix epoch, and all but `updated_at` start a bucket.
 ///
 /// ```text
 /// complete_from      readable_from      replicated_until      final_until      complete_until
-///      |    kept for good    |    changed only by a refresh        |   follows the source   |
+///      |    kept for good    |    takes in new readings only       |   follows the source   |
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
@@ -44,7 +46,17 @@ pub struct Status {
     pub raised_before: i64,
     /// The buckets that are not final include all writes and deletes that the region had at this time.
     pub updated_at: i64,
-    /// The span of the final buckets that were last seen to differ from the source, other than as in `purged`.
+    /// The final buckets had at least the readings that the source had at this time, apart from the spans below. It is
+    /// 0 if a node of release 0.2.0 computes the rollup.
+    pub audited_at: i64,
+    /// The span of the final buckets that have gained readings, and that the nodes have yet to compute again.
+    pub gained: Option<Range<i64>>,
+    /// The span of the buckets that were wrong or missing when their readings expired. Nothing can repair them.
+    pub lost: Option<Range<i64>>,
+    /// An operator has accepted that the buckets in this span are lost.
+    pub accepted: Option<Range<i64>>,
+    /// The span of the final buckets that differ from the source, and that only a refresh may change, because a group
+    /// would lose readings. It leaves out those in `purged`.
     pub outdated: Option<Range<i64>>,
     /// The span of the final buckets that count readings which the source lacks. A refresh would lower them.
     pub purged: Option<Range<i64>>,
@@ -54,6 +66,36 @@ pub struct Status {
     pub error: String,
     /// The refreshes that have not ended.
     pub refreshes: Vec<Refresh>,
+}
+
+/// Buckets that are incomplete or wrong, and that need an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hole {
+    /// From the start of the first bucket to the end of the last one. Buckets in between may be right.
+    pub times: Range<i64>,
+    /// The readings have expired. Otherwise a refresh repairs the buckets.
+    pub is_lost: bool,
+}
+
+impl Hole {
+    /// A sentence about the hole in the rollup `name`.
+    pub fn describe(&self, name: &str) -> String {
+        let span = format_range(&self.times);
+        if self.is_lost {
+            return format!("rollup {name} is incomplete within {span}, and the missing readings have expired");
+        }
+        format!("rollup {name} differs from its source within {span}, and following the source would lower a group")
+    }
+
+    /// The command that ends the report.
+    pub fn action(&self, name: &str) -> String {
+        if self.is_lost {
+            return format!("tidemark rollup accept {name}");
+        }
+        let since = format_time(self.times.start);
+        let until = format_time(self.times.end);
+        format!("tidemark rollup refresh {name} --since {since} --until {until}")
+    }
 }
 
 /// A request to compute some buckets again. A client writes its cell, and the node deletes it when it is done.
@@ -73,8 +115,28 @@ impl Refresh {
 }
 
 impl Status {
-    /// The qualifiers and values, without the refreshes.
-    pub fn cells(&self) -> [(&'static str, String); 17] {
+    /// The hole that an operator should see first, because it can still be repaired, or else the lost buckets that no
+    /// operator has accepted.
+    pub fn hole(&self) -> Option<Hole> {
+        if let Some(times) = self.outdated.clone() {
+            return Some(Hole { times, is_lost: false });
+        }
+        let mut times = self.lost.clone()?;
+        if let Some(accepted) = &self.accepted
+            && accepted.start <= times.start
+        {
+            times.start = times.start.max(accepted.end);
+        }
+        (!times.is_empty()).then_some(Hole { times, is_lost: true })
+    }
+
+    /// The value of [`ACCEPTED_COLUMN`] that accepts the lost buckets, if there are any.
+    pub fn acceptance(&self) -> Option<String> {
+        self.lost.as_ref().map(format_range)
+    }
+
+    /// The qualifiers and values, without the cells that clients write.
+    pub fn cells(&self) -> [(&'static str, String); 20] {
         [
             ("shape", self.shape.clone()),
             ("region", self.region.clone()),
@@ -89,6 +151,9 @@ impl Status {
             ("updated_at", format_time(self.updated_at)),
             ("outdated", self.outdated.as_ref().map(format_range).unwrap_or_default()),
             ("purged", self.purged.as_ref().map(format_range).unwrap_or_default()),
+            ("gained", self.gained.as_ref().map(format_range).unwrap_or_default()),
+            ("lost", self.lost.as_ref().map(format_range).unwrap_or_default()),
+            ("audited_at", format_time(self.audited_at)),
             ("expired_until", format_time(self.expired_until)),
             ("source_id", self.source_id.clone()),
             ("groups_hash", self.groups_hash.to_string()),
@@ -122,6 +187,10 @@ impl Status {
             updated_at: time("updated_at"),
             outdated: parse_range(text("outdated")),
             purged: parse_range(text("purged")),
+            gained: parse_range(text("gained")),
+            lost: parse_range(text("lost")),
+            accepted: parse_range(text(ACCEPTED_COLUMN)),
+            audited_at: time("audited_at"),
             expired_until: time("expired_until"),
             source_id: text("source_id").to_owned(),
             groups_hash: text("groups_hash").parse().unwrap_or(0),

@@ -1,5 +1,6 @@
 //! The length of a table's change log, and the cluster version that it needs (R28).
 
+use crate::record::TableRecord;
 use crate::view::CatalogView;
 use std::ops::RangeInclusive;
 use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result};
@@ -19,19 +20,23 @@ impl CatalogView {
     /// INV-118: fails with `VERSION_UNSUPPORTED` unless every region can store this table's setting for the change log.
     /// Call it before the command is proposed, because a node of an earlier release cannot decode that.
     pub fn check_supports_changes(&self, table: &str) -> Result<()> {
-        let needed = ClusterVersion::CHANGES;
-        if self.table_or_error(table)?.versions.shared >= needed {
+        self.check_shared_version(self.table_or_error(table)?, ClusterVersion::CHANGES, "a change log")
+    }
+
+    /// Fails with `VERSION_UNSUPPORTED` unless every region of the table has the version that `feature` needs.
+    pub fn check_shared_version(&self, table: &TableRecord, needed: ClusterVersion, feature: &str) -> Result<()> {
+        if table.versions.shared >= needed {
             return Ok(());
         }
         let here = (self.version < needed).then_some(&self.region_name);
         let behind = Vec::from_iter(here.into_iter().chain(self.peers_below(needed)).map(String::as_str));
         let message = format!(
-            "a change log needs {needed} in every region; not known to have it: {}",
+            "{feature} needs {needed} in every region; not known to have it: {}",
             behind.join(", ")
         );
         let error = Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message);
-        let action = "upgrade those regions to 0.2, and run there: tidemark cluster finalize; if that is done, try \
-                      again in a minute";
+        let action = "upgrade those regions, and run there: tidemark cluster finalize; if that is done, try again in \
+                      a minute";
         Err(error.action(action))
     }
 }

@@ -33,7 +33,7 @@ pub fn narrowed_cursor(cursor: &Bytes) -> Bytes {
 }
 
 /// The row in which a read by row continues; `None` among the range entries.
-pub(crate) fn cursor_row(cursor: &[u8]) -> Option<Bytes> {
+pub fn cursor_row(cursor: &[u8]) -> Option<Bytes> {
     let Ok(Cursor::Rows(key, _)) = Cursor::decode(Pass::split(cursor).ok()?.1) else {
         return None;
     };

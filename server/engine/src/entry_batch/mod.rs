@@ -25,8 +25,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use cursor::cursor_row;
-pub use cursor::narrowed_cursor;
+pub use cursor::{cursor_row, narrowed_cursor};
 pub use read::{EntryPage, EntrySpec};
 pub(crate) use record::Record;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidemark_base::rollup::Hole;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::WriteStop;
 use tidemark_catalog::access::Validity;
@@ -58,6 +59,7 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         lost_peers: health.lost_peers.into_iter().collect(),
         budgets: health.budgets.outages.iter().map(wire_budget).collect(),
         stopped_writes: health.stopped_writes.into_iter().map(wire_write_stop).collect(),
+        rollup_holes: wire_holes(health.rollup_holes),
         changes_age_ms_max: health.budgets.changes_age_max.map(|age| age.as_millis() as u64),
         tls_errors: tls_errors
             .map(|(node, error)| wire::TlsError { node: node.0, error })
@@ -90,12 +92,34 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
         reached_peers: health.reached_peers.into_iter().collect(),
         lost_peers: health.lost_peers.into_iter().collect(),
         stopped_writes: health.stopped_writes.into_iter().map(write_stop).collect(),
+        rollup_holes: health.rollup_holes.into_iter().map(rollup_hole).collect(),
         budgets: NodeBudgets {
             outages: health.budgets.into_iter().filter_map(budget).collect(),
             changes_age_max: health.changes_age_ms_max.map(Duration::from_millis),
         },
         tls_errors: tls_errors.map(|one| (NodeId(one.node), one.error)).collect(),
     }
+}
+
+fn wire_holes(holes: BTreeMap<String, Hole>) -> Vec<wire::RollupHole> {
+    let mut all = Vec::new();
+    for (table, hole) in holes {
+        all.push(wire::RollupHole {
+            table,
+            since_micros: hole.times.start,
+            until_micros: hole.times.end,
+            is_lost: hole.is_lost,
+        });
+    }
+    all
+}
+
+fn rollup_hole(wire: wire::RollupHole) -> (String, Hole) {
+    let hole = Hole {
+        times: wire.since_micros..wire.until_micros,
+        is_lost: wire.is_lost,
+    };
+    (wire.table, hole)
 }
 
 fn wire_write_stop(stop: WriteStop) -> wire::WriteStop {

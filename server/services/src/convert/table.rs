@@ -6,7 +6,7 @@ use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{Error, FamilySettings, Precision, Reason, RegionId, Result, limits};
-use tidemark_catalog::{CatalogView, FamilyChange, FamilySpec, NodeRecord, PeerRecord, TableRecord};
+use tidemark_catalog::{CatalogView, FamilyChange, FamilyRecord, FamilySpec, NodeRecord, PeerRecord, TableRecord};
 use tidemark_proto::v1;
 
 /// Maximum number of addresses of a peer region. A region has few nodes, and a subset of them is enough.
@@ -29,6 +29,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         id: record.id.0,
         history_ms: record.history_micros.unsigned_abs() / 1_000,
         changes_ms: record.changes_micros.unsigned_abs() / 1_000,
+        raised_ttls: record.families.iter().filter_map(raised_ttl).collect(),
         history: record.history.clone(),
         restore: record.restore.as_ref().map(|restore| v1::Restore {
             temporary_name: restore.temporary_name.clone(),
@@ -46,6 +47,18 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
             .map(|tablet| tablet.range.start.clone())
             .collect(),
     }
+}
+
+fn raised_ttl(family: &FamilyRecord) -> Option<v1::RaisedTtl> {
+    let micros = |ms: u64| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
+    let stamps = &family.stamps;
+    // The removal of a version limit sets the same field, to the time of that removal.
+    let is_of_ttl = stamps.expired_until_ms > 0 && stamps.expired_until_ms != stamps.max_versions.ms;
+    is_of_ttl.then(|| v1::RaisedTtl {
+        family: family.settings.name.clone(),
+        expired_until_micros: micros(stamps.expired_until_ms),
+        changed_micros: micros(stamps.ttl.ms),
+    })
 }
 
 /// Encodes a family. The TTL is rounded down to milliseconds.

@@ -148,7 +148,12 @@ pub(super) async fn undo(
     let run = u64::from(table.schema.epoch) << 16 | u64::from(table.schema.region.0);
     let (page, request) = (&next_page(&request, &table, &rows, run)?, &request);
     let local = |replica: Tablet| async move {
-        let UndoPage { rows, cells, next } = undo_here(context, call, &replica, request, page).await?;
+        let UndoPage {
+            rows,
+            cells,
+            timestamps,
+            next,
+        } = undo_here(context, call, &replica, request, page).await?;
         let token = next.map(|(row, inside)| ResumeToken {
             request: run,
             rows: 1,
@@ -161,6 +166,11 @@ pub(super) async fn undo(
             cells,
             resume_token,
             peer_pending: String::new(),
+            timestamps: timestamps.map(|span| v1::TimestampRange {
+                start: Some(span.from),
+                end: Some(span.to.saturating_add(1)),
+                any_year: true,
+            }),
         })
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| async move {

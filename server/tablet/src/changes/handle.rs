@@ -2,7 +2,7 @@
 
 use super::log::ChangeLog;
 use super::position::ChangePosition;
-use super::reader::{ChangePage, LogView, unreadable};
+use super::reader::{ChangePage, ChangeRead, LogView, unreadable};
 use crate::command::operation::trim_changes;
 use crate::error;
 use crate::propose::proposal::Proposal;
@@ -74,7 +74,7 @@ impl Tablet {
     }
 
     /// Reads about a megabyte of the changes after `position`, for its rows in this tablet (INV-153).
-    pub fn read_changes(&self, position: &ChangePosition, heals_gaps: bool) -> BoxFuture<'_, Result<ChangePage>> {
+    pub fn read_changes(&self, position: &ChangePosition, read: ChangeRead) -> BoxFuture<'_, Result<ChangePage>> {
         let position = position.within(&self.descriptor().range);
         Box::pin(async move {
             let mut view = self.log_view()?;
@@ -84,7 +84,7 @@ impl Tablet {
                 view = self.log_view()?;
             }
             let page = self.with_engine(move |engine, should_continue| {
-                match view.read(engine, position, heals_gaps, should_continue) {
+                match view.read(engine, position, read, should_continue) {
                     Err(EngineError::Cancelled) => Ok(None),
                     page => page.map(Some),
                 }

@@ -11,7 +11,9 @@ use crate::peer::status::ReplicationState;
 use crate::state_keys::KEY_CHANGES;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, put_slice};
-use tidemark_base::{CommitTs, Hlc, PackedBatch, RegionId, RowRange, RowRef, TableSchema, TimestampRange};
+use tidemark_base::{
+    ClusterVersion, CommitTs, Hlc, MutationRef, PackedBatch, RegionId, RowRange, RowRef, TableSchema, TimestampRange,
+};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_records::change_gap::Cause;
@@ -81,6 +83,29 @@ pub(crate) struct PendingChanges {
     parts: Vec<u8>,
     gap: Option<ChangeGap>,
     greatest: Frontier,
+    deletes: Frontier,
+}
+
+impl PendingChanges {
+    /// Records the deletes and the gap in the mark, which outlives the record and tells a heal what it must send.
+    fn add_details(&self, mark: &mut ChangeMark) {
+        if !mark.is_detailed {
+            mark.is_detailed = true;
+            mark.gaps = mark.greatest.clone();
+        }
+        raise_all(&mut mark.deletes, &self.deletes);
+        if let Some(gap) = self.gap {
+            raise(&mut mark.gaps, gap.origin, gap.hlc);
+        }
+    }
+}
+
+fn has_delete(batch: &PackedBatch) -> bool {
+    let is_delete = |row: RowRef<'_>| match row {
+        RowRef::Mutation { mut mutations, .. } => mutations.any(|it| matches!(it, MutationRef::Delete { .. })),
+        RowRef::RangeDelete { .. } => true,
+    };
+    !batch.is_ascending_puts() && batch.rows().any(is_delete)
 }
 
 impl ApplyContext<'_> {
@@ -98,6 +123,9 @@ impl ApplyContext<'_> {
         let last = last.unwrap_or(batch.rows_len() as u32 - 1);
         let greatest_hlc = first.hlc + u64::from(last);
         raise(&mut self.changes.greatest, first.region.0.into(), greatest_hlc.0);
+        if has_delete(batch) {
+            raise(&mut self.changes.deletes, first.region.0.into(), greatest_hlc.0);
+        }
         put_slice(&mut self.changes.parts, &encode_write(first, offsets, None, batch));
     }
 
@@ -178,7 +206,7 @@ impl ApplyContext<'_> {
         if self.changes.parts.is_empty() && self.changes.gap.is_none() {
             return;
         }
-        let PendingChanges { parts, gap, greatest } = std::mem::take(&mut self.changes);
+        let pending = std::mem::take(&mut self.changes);
         let (Some(log), Some(schema)) = (&self.state.changes, &self.state.schema) else {
             return;
         };
@@ -193,12 +221,16 @@ impl ApplyContext<'_> {
             raise_all(&mut mark.frontier, &frontier);
         }
         raise(&mut mark.frontier, schema.region.0.into(), hlc.0);
-        raise_all(&mut mark.greatest, &greatest);
+        if schema.versions.local >= ClusterVersion::BOUNDED_HEALS {
+            pending.add_details(mark);
+        }
+        raise_all(&mut mark.greatest, &pending.greatest);
         mark.seq += 1;
-        mark.checksum = xxh3_64_with_seed(&parts, mark.checksum ^ hlc.0);
+        mark.checksum = xxh3_64_with_seed(&pending.parts, mark.checksum ^ hlc.0);
         mark.hlc = hlc.0;
-        mark.bytes += parts.len() as u64;
-        self.batch().put_change(mark.seq, &record::encode(mark, gap, &parts));
+        mark.bytes += pending.parts.len() as u64;
+        self.batch()
+            .put_change(mark.seq, &record::encode(mark, pending.gap, &pending.parts));
         self.store_change_log(log);
     }
 

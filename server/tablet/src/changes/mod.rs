@@ -6,20 +6,25 @@
 //! | `record` | the format of a record |
 //! | `position` | what a reader has, and its token |
 //! | `reader` | finds a position in a log, and reads on from it |
+//! | `snapshot` | reads the cells that a reader has asked for, or has missed in a gap |
+//! | `heal` | decides which cells a reader has missed in a gap |
 //! | `handle` | the tablet's API: waiting, reading and trimming |
 //!
 //! INV-153: a reader gets every change after its position, or a gap.
 
 mod handle;
+mod heal;
 pub(crate) mod log;
 mod position;
 pub(crate) mod reader;
 pub(crate) mod record;
+mod snapshot;
 
 pub use handle::ChangeLogSize;
 pub(crate) use handle::trim_delay_ms;
 pub use position::{ChangePosition, ChangeToken};
-pub use reader::{ChangeGap, ChangePage, LoggedRows, SnapshotEnd};
+pub use reader::{ChangeGap, ChangePage, ChangeRead, LoggedRows};
+pub use snapshot::SnapshotPage;
 
 use std::collections::BTreeMap;
 

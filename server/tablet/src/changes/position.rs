@@ -4,7 +4,7 @@ use super::{Frontier, raise_all};
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{Hlc, RowRange, TimestampRange};
-use tidemark_records::change_position::{Hint, Snapshot};
+use tidemark_records::change_position::{Heal, Hint, Snapshot};
 use tidemark_records::field::{count, ensure};
 use tidemark_records::{self as records, ChangeGap, ChangeMark};
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,14 +19,20 @@ const REGIONS_MAX: usize = 256;
 pub struct ChangePosition {
     rows: RowRange,
     /// The reader wants no change at or below this.
-    floor_hlc: u64,
-    /// The reader has every change of each region through this hlc, or `snapshot` will bring it.
+    pub(super) floor_hlc: u64,
+    /// The reader has every change of each region through this hlc, or `snapshot` or `heal` will bring it.
     pub(super) frontier: Frontier,
     /// The exact place in the log that was read last.
     pub(super) hint: Option<Hint>,
     pub(super) snapshot: Option<Snapshot>,
     /// It has yet to be moved to the end of the log.
     pub(super) is_new: bool,
+    pub(super) heal: Option<Heal>,
+    /// No copy or repair can bring the reader a new cell at or below this, except one of a region that it lacks.
+    pub(super) settled_hlc: u64,
+    /// For each region whose cells have arrived beyond `frontier`: the greatest hlc of those that the reader has.
+    pub(super) copied: Frontier,
+    is_backfill: bool,
 }
 
 impl ChangePosition {
@@ -39,6 +45,10 @@ impl ChangePosition {
             hint: None,
             snapshot: None,
             is_new: false,
+            heal: None,
+            settled_hlc: 0,
+            copied: Frontier::new(),
+            is_backfill: false,
         }
     }
 
@@ -50,6 +60,19 @@ impl ChangePosition {
             position.need_snapshot(TimestampRange::ALL, false);
         }
         position
+    }
+
+    /// Before a snapshot of the cells with these timestamps. The reader gets no changes from the log.
+    pub fn backfill(rows: RowRange, timestamps: TimestampRange) -> ChangePosition {
+        let mut position = ChangePosition::at_end(rows, false);
+        position.need_snapshot(timestamps, false);
+        position.is_backfill = true;
+        position
+    }
+
+    /// True if the position began as [`ChangePosition::backfill`].
+    pub fn is_backfill(&self) -> bool {
+        self.is_backfill
     }
 
     /// The rows.
@@ -67,7 +90,7 @@ impl ChangePosition {
 
     /// True until a snapshot that is due has been read to its end.
     pub fn has_snapshot(&self) -> bool {
-        self.snapshot.is_some()
+        self.snapshot.is_some() || self.heal.is_some()
     }
 
     /// The reader needs no change of `region` through this hlc.
@@ -77,7 +100,12 @@ impl ChangePosition {
 
     /// True if the reader needs nothing of the log up to `mark`.
     pub(super) fn covers(&self, mark: &ChangeMark) -> bool {
-        mark.greatest.iter().all(|(region, hlc)| *hlc <= self.through(*region))
+        self.has_all(&mark.greatest)
+    }
+
+    /// True if the reader needs no change of any of these regions through its hlc.
+    pub(super) fn has_all(&self, greatest: &Frontier) -> bool {
+        greatest.iter().all(|(region, hlc)| *hlc <= self.through(*region))
     }
 
     pub(super) fn is_affected_by(&self, gap: &ChangeGap) -> bool {
@@ -132,17 +160,23 @@ impl ChangePosition {
             hint: self.hint,
             snapshot: self.snapshot.clone(),
             is_new: self.is_new,
+            heal: self.heal.clone(),
+            settled_hlc: self.settled_hlc,
+            copied: self.copied.clone(),
+            is_backfill: self.is_backfill,
         }
     }
 
     fn from_record(record: records::ChangePosition) -> Result<ChangePosition, Malformed> {
         let rows = RowRange::try_from(record.rows.ok_or(Malformed("a position has no rows"))?)?;
         ensure(!rows.is_empty(), "a position has no rows")?;
-        let of_snapshot = record.snapshot.as_ref().map_or(0, |snapshot| snapshot.frontier.len());
-        ensure(
-            record.frontier.len().max(of_snapshot) <= REGIONS_MAX,
-            "too many regions",
-        )?;
+        let sizes = [
+            record.frontier.len(),
+            record.copied.len(),
+            record.snapshot.as_ref().map_or(0, |snapshot| snapshot.frontier.len()),
+            record.heal.as_ref().map_or(0, |heal| heal.after.len()),
+        ];
+        ensure(sizes.iter().all(|size| *size <= REGIONS_MAX), "too many regions")?;
         Ok(ChangePosition {
             rows,
             floor_hlc: record.floor_hlc,
@@ -150,6 +184,10 @@ impl ChangePosition {
             hint: record.hint,
             snapshot: record.snapshot,
             is_new: record.is_new,
+            heal: record.heal,
+            settled_hlc: record.settled_hlc,
+            copied: record.copied,
+            is_backfill: record.is_backfill,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the change log from a position, and the snapshots that replace what the log lacks.
+//! Reads the change log from a position.
 //!
 //! A position that was reached in this log has a hint, and continues exactly. Any other is found by its frontier. For
 //! example, a reader has east's changes through 4 and west's through 2, and moves to west:
@@ -14,19 +14,18 @@
 use super::log::ChangeLog;
 use super::position::ChangePosition;
 use super::record::Record;
+use super::snapshot::SnapshotPage;
 use super::{Frontier, raise_all};
 use crate::peer::status::ReplicationState;
 use crate::sync::state::SyncState;
 use std::sync::Arc;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{
-    CommitTs, Hlc, MutationRef, PackedBatch, RegionId, RowRange, RowRef, TableSchema, TabletId, TimestampRange,
+    ClusterVersion, CommitTs, Hlc, MutationRef, PackedBatch, RowRange, RowRef, TableSchema, TabletId, TimestampRange,
 };
-use tidemark_engine::entry_batch::{EntryBatch, narrowed_cursor};
-use tidemark_engine::{CancelCheck, Engine, EngineError, EntrySpec};
+use tidemark_engine::{CancelCheck, Engine, EngineError};
 use tidemark_records::ChangeMark;
 use tidemark_records::change_gap::Cause;
-use tidemark_records::change_position::Snapshot;
 use tidemark_runtime::mutant;
 
 /// The records that one page reads, unless a single one is larger.
@@ -35,8 +34,15 @@ const RECORDS_BYTES: usize = 256 << 10;
 const PAGE_BYTES: usize = 1 << 20;
 /// The size of a mutation's message, apart from its qualifier and value.
 const MUTATION_BYTES: usize = 32;
-/// The stored size of one page of a snapshot. Its messages are about ten times as large.
-const SNAPSHOT_BYTES: usize = 128 << 10;
+
+/// What one read may do.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ChangeRead {
+    /// Pass a gap, and plan a snapshot of the cells that were written during the gap.
+    pub heals_gaps: bool,
+    /// Read no page of a snapshot, because the reader is busy with the logs of other tablets.
+    pub is_log_only: bool,
+}
 
 /// Some rows of a batch in the log.
 #[derive(Clone, Debug)]
@@ -52,7 +58,7 @@ pub struct LoggedRows {
 pub struct ChangeGap {
     /// The timestamps of the cells.
     pub timestamps: TimestampRange,
-    cause: Cause,
+    pub(super) cause: Cause,
     hlc: Hlc,
 }
 
@@ -71,17 +77,6 @@ impl ChangeGap {
     }
 }
 
-/// The end of a snapshot that has healed a gap.
-#[derive(Clone, Debug, PartialEq)]
-pub struct SnapshotEnd {
-    /// The snapshot's number.
-    pub id: u64,
-    /// The timestamps that it covered.
-    pub timestamps: TimestampRange,
-    /// It had every live cell that each region wrote through this hlc.
-    pub through: Vec<(RegionId, Hlc)>,
-}
-
 /// The result of one read or wait.
 #[derive(Clone, Debug)]
 pub struct ChangePage {
@@ -91,16 +86,16 @@ pub struct ChangePage {
     pub logged: Vec<LoggedRows>,
     /// If the reader heals gaps, its position now asks for a snapshot. Otherwise the page ends before the gap.
     pub gap: Option<ChangeGap>,
-    /// A snapshot's number and its next entries.
-    pub snapshot: Option<(u64, EntryBatch)>,
-    /// Set after its last entries.
-    pub snapshot_end: Option<SnapshotEnd>,
+    /// The next entries of a snapshot.
+    pub snapshot: Option<SnapshotPage>,
     /// The reader has every change that the tablet had applied by this time.
     pub read_through: Hlc,
     /// It has every change that this region and its peers had committed by this time.
     pub complete_through: Hlc,
     /// Another read would make progress at once.
     pub has_more: bool,
+    /// The position is before the end of the log.
+    pub is_behind: bool,
 }
 
 impl ChangePage {
@@ -110,10 +105,10 @@ impl ChangePage {
             logged: Vec::new(),
             gap: None,
             snapshot: None,
-            snapshot_end: None,
             read_through: Hlc::MIN,
             complete_through: Hlc::MIN,
             has_more: false,
+            is_behind: false,
         }
     }
 }
@@ -124,7 +119,10 @@ pub(crate) struct LogView {
     pub(crate) log: Arc<ChangeLog>,
     pub(crate) frontier: Frontier,
     pub(crate) hlc_max: Hlc,
-    sync: Arc<SyncState>,
+    pub(super) purge_horizon: Hlc,
+    pub(super) sync: Arc<SyncState>,
+    /// Every region can read a position that has the fields of [`ClusterVersion::BOUNDED_HEALS`].
+    pub(super) has_bounded_heals: bool,
     /// A sync round or a restore is running. Each of its steps would start a snapshot again, so snapshots wait.
     pub(crate) is_loading: bool,
 }
@@ -144,13 +142,19 @@ impl LogView {
             log: state.changes.clone()?,
             frontier: state.frontier(schema, range),
             hlc_max: state.hlc_max,
+            purge_horizon: state.purge_horizon.hlc,
             sync,
+            has_bounded_heals: schema.versions.shared >= ClusterVersion::BOUNDED_HEALS,
             is_loading: schema.sync.is_some() || schema.restore.is_some(),
         })
     }
 
     pub(super) fn has_more(&self, position: &ChangePosition) -> bool {
-        !position.is_at(&self.log.last) || (position.has_snapshot() && !self.is_loading)
+        self.is_behind(position) || (position.has_snapshot() && !self.is_loading)
+    }
+
+    fn is_behind(&self, position: &ChangePosition) -> bool {
+        !position.is_at(&self.log.last) && !position.is_backfill()
     }
 
     /// Sets what follows from the page's position.
@@ -159,30 +163,34 @@ impl LogView {
         if std::mem::take(&mut position.is_new) {
             position.move_to(&self.log.last);
         }
-        // The frontier holds only at the end of the log. Earlier records have their own.
-        if position.is_at(&self.log.last) {
+        if position.is_backfill() {
+            // The reader learns which writes this region has, before it gets the first cell from here.
+            position.frontier = self.frontier.clone();
+        } else if position.is_at(&self.log.last) {
+            // The frontier holds only at the end of the log. Earlier records have their own.
             raise_all(&mut position.frontier, &self.frontier);
+            self.settle(position);
         }
         let through = self.frontier.keys().map(|region| position.through(*region));
         page.complete_through = Hlc(through.min().unwrap_or(0)).min(self.hlc_max);
+        page.is_behind = self.is_behind(position);
         page.has_more = self.has_more(position);
         page
     }
 
-    /// Reads the next records, and the next entries of a snapshot. Doing both keeps a long snapshot from falling behind
-    /// the log, and the order does not matter, because commit timestamps decide.
+    /// Reads the next records. INV-164: only a reader at the end of the log also gets the next entries of a snapshot.
     pub(crate) fn read(
         &self,
         engine: &dyn Engine,
         position: ChangePosition,
-        heals_gaps: bool,
+        read: ChangeRead,
         should_continue: CancelCheck<'_>,
     ) -> Result<ChangePage, EngineError> {
         let mut page = ChangePage::empty(position);
-        if !page.position.is_new && self.locate(engine, &mut page, heals_gaps)? {
-            self.read_records(engine, &mut page, heals_gaps)?;
-            if !self.is_loading {
-                self.read_snapshot(engine, &mut page, should_continue)?;
+        if !page.position.is_new && self.locate(engine, &mut page, read.heals_gaps)? {
+            self.read_records(engine, &mut page, read.heals_gaps)?;
+            if !self.is_behind(&page.position) && !self.is_loading && !read.is_log_only {
+                page.snapshot = self.read_snapshot(engine, &mut page.position, should_continue)?;
             }
         }
         Ok(self.finish(page))
@@ -190,16 +198,23 @@ impl LogView {
 
     /// Gives the position a hint in this log. Returns false if a gap prevents that.
     fn locate(&self, engine: &dyn Engine, page: &mut ChangePage, heals_gaps: bool) -> Result<bool, EngineError> {
-        let (log, position) = (&self.log, &mut page.position);
-        if let Some(hint) = position.hint
-            && (log.trimmed.seq..=log.last.seq).contains(&hint.seq)
-            && position.is_at(&log.mark(engine, hint.seq)?)
-        {
+        let log = &self.log;
+        let position = &mut page.position;
+        let is_of_this_log = match position.hint {
+            Some(hint) if (log.trimmed.seq..=log.last.seq).contains(&hint.seq) => {
+                position.is_at(&log.mark(engine, hint.seq)?)
+            }
+            _ => false,
+        };
+        if !is_of_this_log {
+            self.adopt_snapshots(position);
+        }
+        if position.is_backfill() {
+            position.move_to(&log.last);
             return Ok(true);
         }
-        // What has been read of a snapshot may be of another region.
-        if let Some(Snapshot { from, to, .. }) = position.snapshot {
-            position.need_snapshot(TimestampRange { from, to }, false);
+        if is_of_this_log {
+            return Ok(true);
         }
         if position.covers(&log.trimmed) || mutant!(TrimmedChangesSkipped) {
             position.move_to(&log.last_mark_where(engine, |mark| position.covers(mark))?);
@@ -210,11 +225,12 @@ impl LogView {
             cause: Cause::Trimmed,
             hlc: Hlc(log.trimmed.hlc),
         };
-        let passes = page.pass_gap(gap, heals_gaps);
-        if passes {
+        page.report_gap(gap);
+        if heals_gaps {
+            self.plan_heal(&mut page.position, &gap, &log.trimmed);
             page.position.move_to(&log.trimmed);
         }
-        Ok(passes)
+        Ok(heals_gaps)
     }
 
     fn read_records(&self, engine: &dyn Engine, page: &mut ChangePage, heals_gaps: bool) -> Result<(), EngineError> {
@@ -235,9 +251,11 @@ impl LogView {
                     cause: gap.cause(),
                     hlc: Hlc(gap.hlc),
                 };
-                if !page.pass_gap(gap, heals_gaps) {
+                page.report_gap(gap);
+                if !heals_gaps {
                     break;
                 }
+                self.plan_heal(&mut page.position, &gap, &record.mark);
             }
             if !page.add_rows(&record, &mut room).map_err(unreadable)? {
                 break;
@@ -247,82 +265,15 @@ impl LogView {
         }
         Ok(())
     }
-
-    /// The frontier, with the origins that send nothing more: former peers, and repairs (R25). Their cells can be
-    /// deleted too. If a copy or a repair brings further ones, that is another gap.
-    fn snapshot_frontier(&self) -> Frontier {
-        let former = self.sync.peers.iter();
-        let mut all = Frontier::from_iter(former.map(|(region, it)| (region.0.into(), it.greatest_received().0)));
-        all.insert(u16::MAX.into(), self.hlc_max.0);
-        all.extend(&self.frontier);
-        all
-    }
-
-    fn read_snapshot(
-        &self,
-        engine: &dyn Engine,
-        page: &mut ChangePage,
-        should_continue: CancelCheck<'_>,
-    ) -> Result<(), EngineError> {
-        let position = &mut page.position;
-        let Some(mut snapshot) = position.snapshot.take() else {
-            return Ok(());
-        };
-        if snapshot.id == 0 {
-            // Every delete through this hlc has been applied, so the snapshot has those that still count.
-            snapshot.id = self.frontier.values().copied().min().unwrap_or(0).max(1);
-            snapshot.frontier = self.snapshot_frontier();
-            // The reader may have passed a gap in a region that is ahead. What has yet to arrive here must not be
-            // skipped, because this snapshot lacks it.
-            for (region, hlc) in &self.frontier {
-                position.frontier.entry(*region).and_modify(|has| *has = *hlc.min(has));
-            }
-        } else if snapshot.tablet != self.tablet.0 {
-            snapshot.cursor = narrowed_cursor(&snapshot.cursor);
-        }
-        let Snapshot { from, to, id, .. } = snapshot;
-        let timestamps = TimestampRange { from, to };
-        let spec = EntrySpec {
-            rows: position.rows().clone(),
-            times: timestamps,
-            after_hlc: Hlc::MIN,
-            whole_row: &|_| true,
-            through_hlc: Hlc::MAX,
-            bytes_target: SNAPSHOT_BYTES,
-            bytes_max: SNAPSHOT_BYTES,
-            blocks_bytes: 0,
-        };
-        let entries = engine.read_entries(&spec, &snapshot.cursor, should_continue)?;
-        page.snapshot = Some((id, entries.entry_batch));
-        if let Some(cursor) = entries.next {
-            snapshot.cursor = cursor;
-            snapshot.tablet = self.tablet.0;
-            position.snapshot = Some(snapshot);
-        } else if snapshot.heals_gap {
-            let through = snapshot.frontier.into_iter().filter(|(_, hlc)| *hlc > 0);
-            let through = through.map(|(region, hlc)| (RegionId(region as u16), Hlc(hlc)));
-            page.snapshot_end = Some(SnapshotEnd {
-                id,
-                timestamps,
-                through: through.collect(),
-            });
-        }
-        Ok(())
-    }
 }
 
 impl ChangePage {
-    /// Reports a gap, and returns whether the reader may pass it.
-    fn pass_gap(&mut self, gap: ChangeGap, heals_gaps: bool) -> bool {
+    fn report_gap(&mut self, gap: ChangeGap) {
         let earlier = self.gap.map_or(gap.timestamps, |earlier| earlier.timestamps);
         self.gap = Some(ChangeGap {
             timestamps: gap.timestamps.hull(earlier),
             ..gap
         });
-        if heals_gaps {
-            self.position.need_snapshot(gap.timestamps, true);
-        }
-        heals_gaps
     }
 
     /// Adds the rows that the reader lacks. Returns false if `room` has run out before the last one.

@@ -14,11 +14,13 @@
 //! | `deletes` | a bounded summary of tombstones, which outlives them |
 //! | `filter` | which entries a copy must include |
 //! | `judge` | which copied cells must stay deleted, and which of them are salvaged |
+//! | `known` | whether copied entries are new to the readers of the change log |
 //! | `sweeper` | the task that runs an owed sweep |
 
 pub(crate) mod deletes;
 pub(crate) mod filter;
 pub(crate) mod judge;
+pub(crate) mod known;
 pub(crate) mod state;
 pub(crate) mod sweeper;
 pub(crate) mod transitions;

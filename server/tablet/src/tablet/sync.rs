@@ -4,7 +4,7 @@
 use super::Tablet;
 use super::files::Prepared;
 use crate::command::operation::clear_salvage;
-use crate::command::operation::import::{self, Import, Source};
+use crate::command::operation::import::{self, Copied, Import, Source};
 use crate::command::operation::ingest;
 use crate::command::operation::pin::{self, Pin};
 use crate::command::operation::record_copy::{self, RecordCopy};
@@ -16,11 +16,12 @@ use crate::read::spawn_scan;
 use crate::state_keys::PREFIX_SALVAGE;
 use crate::sync::filter::{CopyFilter, CopyOrigin};
 use crate::sync::judge::Judge;
+use crate::sync::known::Known;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, Hlc, RegionId, Result, TimestampRange};
+use tidemark_base::{ClusterVersion, CommitTs, Hlc, RegionId, Result, TimestampRange};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{CancelCheck, Engine, EngineError, EntryPage, EntrySpec};
 use tidemark_records::CopyProgress;
@@ -112,7 +113,7 @@ impl Tablet {
         Box::pin(async move {
             let round = origin.round;
             let (sync, purged) = self.shared().sync();
-            sync.in_round(round)?;
+            let had_rows = sync.in_round(round)?.had_rows;
             self.shared().check_settled(CommitTs::MIN)?;
             let schema = self.schema().ok_or_else(error::schema_pending)?;
             let entry_batch = entry_batch.clip(&self.descriptor().range);
@@ -143,21 +144,27 @@ impl Tablet {
                     is_copied_late(&schema, &sync, commit_ts)
                         || (commit_ts.hlc <= common_hlc && purged.has_row_delete_above(row, common_hlc))
                 };
-                Ok((
-                    rejections,
-                    Prepared::new(engine, &entry_batch, &stays_inline, should_continue)?,
-                ))
+                let known = Known {
+                    engine,
+                    schema: &schema,
+                    common_hlc: origin.common_hlc.min(sync.peer(origin.region).common.hlc()),
+                    now_micros,
+                };
+                let has_readers = schema.changes_ms.is_some() && schema.versions.local >= ClusterVersion::BOUNDED_HEALS;
+                let is_known = has_readers && had_rows && known.includes(&entry_batch)?;
+                let prepared = Prepared::new(engine, &entry_batch, &stays_inline, should_continue)?;
+                Ok((Copied { round, is_known }, rejections, prepared))
             };
-            let (rejections, prepared) = self.with_engine(prepare).await?;
+            let (copied, rejections, prepared) = self.with_engine(prepare).await?;
             for rejection in rejections {
-                self.propose_import(Source::Rejection { round }, rejection.tombstones, rejection.salvage)
+                self.propose_import(Source::Rejection(copied), rejection.tombstones, rejection.salvage)
                     .await?;
             }
             for entries in prepared.inline {
-                self.propose_import(Source::Copy { round }, entries, EntryBatch::default())
+                self.propose_import(Source::Copy(copied), entries, EntryBatch::default())
                     .await?;
             }
-            self.propose_files(ingest::Source::Copy { round }, prepared.files).await
+            self.propose_files(ingest::Source::Copy(copied), prepared.files).await
         })
     }
 

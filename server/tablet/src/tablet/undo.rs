@@ -59,6 +59,8 @@ pub struct UndoPage {
     pub rows: Vec<Bytes>,
     /// The number of those cells.
     pub cells: u64,
+    /// The span of their timestamps.
+    pub timestamps: Option<TimestampRange>,
     /// The first row of the next page, and its [`UndoRequest::after`]. `None` at the end of the requested rows.
     pub next: Option<(Bytes, Option<CellPosition>)>,
 }
@@ -193,12 +195,12 @@ impl Changes {
             let old_value = old.as_ref().map(|old| old.value);
             if order.is_le() && wanted.is_restorable() {
                 if order.is_lt() || old_value != Some(cell.value) {
-                    self.count(cell.row)?;
+                    self.count(cell)?;
                     self.builder
                         .put(cell.family, cell.qualifier, cell.timestamp, cell.value)?;
                 }
             } else if order.is_ge() {
-                self.count(cell.row)?;
+                self.count(cell)?;
                 let timestamps = TimestampRange {
                     from: cell.timestamp,
                     to: cell.timestamp,
@@ -228,8 +230,11 @@ impl Changes {
         }
     }
 
-    /// Prepares for one more change of this row.
-    fn count(&mut self, row: &[u8]) -> Result<()> {
+    /// Prepares for a change of this cell.
+    fn count(&mut self, cell: &CellRef<'_>) -> Result<()> {
+        let row = cell.row;
+        let time = TimestampRange::one(cell.timestamp);
+        self.page.timestamps = Some(self.page.timestamps.map_or(time, |span| span.hull(time)));
         self.page.cells += 1;
         match self.page.rows.last() {
             Some(last) if last == row => return Ok(()),

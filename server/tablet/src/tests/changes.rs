@@ -4,13 +4,16 @@ use super::remote_support::*;
 use super::support::*;
 use crate::changes::reader::LogView;
 use crate::changes::record::Record;
-use crate::command::operation::{discard, load, trim_changes, write};
+use crate::command::operation::{discard, import, load, trim_changes, write};
 use crate::peer::batch::RemoteBatch;
-use crate::{ChangePage, ChangePosition, ChangeToken};
+use crate::sync::known::Known;
+use crate::{ChangePage, ChangePosition, ChangeRead, ChangeToken};
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{BatchBuilder, CommitTs, Hlc, RegionId, RowRange, SyncRound, TabletId, TimestampRange};
+use tidemark_base::{
+    BatchBuilder, ClusterVersion, CommitTs, Hlc, RegionId, RowRange, SyncRound, TabletId, TimestampRange,
+};
 use tidemark_engine::Changes;
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_runtime::RngSource;
@@ -20,6 +23,8 @@ fn logging(region: RegionId, peers: &[RegionId]) -> Replica {
     let mut schema = schema(1, peers, &["f"]);
     schema.region = region;
     schema.changes_ms = NonZeroU64::new(60_000);
+    schema.versions.local = ClusterVersion::BOUNDED_HEALS;
+    schema.versions.shared = ClusterVersion::BOUNDED_HEALS;
     replica.set_schema(schema);
     replica
 }
@@ -39,7 +44,11 @@ fn read(replica: &Replica, position: &ChangePosition, heals_gaps: bool) -> Chang
         &shared_schema(replica),
     )
     .unwrap();
-    let page = view.read(&replica.engine, position.clone(), heals_gaps, &|| true);
+    let read = ChangeRead {
+        heals_gaps,
+        is_log_only: false,
+    };
+    let page = view.read(&replica.engine, position.clone(), read, &|| true);
     page.unwrap()
 }
 
@@ -49,10 +58,13 @@ fn rows_of(page: &ChangePage) -> Vec<String> {
         let all = Vec::from_iter(logged.batch.rows());
         keys.extend(logged.rows.iter().map(|(index, _)| all[*index].key().to_vec()));
     }
-    if let Some((_, entries)) = &page.snapshot {
-        entries
-            .visit_cells(|_| true, |cell| keys.push(cell.row.to_vec()))
-            .unwrap();
+    if let Some(snapshot) = &page.snapshot {
+        let add = |cell: tidemark_base::CellRef<'_>| {
+            if snapshot.is_due(cell.commit_ts) {
+                keys.push(cell.row.to_vec());
+            }
+        };
+        snapshot.entries.visit_cells(|_| true, add).unwrap();
     }
     keys.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
 }
@@ -204,20 +216,189 @@ fn writes_while_the_log_was_off_are_a_gap() {
     let later = ChangePosition::after(RowRange::all(), commit_ts(2).hlc);
     assert_eq!(rows_of(&read(&replica, &later, false)), ["c"]);
     let healed = read(&replica, &position, true);
-    assert_eq!(rows_of(&healed), ["c", "a", "b", "c"]);
-    assert_eq!(healed.snapshot_end.unwrap().through[0], (LOCAL, commit_ts(3).hlc));
-    assert!(!healed.has_more);
+    assert_eq!(rows_of(&healed), ["c", "b"]);
+    assert!(!healed.has_more && healed.snapshot.unwrap().may_lack_deletes);
+}
+
+fn delete_row(row: &str) -> tidemark_base::PackedBatch {
+    let mut builder = BatchBuilder::new();
+    builder.begin_row(row.as_bytes()).unwrap();
+    builder.delete(tidemark_base::Scope::Row, TimestampRange::ALL).unwrap();
+    builder.end_row().unwrap();
+    builder.finish().unwrap()
+}
+
+/// A reader has "a". The log then loses "b" and the batch `second`, and keeps "d".
+fn heal_after(replica: &mut Replica, second: tidemark_base::PackedBatch) -> ChangePage {
+    replica.write(10, puts(&[("a", "f", "1")]));
+    let position = read(replica, &from_start(), false).position;
+    replica.write(20, puts(&[("b", "f", "2")]));
+    replica.write(30, second);
+    replica.write(40, puts(&[("d", "f", "4")]));
+    (0..3).for_each(|_| trim_one(replica));
+    read(replica, &position, true)
 }
 
 #[test]
-fn the_end_of_a_snapshot_covers_the_cells_of_a_former_peer() {
+fn a_heal_sends_only_what_the_log_has_lost() {
+    let healed = heal_after(&mut logging(LOCAL, &[]), puts(&[("c", "f", "3")]));
+    assert_eq!(rows_of(&healed), ["d", "b", "c"]);
+    assert!(!healed.snapshot.unwrap().may_lack_deletes);
+}
+
+#[test]
+fn a_heal_reports_a_delete_unless_the_history_has_kept_it() {
+    let healed = heal_after(&mut logging(LOCAL, &[]), delete_row("a"));
+    assert!(healed.snapshot.unwrap().may_lack_deletes);
+
+    let mut replica = logging(LOCAL, &[]);
+    alter(&mut replica, |schema| schema.history_ms = NonZeroU64::new(60_000));
+    let snapshot = heal_after(&mut replica, delete_row("a")).snapshot.unwrap();
+    let mut deleted = Vec::new();
+    snapshot.entries.visit_tombstones(|it| deleted.push(it.row.to_vec()));
+    assert!(!snapshot.may_lack_deletes && deleted == [b"a"]);
+}
+
+/// INV-118: a node of 0.2.0 ends a snapshot with `heals_gap` by hiding the puts that the snapshot has not repeated.
+#[test]
+fn a_heal_sends_all_cells_until_every_region_is_finalized() {
+    let mut replica = logging(LOCAL, &[]);
+    alter(&mut replica, |schema| schema.versions.shared = ClusterVersion::CHANGES);
+    let healed = heal_after(&mut replica, puts(&[("c", "f", "3")]));
+    assert_eq!(rows_of(&healed), ["d", "a", "b", "c", "d"]);
+    let record: tidemark_records::ChangePosition = tidemark_records::decode(&healed.position.encode()).unwrap();
+    assert!(record.settled_hlc == 0 && record.copied.is_empty() && record.heal.is_none());
+}
+
+fn start_round(replica: &mut Replica) {
+    alter(replica, |schema| {
+        schema.peers = vec![REMOTE];
+        schema.sync = Some(SyncRound {
+            id: 1,
+            coordinator: false,
+            keeps_history: false,
+        });
+    });
+}
+
+fn copy_into(replica: &mut Replica, step: u64, entries: &[RowEntry]) {
+    let entries = EntryBatch::from_entries(entries);
+    let known = Known {
+        engine: &replica.engine,
+        schema: &shared_schema(replica),
+        common_hlc: Hlc::MIN,
+        now_micros: NOW,
+    };
+    let is_known = known.includes(&entries).unwrap();
+    let command = import::Import {
+        commit_ts: commit_ts(step),
+        source: import::Source::Copy(import::Copied { round: 1, is_known }),
+        entries,
+        salvage: EntryBatch::default(),
+    };
+    replica.apply(import::encode(&command)).unwrap();
+}
+
+/// INV-165. The region's own write at 15 is one that it has lost in a rollback, so the reader's frontier has passed it.
+#[test]
+fn a_copy_is_a_gap_only_if_it_brings_something_new() {
+    let mut before_rollback = Replica::with(&[], &["f"]);
+    before_rollback.write(15, puts(&[("lost", "f", "1")]));
     let mut replica = logging(LOCAL, &[REMOTE]);
-    let shipped = message(1, puts(&[("a", "f", "1")]));
-    deliver_batch(&mut replica, &shipped).unwrap();
-    alter(&mut replica, |schema| schema.peers.clear());
-    trim_one(&mut replica);
-    let through = read(&replica, &from_start(), true).snapshot_end.unwrap().through;
-    assert!(through.contains(&(REMOTE, shipped.closed_hlc)), "{through:?}");
+    replica.write(10, puts(&[("a", "f", "1")]));
+    replica.write(20, delete_row("b"));
+    let position = read(&replica, &from_start(), false).position;
+    start_round(&mut replica);
+    let own = replica.content().row_entries;
+    copy_into(&mut replica, 30, &own);
+    assert_eq!(read(&replica, &position, false).gap, None);
+
+    copy_into(&mut replica, 40, &before_rollback.content().row_entries);
+    alter(&mut replica, |schema| schema.sync = None);
+    assert!(read(&replica, &position, false).gap.is_some());
+    assert!(rows_of(&read(&replica, &position, true)).contains(&"lost".to_owned()));
+    (0..3).for_each(|_| trim_one(&mut replica));
+    assert!(rows_of(&read(&replica, &position, true)).contains(&"lost".to_owned()));
+}
+
+#[test]
+fn the_heal_of_a_new_link_has_the_peers_old_cells_and_not_the_readers_own() {
+    let mut peer = Replica::with(&[], &["f"]);
+    let first = CommitTs {
+        region: REMOTE,
+        ..commit_ts(5)
+    };
+    peer.apply(write::encode(&[(first, puts(&[("theirs", "f", "1")]))]))
+        .unwrap();
+    let mut replica = logging(LOCAL, &[]);
+    replica.write(10, puts(&[("ours", "f", "1")]));
+    let position = read(&replica, &from_start(), false).position;
+    start_round(&mut replica);
+    copy_into(&mut replica, 30, &peer.content().row_entries);
+    alter(&mut replica, |schema| schema.sync = None);
+    assert_eq!(rows_of(&read(&replica, &position, true)), ["theirs"]);
+}
+
+/// Rows that fill a page of a snapshot each, and several pages of the log.
+fn large_rows(prefix: &str) -> tidemark_base::PackedBatch {
+    let mut builder = BatchBuilder::new();
+    for number in 0..12 {
+        builder.begin_row(format!("{prefix}{number:02}").as_bytes()).unwrap();
+        builder.put(family("f"), b"q", NOW, &[7; 140_000]).unwrap();
+        builder.end_row().unwrap();
+    }
+    builder.finish().unwrap()
+}
+
+fn read_to_end(replica: &Replica, position: &ChangePosition) -> Vec<ChangePage> {
+    let mut pages = vec![read(replica, position, true)];
+    while let Some(last) = pages.last().filter(|page| page.has_more) {
+        pages.push(read(replica, &last.position, true));
+    }
+    pages
+}
+
+/// INV-164
+#[test]
+fn a_snapshot_waits_for_the_log_and_a_backfill_ignores_it() {
+    let mut replica = logging(LOCAL, &[]);
+    replica.write(1, puts(&[("a", "f", "1")]));
+    let following = read(&replica, &ChangePosition::at_end(RowRange::all(), true), true).position;
+    let backfill = |timestamps| ChangePosition::backfill(RowRange::prefix(b"a"), timestamps);
+    let of_now = read(&replica, &backfill(TimestampRange::one(NOW)), true).position;
+    replica.write(2, large_rows("r"));
+    let behind = read(&replica, &following, true);
+    assert!(behind.is_behind && behind.snapshot.is_none());
+    let rows = |position| Vec::from_iter(read_to_end(&replica, position).iter().flat_map(rows_of));
+    assert_eq!(rows(&of_now), ["a"]);
+    assert!(rows(&backfill(TimestampRange::one(NOW - 1))).is_empty());
+}
+
+#[test]
+fn a_snapshot_continues_in_another_region_and_after_a_gap() {
+    let mut replicas = [logging(LOCAL, &[REMOTE]), logging(REMOTE, &[LOCAL])];
+    let mut shipped = message(1, large_rows("r"));
+    shipped.closed_hlc = shipped.parts[0].first.hlc + 12;
+    let write = write::encode(&[(shipped.parts[0].first, large_rows("r"))]);
+    replicas[1].apply(write).unwrap();
+    deliver_batch(&mut replicas[0], &shipped).unwrap();
+    let mut position = ChangePosition::at_end(RowRange::all(), true);
+    let mut rows = Vec::new();
+    for step in 0..40 {
+        // The reader changes its region every two pages, until it meets the gap.
+        let replica = &mut replicas[step.min(8) / 2 % 2];
+        if step == 8 {
+            replica.write(60_000, puts(&[("a", "f", "1")]));
+            (0..2).for_each(|_| trim_one(replica));
+        }
+        let page = read(replica, &position, true);
+        rows.extend(rows_of(&page));
+        position = ChangePosition::decode(&page.position.encode()).unwrap();
+    }
+    assert!(!position.has_snapshot());
+    rows.sort();
+    let expected = ["a".to_owned()].into_iter().chain((0..12).map(|n| format!("r{n:02}")));
+    assert_eq!(rows, Vec::from_iter(expected));
 }
 
 #[test]
@@ -256,14 +437,7 @@ fn quarantined_rows_are_logged_once_applied_or_become_a_gap() {
 #[test]
 fn the_frontier_and_snapshots_wait_for_a_sync_round() {
     let mut replica = logging(LOCAL, &[]);
-    alter(&mut replica, |schema| {
-        schema.peers = vec![REMOTE];
-        schema.sync = Some(SyncRound {
-            id: 1,
-            coordinator: false,
-            keeps_history: false,
-        });
-    });
+    start_round(&mut replica);
     deliver_batch(&mut replica, &message(1, puts(&[("a", "f", "1")]))).unwrap();
     let opened = read(&replica, &ChangePosition::at_end(RowRange::all(), true), true);
     let during = read(&replica, &opened.position, true);
@@ -272,7 +446,7 @@ fn the_frontier_and_snapshots_wait_for_a_sync_round() {
     alter(&mut replica, |schema| schema.sync = None);
     let after = read(&replica, &during.position, true);
     assert_eq!(rows_of(&after), ["a"]);
-    assert!(after.complete_through > Hlc::MIN && after.snapshot_end.is_none());
+    assert!(after.complete_through > Hlc::MIN && !after.snapshot.unwrap().may_lack_deletes);
 }
 
 #[test]

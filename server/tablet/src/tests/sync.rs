@@ -224,11 +224,11 @@ impl Pair {
             let page = self.sides[from].engine.read_entries(&spec, &at, &|| true).unwrap();
             page.entry_batch.visit_cells(|_| true, |_| self.copied += 1).unwrap();
             for rejected in judge.rejections(&page.entry_batch, &self.sides[to].engine).unwrap() {
-                let source = Source::Rejection { round };
+                let source = Source::Rejection(copied(round));
                 assert_eq!(self.import(to, source, rejected.tombstones, rejected.salvage), None);
             }
             assert_eq!(
-                self.import(to, Source::Copy { round }, page.entry_batch, EntryBatch::default()),
+                self.import(to, Source::Copy(copied(round)), page.entry_batch, EntryBatch::default()),
                 None
             );
             cursor = page.next;
@@ -303,7 +303,7 @@ fn a_first_link_merges_everything_whatever_was_purged() {
         // Like a follower, east is given the entry batch before its own sweep has run.
         let entry_batch = EntryBatch::from_entries(&pair.sides[WEST].engine.entries().unwrap());
         assert_eq!(
-            pair.import(EAST, Source::Copy { round }, entry_batch, EntryBatch::default()),
+            pair.import(EAST, Source::Copy(copied(round)), entry_batch, EntryBatch::default()),
             None
         );
         pair.assert_visible(&[theirs]);
@@ -343,12 +343,17 @@ fn a_delete_that_overtakes_its_copied_cell_is_not_purged() {
     }
     pair.collect_garbage(WEST);
     assert_eq!(
-        pair.import(WEST, Source::Copy { round }, entry_batch.clone(), EntryBatch::default()),
+        pair.import(
+            WEST,
+            Source::Copy(copied(round)),
+            entry_batch.clone(),
+            EntryBatch::default()
+        ),
         None
     );
     pair.assert_visible(&[]);
     pair.finish(round, EAST);
-    let late = pair.import(WEST, Source::Copy { round }, entry_batch, EntryBatch::default());
+    let late = pair.import(WEST, Source::Copy(copied(round)), entry_batch, EntryBatch::default());
     assert_eq!(late, Some(Reason::SyncPending));
 }
 
@@ -371,7 +376,7 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
         }]);
         let round = pair.freeze(EAST);
         if had_it {
-            pair.import(EAST, Source::Copy { round }, cell.clone(), EntryBatch::default());
+            pair.import(EAST, Source::Copy(copied(round)), cell.clone(), EntryBatch::default());
         }
         pair.finish(round, EAST);
         pair.delete(EAST, "a", 0, 9);
@@ -434,7 +439,7 @@ fn an_older_cell_from_another_copy_does_not_revive_a_deleted_one() {
     (0..6).for_each(|at| pair.ship(at % 2));
     pair.collect_garbage(EAST);
     let round = pair.freeze(EAST);
-    pair.import(EAST, Source::Copy { round }, older.clone(), EntryBatch::default());
+    pair.import(EAST, Source::Copy(copied(round)), older.clone(), EntryBatch::default());
     let Replica { engine, state, .. } = &pair.sides[EAST];
     let stored = engine.stored_timestamps(b"a", family("f"), b"q", TimestampRange::ALL);
     assert_eq!(stored.unwrap()[0].1.region, RegionId(77), "the deleted cell is purged");
@@ -767,4 +772,8 @@ proptest! {
             prop_assert!([&visible, &superseded, &reported].iter().any(|set| set.contains(step)), "{step} vanished");
         }
     }
+}
+
+fn copied(round: u64) -> import::Copied {
+    import::Copied { round, is_known: false }
 }

@@ -7,20 +7,14 @@ use tidemark_base::escape::escape;
 use tidemark_base::{
     CommitTs, Error, ErrorKind, MutationRef, Reason, Result, RowRange, RowRef, Scope, TableSchema, TimestampRange,
 };
-use tidemark_catalog::TableRecord;
 use tidemark_proto::v1::{self, mutation::Mutation};
-use tidemark_tablet::{ChangePage, EntryBatch, LoggedRows};
+use tidemark_tablet::{ChangePage, LoggedRows, SnapshotPage};
 
 /// A message ends with the row that reaches this size.
 const MESSAGE_BYTES: usize = 256 << 10;
 
 /// Encodes each part of the page, in messages of bounded size.
-pub(super) fn encode(
-    page: &ChangePage,
-    schema: &TableSchema,
-    ending: v1::ReadChangesResponse,
-    now_micros: i64,
-) -> Result<Vec<Bytes>> {
+pub(super) fn encode(page: &ChangePage, schema: &TableSchema, now_micros: i64) -> Result<Vec<Bytes>> {
     let mut out = Messages {
         schema,
         rows: page.position.rows(),
@@ -35,8 +29,8 @@ pub(super) fn encode(
             }
         }
     }
-    if let Some((snapshot, entry_batch)) = &page.snapshot {
-        out.add_entries(entry_batch, *snapshot, now_micros)?;
+    if let Some(snapshot) = &page.snapshot {
+        out.add_entries(snapshot, now_micros)?;
     }
     let gap = page.gap.map(|gap| v1::ChangeGap {
         range: Some(wire_range(out.rows)),
@@ -44,70 +38,30 @@ pub(super) fn encode(
         cause: gap.cause(),
         permanent: false,
     });
+    let gaps = [gap, dropped_family_gap(page, schema), forgotten_deletes_gap(page)];
     out.append(&v1::ReadChangesResponse {
-        gaps: gap.into_iter().chain(dropped_family_gap(page, schema)).collect(),
+        gaps: gaps.into_iter().flatten().collect(),
         ..v1::ReadChangesResponse::default()
     });
-    out.append(&ending);
     if !out.open.is_empty() {
         out.done.push(out.open.into());
     }
     Ok(out.done)
 }
 
-/// INV-154: leaves out every cell that the table can lack without a delete, because an archive must keep those.
-/// Where that leaves deletes unreported, it adds a permanent gap (INV-153).
-pub(super) fn snapshot_ending(
-    page: &ChangePage,
-    schema: &TableSchema,
-    table: &TableRecord,
-    now_micros: i64,
-) -> v1::ReadChangesResponse {
-    let mut ending = v1::ReadChangesResponse::default();
-    let Some(end) = &page.snapshot_end else {
-        return ending;
-    };
-    for family in &table.families {
-        let Some(applied) = schema.family(family.settings.id) else {
-            continue;
-        };
-        let both = [applied, &family.settings];
-        let expired = both
-            .iter()
-            .filter_map(|it| Some(now_micros.saturating_sub(it.ttl_micros?)));
-        let earlier = i64::try_from(family.stamps.expired_until_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
-        let last_lacking = expired.fold(earlier, i64::max);
-        let timestamps = end.timestamps.intersect(TimestampRange {
-            from: last_lacking.saturating_add((last_lacking > 0).into()),
-            to: i64::MAX,
-        });
-        if timestamps.from > timestamps.to {
-            continue;
-        }
-        // Records name a family, so an earlier one of the same name would lose its cells too.
-        if both.iter().any(|it| it.max_versions.is_some()) || family.generation > 0 {
-            ending.gaps.push(v1::ChangeGap {
-                range: Some(wire_range(page.position.rows())),
-                timestamps: wire_timestamps(timestamps),
-                cause: format!(
-                    "family {} has a version limit or the name of a dropped family, so the snapshot lacks the deletes \
-                     of the gap that the table has purged; repeat those deletes",
-                    applied.name
-                ),
-                permanent: true,
-            });
-            continue;
-        }
-        let ends = &mut ending.snapshot_ends;
-        ends.extend(end.through.iter().map(|&(region, hlc)| v1::SnapshotEnd {
-            snapshot: end.id,
-            range: Some(wire_range(page.position.rows())),
-            family: applied.name.clone(),
-            timestamps: wire_timestamps(timestamps),
-            through: Some(wire_commit(CommitTs { epoch: 0, hlc, region })),
-        }));
+/// INV-153: the gap for the deletes that a heal may be unable to send.
+fn forgotten_deletes_gap(page: &ChangePage) -> Option<v1::ChangeGap> {
+    if !page.snapshot.as_ref()?.may_lack_deletes {
+        return None;
     }
-    ending
+    let cause = "the table may have forgotten deletes that were made during the gap; repeat those deletes, or start \
+                 again with a snapshot; a table remembers its deletes for as long as its --history";
+    Some(v1::ChangeGap {
+        range: Some(wire_range(page.position.rows())),
+        timestamps: None,
+        cause: cause.to_owned(),
+        permanent: true,
+    })
 }
 
 /// INV-153: the gap for logged changes of a family that has been dropped since. Its name and types are gone.
@@ -146,7 +100,7 @@ pub(super) fn gap_error(gap: &v1::ChangeGap, table: &str) -> Error {
     let action = if gap.permanent {
         "no snapshot replaces them; continue without them with --heal-gaps"
     } else {
-        "continue with --heal-gaps, which sends a snapshot of the rows; or start at a later time"
+        "continue with --heal-gaps, which sends the cells that were written during the gap; or start at a later time"
     };
     error.object(format!("table {table}")).action(action)
 }
@@ -190,11 +144,12 @@ impl Messages<'_> {
         self.add(mutation, commit_ts, 0);
     }
 
-    fn add_entries(&mut self, entry_batch: &EntryBatch, snapshot: u64, now_micros: i64) -> Result<()> {
-        entry_batch.visit_tombstones(|tombstone| {
+    fn add_entries(&mut self, page: &SnapshotPage, now_micros: i64) -> Result<()> {
+        let snapshot = page.id;
+        page.entries.visit_tombstones(|tombstone| {
             let (row, scope, timestamps) = (tombstone.row, tombstone.scope, tombstone.timestamps);
             let mutation = match scope {
-                // A raised TTL has written it, for cells that had expired.
+                // INV-154: a raised TTL has written it, for cells that had expired.
                 Scope::RowRange { family: Some(_), .. } => return,
                 Scope::RowRange { end, family: None } => self.range_delete(row, end, timestamps),
                 _ => self.row_mutation(row, [MutationRef::Delete { scope, timestamps }]),
@@ -204,9 +159,12 @@ impl Messages<'_> {
         // Blocks are stored by column. This gives each row and commit timestamp only once.
         let mut points = std::collections::BTreeMap::<CommitTs, Vec<v1::Mutation>>::new();
         let mut row = Bytes::new();
-        let visited = entry_batch.visit_cells(
+        let visited = page.entries.visit_cells(
             |_| true,
             |cell| {
+                if !page.is_due(cell.commit_ts) {
+                    return;
+                }
                 // Its delete may be gone already.
                 let ttl = self.schema.family(cell.family).and_then(|family| family.ttl_micros);
                 if ttl.is_some_and(|ttl| cell.timestamp.saturating_add(ttl) <= now_micros) {

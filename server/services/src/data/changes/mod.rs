@@ -7,6 +7,9 @@
 //! Any number of positions may wait, but only a few read at a time, which bounds the memory. A position advances only
 //! after its messages have been sent, so a checkpoint never covers more than the client has received.
 //!
+//! New writes come first (INV-164). Only one position at a time reads a snapshot, and none does while another is behind
+//! in its log. Otherwise the snapshots of quiet tablets would leave a busy tablet too small a share of the stream.
+//!
 //! Each read is a task, so that it finishes and releases the node's memory for reading while the stream waits for its
 //! client. A page with a large cell holds one of the slots for those until it has been sent (INV-161).
 
@@ -14,22 +17,23 @@ mod message;
 pub(super) mod page;
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::row_range;
+use crate::convert::{read_timestamps, row_range};
 use crate::data::history::last_hlc_before;
 use crate::data::query::{Query, Responses, Selection, Sink};
 use crate::rpc::admission::LARGE_MESSAGE_BYTES;
 use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT};
 use crate::rpc::errors::Failure;
+use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use page::{Page, Step};
 use prost::Message;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{CopyUse, Error, ErrorKind, Reason, Result, RowRange};
+use tidemark_base::{ClusterVersion, CopyUse, Error, ErrorKind, Reason, Result, RowRange};
 use tidemark_catalog::TableRecord;
 use tidemark_proto::v1::{self, read_changes_request::Start};
-use tidemark_tablet::{ChangePosition, ChangeToken};
+use tidemark_tablet::{ChangePosition, ChangeRead, ChangeToken};
 use tokio::task::JoinSet;
 
 /// The method's name in metrics.
@@ -46,6 +50,8 @@ const WAIT_PER_POSITION: Duration = Duration::from_millis(5);
 const WAIT_MIN: Duration = Duration::from_secs(1);
 /// The least time between two waits of a position. A busy tablet's changes are then read in batches.
 const WAIT_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a position waits before it asks again for its turn to read a snapshot.
+const TURN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Handles `ReadChanges`.
 pub async fn read_changes(
@@ -104,6 +110,16 @@ fn start_positions(request: &v1::ReadChangesRequest, table: &TableView) -> Resul
         None => return Ok(vec![ChangePosition::at_end(rows, false)]),
         Some(Start::Snapshot(with_snapshot)) => return Ok(vec![ChangePosition::at_end(rows, *with_snapshot)]),
         Some(Start::FromMicros(micros)) => return Ok(vec![ChangePosition::after(rows, last_hlc_before(*micros))]),
+        Some(Start::Backfill(timestamps)) => {
+            let record = record_of(table)?;
+            table
+                .view
+                .check_shared_version(record, ClusterVersion::BOUNDED_HEALS, "a backfill")?;
+            return Ok(vec![ChangePosition::backfill(
+                rows,
+                read_timestamps(Some(*timestamps))?,
+            )]);
+        }
         Some(Start::Token(token)) => token,
     };
     if request.range.is_some() {
@@ -126,12 +142,48 @@ struct Progress {
     complete_through_micros: i64,
 }
 
+/// Decides which position may read a page of a snapshot. A position is identified by its first row.
+#[derive(Default)]
+struct SnapshotTurn {
+    /// The positions whose last read has ended before the end of their log.
+    behind: BTreeSet<Bytes>,
+    holder: Option<Bytes>,
+}
+
+impl SnapshotTurn {
+    /// Returns whether the position's next read may include a page of its snapshot.
+    fn take(&mut self, position: &ChangePosition) -> bool {
+        // A backfill follows no log, so its tablets can be read at the same time.
+        if position.is_backfill() {
+            return true;
+        }
+        let start = &position.rows().start;
+        let is_free = self.holder.is_none() && self.behind.iter().all(|behind| behind == start);
+        if is_free && position.has_snapshot() {
+            self.holder = Some(start.clone());
+            return true;
+        }
+        false
+    }
+
+    /// Records the end of a read, and returns whether the position has had the turn.
+    fn release(&mut self, position: &ChangePosition, is_behind: bool) -> bool {
+        let start = &position.rows().start;
+        if is_behind {
+            self.behind.insert(start.clone());
+        } else {
+            self.behind.remove(start);
+        }
+        self.holder.take_if(|holder| holder == start).is_some() || position.is_backfill()
+    }
+}
+
 struct Stream<'a> {
     query: &'a Arc<Query>,
     out: &'a Sink<v1::ReadChangesResponse>,
     heals_gaps: bool,
     /// By first row.
-    progress: BTreeMap<bytes::Bytes, Progress>,
+    progress: BTreeMap<Bytes, Progress>,
 }
 
 impl Stream<'_> {
@@ -171,15 +223,18 @@ impl Stream<'_> {
         let mut checkpoints = tokio::time::interval(CHECKPOINT_INTERVAL);
         checkpoints.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         checkpoints.reset();
-        let read = Step::Read {
-            heals_gaps: self.heals_gaps,
-        };
+        let mut turn = SnapshotTurn::default();
         loop {
             while reads.len() < READS_MAX
                 && let Some(position) = ready.pop_front()
             {
-                reads.spawn(read_page(query.clone(), position, read));
+                let read = ChangeRead {
+                    heals_gaps: self.heals_gaps,
+                    is_log_only: !turn.take(&position),
+                };
+                reads.spawn(read_page(query.clone(), position, Step::Read(read)));
             }
+            let mut awaits_turn = false;
             let (before, page) = tokio::select! {
                 biased;
                 _ = checkpoints.tick() => {
@@ -192,7 +247,11 @@ impl Stream<'_> {
                 }
                 Some(page) = waits.next() => page?,
                 Some(page) = reads.join_next() => {
-                    page.map_err(|error| Error::internal(format!("a read of changes failed: {error}")))??
+                    let failed = |error| Error::internal(format!("a read of changes failed: {error}"));
+                    let (before, page) = page.map_err(failed)??;
+                    let had_turn = turn.release(&before, page.is_behind);
+                    awaits_turn = !had_turn && !page.is_behind && page.position.has_snapshot();
+                    (before, page)
                 }
             };
             let gap = self.send(&page).await?;
@@ -201,7 +260,14 @@ impl Stream<'_> {
                 self.checkpoint().await?;
                 return Err(message::gap_error(&gap, &query.table.name).into());
             }
-            if page.has_more {
+            if page.has_more && awaits_turn {
+                waits.push(run_step(
+                    query,
+                    page.position,
+                    Step::Wait(Duration::ZERO),
+                    TURN_INTERVAL,
+                ));
+            } else if page.has_more {
                 ready.push_back(page.position);
             } else {
                 let timeout = WAIT_MIN.max(WAIT_PER_POSITION * self.progress.len() as u32);

@@ -9,9 +9,9 @@ use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader_of_row, forwarded_request};
 use bytes::Bytes;
 use std::time::Duration;
-use tidemark_base::{CopyUse, Error, Hlc, Reason, Result};
+use tidemark_base::{ClusterVersion, CopyUse, Error, Hlc, Reason, Result};
 use tidemark_proto::v1;
-use tidemark_tablet::{ChangePage, ChangePosition, Tablet};
+use tidemark_tablet::{ChangePage, ChangePosition, ChangeRead, Tablet};
 
 /// The longest wait. It leaves most of the request's timeout for finding the leader.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -23,9 +23,7 @@ const BEHIND_PAUSE: Duration = Duration::from_millis(100);
 pub(super) enum Step {
     /// Waits at most this long until there is something to read.
     Wait(Duration),
-    Read {
-        heals_gaps: bool,
-    },
+    Read(ChangeRead),
 }
 
 /// A [`v1::ReadChangesPageResponse`] with its position decoded.
@@ -35,6 +33,7 @@ pub(super) struct Page {
     pub(super) read_through_micros: i64,
     pub(super) complete_through_micros: i64,
     pub(super) has_more: bool,
+    pub(super) is_behind: bool,
     /// The memory of a page that has a large cell.
     pub(super) large_slot: Option<Permit>,
 }
@@ -53,17 +52,20 @@ pub(super) async fn run(
         tokio::time::sleep(timeout.min(WAIT_MAX)).await;
         step = Step::Wait(Duration::ZERO);
     }
-    let (wait_ms, heal_gaps) = match step {
-        Step::Wait(timeout) => (Some(timeout.min(WAIT_MAX).as_millis() as u32), false),
-        Step::Read { heals_gaps } => (None, heals_gaps),
-    };
-    let request = v1::ReadChangesPageRequest {
+    let mut request = v1::ReadChangesPageRequest {
         table: table.to_owned(),
         table_id,
         position: position.encode(),
-        heal_gaps,
-        wait_ms,
+        ..v1::ReadChangesPageRequest::default()
     };
+    match step {
+        Step::Wait(timeout) => request.wait_ms = Some(timeout.min(WAIT_MAX).as_millis() as u32),
+        Step::Read(read) => {
+            request.heal_gaps = read.heals_gaps;
+            // INV-118: a node of 0.2.0 refuses this field.
+            request.log_only = read.is_log_only && context.catalog.view().version >= ClusterVersion::BOUNDED_HEALS;
+        }
+    }
     let response = read_changes_page(context, call, request).await?;
     Ok(Page {
         messages: response.messages,
@@ -71,6 +73,7 @@ pub(super) async fn run(
         read_through_micros: response.read_through_micros,
         complete_through_micros: response.complete_through_micros,
         has_more: response.has_more,
+        is_behind: response.is_behind,
         large_slot: None,
     })
 }
@@ -121,8 +124,12 @@ async fn run_here(
         return Ok(response(&page, Vec::new()));
     }
     let _permit = ScanPermit::default().take(&context.admission, &call.principal).await?;
-    let page = replica.read_changes(position, request.heal_gaps).await?;
-    // INV-154: a copy that lacks even its own writes would pass them off as deleted.
+    let read = ChangeRead {
+        heals_gaps: request.heal_gaps,
+        is_log_only: request.log_only,
+    };
+    let page = replica.read_changes(position, read).await?;
+    // INV-153: the snapshot of a copy that lacks even its own writes would be incomplete.
     if page.snapshot.is_some() {
         let here = (table.view.region, &table.view.region_name[..]);
         record_of(table)?.check(here, CopyUse::ChangeSchema)?;
@@ -136,8 +143,7 @@ async fn run_here(
         return Err(message::gap_error(&gap, &table.name));
     }
     let now_micros = replica.now_micros();
-    let ending = message::snapshot_ending(&page, &schema, record_of(table)?, now_micros);
-    let encode = move || Ok(response(&page, message::encode(&page, &schema, ending, now_micros)?));
+    let encode = move || Ok(response(&page, message::encode(&page, &schema, now_micros)?));
     let encoded = tidemark_runtime::spawn_blocking(encode).await;
     encoded.map_err(|error| Error::internal(format!("encoding changes panicked: {error}")))?
 }
@@ -150,6 +156,7 @@ fn response(page: &ChangePage, messages: Vec<Bytes>) -> v1::ReadChangesPageRespo
         read_through_micros: micros(page.read_through),
         complete_through_micros: micros(page.complete_through),
         has_more: page.has_more,
+        is_behind: page.is_behind,
     }
 }
 

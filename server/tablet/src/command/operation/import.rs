@@ -5,6 +5,7 @@
 //! source := 0x00 round u64                      copied from a peer
 //!         | 0x01 round u64                      tombstones for copied cells that stay deleted
 //!         | 0x02 cut(14) | pinned_until u64     a repair
+//!         | 0x03 round u64 | 0x04 round u64     like 0x00 and 0x01, for entries that the tablet has had
 //! ```
 //! The command's own commit timestamp is above all its entries, so later local writes beat them (R7). Entries that
 //! originate here go to the feed.
@@ -29,9 +30,24 @@ pub(crate) const KIND: u8 = 11;
 /// Where the entries come from, with what must still hold at apply.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Source {
-    Copy { round: u64 },
-    Rejection { round: u64 },
+    Copy(Copied),
+    Rejection(Copied),
     Repair { cut: CommitTs, pinned_until_hlc: Hlc },
+}
+
+/// Describes entries of a sync round.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Copied {
+    pub(crate) round: u64,
+    /// The leader has found nothing new in the entries, so the change log gets no gap (INV-165).
+    pub(crate) is_known: bool,
+}
+
+impl Copied {
+    pub(crate) fn decode(r: &mut Reader<'_>, is_known: bool) -> Result<Copied, Malformed> {
+        let round = r.u64()?;
+        Ok(Copied { round, is_known })
+    }
 }
 
 /// The decoded command.
@@ -48,8 +64,8 @@ pub(crate) fn encode(command: &Import) -> Bytes {
     out.push(KIND);
     put_commit_ts(&mut out, command.commit_ts);
     let (source, cut, word) = match command.source {
-        Source::Copy { round } => (0, None, round),
-        Source::Rejection { round } => (1, None, round),
+        Source::Copy(copied) => (if copied.is_known { 3 } else { 0 }, None, copied.round),
+        Source::Rejection(copied) => (if copied.is_known { 4 } else { 1 }, None, copied.round),
         Source::Repair { cut, pinned_until_hlc } => (2, Some(cut), pinned_until_hlc.0),
     };
     out.push(source);
@@ -66,8 +82,8 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malfor
     Ok(Import {
         commit_ts: get_commit_ts(r)?,
         source: match r.u8()? {
-            0 => Source::Copy { round: r.u64()? },
-            1 => Source::Rejection { round: r.u64()? },
+            kind @ (0 | 3) => Source::Copy(Copied::decode(r, kind == 3)?),
+            kind @ (1 | 4) => Source::Rejection(Copied::decode(r, kind == 4)?),
             2 => Source::Repair {
                 cut: get_commit_ts(r)?,
                 pinned_until_hlc: Hlc(r.u64()?),
@@ -90,22 +106,19 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         return Ok(response::failed(&error));
     }
     ctx.import(&command.entries)?;
-    let cause = match command.source {
-        Source::Copy { .. } | Source::Rejection { .. } => Cause::Copy,
-        Source::Repair { .. } => Cause::Repair,
-    };
-    ctx.log_entries(
-        cause,
-        (command.commit_ts.region, command.commit_ts.hlc),
-        &command.entries,
-    )?;
-    if matches!(command.source, Source::Copy { .. }) {
+    let at = (command.commit_ts.region, command.commit_ts.hlc);
+    match command.source {
+        Source::Copy(copied) | Source::Rejection(copied) if copied.is_known => {}
+        Source::Copy(_) | Source::Rejection(_) => ctx.log_entries(Cause::Copy, at, &command.entries)?,
+        Source::Repair { .. } => ctx.log_entries(Cause::Repair, at, &command.entries)?,
+    }
+    if matches!(command.source, Source::Copy(_)) {
         late::add_copied(ctx, &command.entries)?;
     } else {
         // INV-116: a repair or a rejection changes the past.
         ctx.state.apply_state.forget_before(command.entries.greatest_hlc());
     }
-    if matches!(command.source, Source::Copy { .. }) || !ctx.state.has_peers() {
+    if matches!(command.source, Source::Copy(_)) || !ctx.state.has_peers() {
         let mut regions = command.entries.greatest_hlc_by_region().map_err(fault)?;
         regions.remove(&command.commit_ts.region);
         ctx.update_sync(|sync| sync.record_copied(regions.into_iter()));
@@ -123,7 +136,7 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
 /// Rejects entries that could land at or below the purge horizon (R12).
 fn admit(command: &Import, ctx: &ApplyContext<'_>) -> Result<(), Error> {
     match command.source {
-        Source::Copy { round } | Source::Rejection { round } => ctx.state.sync.in_round(round).map(drop),
+        Source::Copy(copied) | Source::Rejection(copied) => ctx.state.sync.in_round(copied.round).map(drop),
         // INV-52: a peer's pin lasts until it has every record that was written here before `pinned_until_hlc`.
         Source::Repair { cut, pinned_until_hlc } => {
             if ctx.state.apply_state.purge_horizon < cut && command.commit_ts.hlc < pinned_until_hlc {

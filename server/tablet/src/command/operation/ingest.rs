@@ -4,12 +4,14 @@
 //! ingest := 0x16 | commit_ts(14) | source | n varint, n x family u32 | n varint, n x commit_ts(14)
 //! source := 0x00                 loaded from a backup
 //!         | 0x01 round u64       copied from a peer
+//!         | 0x02 round u64       the same, for blocks that the tablet has had
 //! ```
 //! It has the effect of a load or an import of the same blocks. Apply does not read them, so the command lists their
 //! families, and the least and the greatest commit timestamp of each epoch and region.
 
 use crate::apply::context::ApplyContext;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
+use crate::command::operation::import::Copied;
 use crate::command::operation::load;
 use crate::command::response;
 use crate::error;
@@ -27,7 +29,7 @@ pub(crate) const KIND: u8 = 22;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Source {
     Backup,
-    Copy { round: u64 },
+    Copy(Copied),
 }
 
 /// The decoded command.
@@ -44,9 +46,9 @@ pub(crate) fn encode(command: &Ingest) -> Bytes {
     put_commit_ts(&mut out, command.commit_ts);
     match command.source {
         Source::Backup => out.push(0),
-        Source::Copy { round } => {
-            out.push(1);
-            out.extend_from_slice(&round.to_le_bytes());
+        Source::Copy(copied) => {
+            out.push(if copied.is_known { 2 } else { 1 });
+            out.extend_from_slice(&copied.round.to_le_bytes());
         }
     }
     put_varint(&mut out, command.families.len() as u64);
@@ -62,7 +64,7 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Ingest, Malformed> {
     let commit_ts = get_commit_ts(r)?;
     let source = match r.u8()? {
         0 => Source::Backup,
-        1 => Source::Copy { round: r.u64()? },
+        kind @ (1 | 2) => Source::Copy(Copied::decode(r, kind == 2)?),
         _ => return Err(Malformed::NEWER),
     };
     let families = (0..r.length(limits::FAMILIES_MAX, "too many families")?).map(|_| r.u32().map(FamilyId));
@@ -99,18 +101,15 @@ pub(crate) fn apply(
         });
     }
     ctx.state.apply_state.rows_applied += 1;
-    let cause = match command.source {
-        Source::Backup => Cause::Restore,
-        Source::Copy { .. } => Cause::Copy,
-    };
-    ctx.log_gap(
-        cause,
-        (command.commit_ts.region, command.commit_ts.hlc),
-        TimestampRange::ALL,
-    );
+    let at = (command.commit_ts.region, command.commit_ts.hlc);
+    match command.source {
+        Source::Backup => ctx.log_gap(Cause::Restore, at, TimestampRange::ALL),
+        Source::Copy(copied) if copied.is_known => {}
+        Source::Copy(_) => ctx.log_gap(Cause::Copy, at, TimestampRange::ALL),
+    }
     match command.source {
         Source::Backup => ctx.state.apply_state.forget_before(command.commit_ts.hlc),
-        Source::Copy { .. } => {
+        Source::Copy(_) => {
             let of_peers = command
                 .bounds
                 .iter()
@@ -127,11 +126,11 @@ fn admit(command: &Ingest, ctx: &ApplyContext<'_>) -> Result<(), Error> {
     if command.families.iter().any(|family| schema.family(*family).is_none()) {
         return Err(error::schema_pending());
     }
-    let Source::Copy { round } = command.source else {
+    let Source::Copy(copied) = command.source else {
         return load::admit(ctx.state);
     };
     let sync = &ctx.state.sync;
-    sync.in_round(round)?;
+    sync.in_round(copied.round)?;
     if command
         .bounds
         .iter()

@@ -149,7 +149,7 @@ async fn a_gap_is_an_error_until_it_is_healed() {
     .await;
 }
 
-/// INV-154: a reader that applies the end of a snapshot loses the deleted reading, and keeps the expired one.
+/// INV-154: a heal says that it may lack the delete, and delivers nothing that would hide the expired reading.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn healing_a_gap_spares_what_expired_under_an_earlier_ttl() {
     use futures::TryStreamExt;
@@ -167,20 +167,21 @@ async fn healing_a_gap_spares_what_expired_under_an_earlier_ttl() {
         run(&cli, &[&ttl(1), &ttl(30), "delete t b", "table alter t --changes 1h"]).await?;
 
         let mut pages = table.changes(ChangesRequest::from_time(expired).heal_gaps(true));
-        let mut ends = Vec::new();
-        while ends.is_empty() {
-            for change in pages.try_next().await?.context("the stream has ended")?.changes {
-                match change.operation {
-                    Operation::SnapshotEnd { family, timestamps, .. } => ends.push((family, timestamps.start)),
-                    Operation::DeleteRange { .. } => anyhow::bail!("the tombstone of the TTL was delivered"),
-                    _ => {}
-                }
+        let mut is_told = false;
+        while !is_told {
+            let page = pages.try_next().await?.context("the stream has ended")?;
+            is_told = page
+                .gaps
+                .iter()
+                .any(|gap| gap.permanent && gap.cause.contains("forgotten deletes"));
+            for change in page.changes {
+                let is_of_range = matches!(
+                    change.operation,
+                    Operation::DeleteRange { .. } | Operation::SnapshotEnd { .. }
+                );
+                ensure!(!is_of_range, "{change:?}");
             }
         }
-        ends.dedup();
-        let is_between = |start: Timestamp| expired < start && start <= deleted;
-        let is_right = matches!(&ends[..], [(family, Some(start))] if **family == *"m" && is_between(*start));
-        ensure!(is_right, "{ends:?}");
         Ok(())
     })
     .await;
@@ -210,14 +211,44 @@ async fn a_dropped_family_is_a_gap_and_its_successor_deletes_nothing() {
         ensure!(healed.stdout.lines().count() == 1, "{healed:?}");
 
         let records = read(&cli, "--from -10m --heal-gaps").await?;
-        let ends = Vec::from_iter(records.iter().filter(|it| it["operation"] == "snapshot_end"));
-        ensure!(
-            !ends.is_empty() && ends.iter().all(|it| it["family"] == "m"),
-            "{ends:?}"
-        );
-        let healed = cli.run(&words("changes t --no-follow --from -10m --heal-gaps")).await?;
-        let is_report = |line: &str| line.contains("no snapshot replaces") && line.contains("family f has");
-        ensure!(healed.stderr.lines().any(is_report), "{healed:?}");
+        ensure!(summary(&records) == ["put a"], "{records:?}");
+        Ok(())
+    })
+    .await;
+}
+
+/// INV-165: the standby sends the owner's last writes and deletes back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resync_or_a_new_link_gives_no_gap_in_a_region_that_has_not_changed() {
+    run_test(async {
+        let cluster = TestCluster::two(1).await?;
+        cluster.add_peers().await?;
+        let east = cluster.cli(EAST)?;
+        let enable = "replication enable t --peer west --mode active-passive";
+        let wait = "replication wait t --max-lag 0ms";
+        let create = "table create t --family m:type=float64 --family meta:max-versions=1";
+        run(&east, &[create, enable, "table alter t --changes 1h"]).await?;
+        let checkpoint = format!("--checkpoint {}", cluster.world.root().join("checkpoint").display());
+        ensure!(read(&east, &checkpoint).await?.is_empty());
+        let resync = "replication resync t --peer west --yes";
+        for (row, commands) in [
+            ("a", vec![resync, resync]),
+            (
+                "b",
+                vec![
+                    "replication disable t --yes",
+                    "put t b meta:site=2",
+                    "delete t a",
+                    enable,
+                ],
+            ),
+        ] {
+            let put = format!("put t {row} m:v=1 meta:site=1");
+            run(&east, &[&put, "delete t --prefix z --yes", "delete t y m", wait]).await?;
+            run(&east, &commands).await?;
+            let records = read(&east, &checkpoint).await?;
+            ensure!(summary(&records).contains(&format!("put {row}")), "{records:?}");
+        }
         Ok(())
     })
     .await;

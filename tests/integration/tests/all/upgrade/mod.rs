@@ -1,8 +1,7 @@
 //! Upgrades, rollbacks and finalization on real processes (INV-118, INV-119).
 //!
 //! The old release is this build, and the new one is this build acting as its successor. With
-//! `./x interop upgrade --from BINARY`, that binary is the old release. It must have the same cluster version as this
-//! build, which still acts as its successor, so that there is a version to finalize.
+//! `./x interop upgrade --from BINARY`, that binary is the old release, and this build is the new one.
 
 mod fixtures;
 mod refusals;
@@ -37,7 +36,7 @@ impl Release {
             Some(previous) if self == Release::Old => node.set_binary(&previous),
             _ => node.set_binary(&binary("tidemarkd")?),
         }
-        let is_next = self == Release::New;
+        let is_next = self == Release::New && previous_release().is_none();
         node.add_environment([("TEST_NEXT_RELEASE".into(), u8::from(is_next).to_string())]);
         Ok(())
     }
