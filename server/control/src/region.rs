@@ -105,6 +105,8 @@ pub struct NodeHealth {
     pub budgets: NodeBudgets,
     /// The tables with a witness whose writes have stopped, as far as it sees.
     pub stopped_writes: Vec<tidemark_catalog::WriteStop>,
+    /// The holes of the rollups whose first tablet it leads, by the rollup's name.
+    pub rollup_holes: BTreeMap<String, tidemark_base::rollup::Hole>,
 }
 
 /// A credential that is in use, and expires soon or has expired.

@@ -72,7 +72,7 @@ pub(crate) fn spawn_tasks(
     spawn_memory_control(settings, shared, layers, &context);
     tasks.spawn(
         "rollups",
-        tidemark_rollup::run(context.clone(), &shared.metrics, stop()),
+        tidemark_rollup::run(context.clone(), &shared.metrics, status.rollup_holes(), stop()),
     );
     let node = status.clone();
     let is_ready = move || node.ready().is_ok();

@@ -8,15 +8,15 @@
 use crate::job::{Job, delete, put};
 use crate::metadata::Metadata;
 use crate::progress::Progress;
-use crate::survey::{Totals, purged, split_suffix, totals};
+use crate::survey::{Statistics, has_only_gained, purged, split_suffix, statistics};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
-use tidemark_base::cells::for_each_cell;
+use tidemark_base::cells::{PackedCell, for_each_cell};
 use tidemark_base::rollup::{FLEET_ROW, Grouping, SUFFIXES, prefix};
-use tidemark_base::{Error, Result, RowRange};
+use tidemark_base::{ClusterVersion, Error, Result, RowRange};
 use tidemark_proto::v1;
 use tidemark_runtime::Permit;
 
@@ -27,21 +27,53 @@ const PASS_BYTES_MIN: usize = 4 << 20;
 const WRITE_BYTES: usize = 1 << 20;
 const CELL_BYTES: usize = 64;
 
-/// Makes the buckets in `times` equal to the source, apart from those that have lost readings to expiry, or to a
-/// delete if they are before `protected_until`. Returns how many times the groups would have filled a pass.
+/// Which buckets a computation may lower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lowering {
+    /// A bucket before this time keeps its cells if the source has lost readings of that bucket (INV-138).
+    From(i64),
+    /// A bucket keeps its cells if one of its groups would do anything but gain readings (INV-166).
+    Never,
+}
+
+/// The result of [`compute`].
+#[derive(Default)]
+pub(crate) struct Computed {
+    /// How many times the groups would have filled a pass.
+    pub(crate) filled: f64,
+    /// The starts of the buckets that [`Lowering`] has left as they were.
+    pub(crate) kept: BTreeSet<i64>,
+}
+
+/// The statistics of one group, bucket and column.
+struct Group {
+    key: GroupKey,
+    statistics: Statistics,
+}
+
+/// The groups of one pass in ascending order, and the cells of the rollup that they replace.
+struct Part<'a> {
+    job: &'a Job,
+    times: Range<i64>,
+    window: Window,
+    groups: Vec<Group>,
+}
+
+/// Makes the buckets in `times` equal to the source, apart from those that have lost readings to expiry.
 pub(crate) async fn compute(
     job: &Job,
     progress: &mut Progress,
     times: Range<i64>,
-    protected_until: i64,
-) -> Result<f64> {
-    let (mut next, mut filled) = (Some(Window::default().start), 0.0);
-    let mut kept = BTreeSet::new();
+    lowering: Lowering,
+) -> Result<Computed> {
+    let mut next = Some(Window::default().start);
+    let mut computed = Computed::default();
     while let Some(start) = next {
         let reserved = job.context.admission.working_memory(2 * PASS_BYTES_MAX);
         let bytes_max = (reserved.as_ref().map_or(0, Permit::bytes) / 2).max(PASS_BYTES_MIN);
         let PassResult { groups, end } = pass(job, &times, start.clone(), bytes_max).await?;
-        filled += groups.iter().map(|(key, it)| key.group_bytes(it)).sum::<usize>() as f64 / bytes_max as f64;
+        let bytes: usize = groups.iter().map(|(key, it)| key.group_bytes(it)).sum();
+        computed.filled += bytes as f64 / bytes_max as f64;
         // INV-135: what the time and the TTL allow after the read was whole during it.
         job.context.refresh_catalog(0).await?;
         progress.expire(job.retention()?);
@@ -49,27 +81,31 @@ pub(crate) async fn compute(
         if whole.is_empty() {
             break;
         }
-        // INV-138. After the first pass, the totals are a mix of old and new groups.
-        if start == Window::default().start {
-            kept = purged(job, whole.start..whole.end.min(protected_until)).await?;
-        }
-        let is_changed = |bucket: &i64| whole.contains(bucket) && !kept.contains(bucket);
-        let groups = groups.into_iter().filter(|(key, _)| is_changed(&key.bucket));
-        let with_totals = |(key, stats): (GroupKey, _)| {
-            let totals = totals(&key.qualifier, &stats);
-            (key, totals)
-        };
-        next = end.clone();
-        store(
+        // INV-118: a node of 0.2.0 would update a bucket without updating its first and last value.
+        let view = job.context.catalog.view();
+        let with_first_and_last = job.tables(&view)?.0.versions.shared >= ClusterVersion::FIRST_AND_LAST;
+        let mut part = Part {
             job,
-            &whole,
-            &kept,
-            Window { start, end },
-            groups.map(with_totals).collect(),
-        )
-        .await?;
+            times: whole.clone(),
+            window: Window { start, end },
+            groups: Vec::with_capacity(groups.len()),
+        };
+        for (key, stats) in groups.into_iter().filter(|(key, _)| whole.contains(&key.bucket)) {
+            let statistics = statistics(&key.qualifier, &stats, with_first_and_last);
+            part.groups.push(Group { key, statistics });
+        }
+        match lowering {
+            Lowering::Never => part.find_lowered(&mut computed.kept).await?,
+            // After the first pass, the totals are a mix of old and new groups.
+            Lowering::From(time) if part.window.start == Window::default().start => {
+                computed.kept = purged(job, whole.start..whole.end.min(time)).await?;
+            }
+            Lowering::From(_) => {}
+        }
+        next = part.window.end.clone();
+        part.store(&computed.kept).await?;
     }
-    Ok(filled)
+    Ok(computed)
 }
 
 /// The least groups from `start` on.
@@ -111,63 +147,120 @@ async fn pass(job: &Job, times: &Range<i64>, start: GroupKey, bytes_max: usize) 
     Ok(all.finish())
 }
 
-/// Makes the rollup's cells within `times` and `window` those of the sorted `groups`, except in the `kept` buckets.
-async fn store(
-    job: &Job,
-    times: &Range<i64>,
-    kept: &BTreeSet<i64>,
-    window: Window,
-    mut groups: Vec<(GroupKey, Totals)>,
-) -> Result<()> {
-    let family = job.rollup().family.as_str();
-    let request = v1::ScanRequest {
-        table: job.assignment.table.clone(),
-        ranges: vec![v1::RowRange {
-            start: window.start.row.clone(),
-            end: window.end.as_ref().and_then(|end| RowRange::row(&end.row).end),
-        }],
-        filter: job.rollup_request(times).filter,
-        packed: true,
-        ..Default::default()
-    };
-    let (mut messages, mut writes) = (job.scan(request).await?, Writes::default());
-    while let Some(message) = messages.try_next().await? {
-        if message.packed.is_empty() {
-            continue;
-        }
-        let read = for_each_cell(&message.packed, |cell| {
-            let Some((column, statistic)) = split_suffix(cell.qualifier) else {
-                return;
-            };
-            if kept.contains(&cell.timestamp) || !window.contains((cell.row, cell.timestamp, family, column)) {
-                return;
-            }
-            let wanted = (cell.row, cell.timestamp, column);
-            let found = groups.binary_search_by(|(key, _)| (&key.row[..], key.bucket, &key.qualifier[..]).cmp(&wanted));
-            match found.map(|at| &mut groups[at].1[statistic]) {
-                // What is stored already is not written again.
-                Ok(total @ Some(_)) => drop(total.take_if(|total| total.to_be_bytes() == cell.value)),
-                _ => {
-                    let mutation = delete(family, Bytes::copy_from_slice(cell.qualifier), Some(cell.timestamp));
-                    writes.push(cell.row, cell.timestamp, cell.qualifier.len(), [mutation]);
+impl Part<'_> {
+    /// Adds the buckets in which the new statistics of a stored group are not those of more readings.
+    async fn find_lowered(&self, lowered: &mut BTreeSet<i64>) -> Result<()> {
+        let mut stored = vec![Statistics::default(); self.groups.len()];
+        let mut messages = self.job.scan(self.request()).await?;
+        while let Some(message) = messages.try_next().await? {
+            visit_cells(&message, |cell| match self.locate(&cell) {
+                Place::Outside => {}
+                Place::Absent => drop(lowered.insert(cell.timestamp)),
+                Place::At { group, statistic } => {
+                    stored[group][statistic] = cell.value.try_into().ok().map(f64::from_be_bytes);
                 }
+            })?;
+        }
+        for (group, stored) in self.groups.iter().zip(&stored) {
+            if !has_only_gained(stored, &group.statistics) {
+                lowered.insert(group.key.bucket);
             }
-        });
-        read.map_err(|error| Error::internal(format!("a scan returned {error}")))?;
-        writes.send(job, WRITE_BYTES).await?;
+        }
+        Ok(())
     }
-    for (key, totals) in groups {
-        let cell = |(suffix, total): (&str, Option<f64>)| {
-            let (qualifier, value) = ([&key.qualifier, suffix.as_bytes()].concat(), total?);
-            let value = v1::put::Data::Float64Value(value);
-            Some(put(family, qualifier.into(), Some(key.bucket), value))
+
+    /// Makes the rollup's cells those of the groups, except in the `kept` buckets.
+    async fn store(mut self, kept: &BTreeSet<i64>) -> Result<()> {
+        let job = self.job;
+        let family = job.rollup().family.as_str();
+        let mut writes = Writes::default();
+        let mut messages = job.scan(self.request()).await?;
+        while let Some(message) = messages.try_next().await? {
+            visit_cells(&message, |cell| {
+                let place = self.locate(&cell);
+                if place == Place::Outside || kept.contains(&cell.timestamp) {
+                    return;
+                }
+                if let Place::At { group, statistic } = place
+                    && let wanted @ Some(_) = &mut self.groups[group].statistics[statistic]
+                {
+                    // What is stored already is not written again.
+                    wanted.take_if(|value| value.to_be_bytes() == cell.value);
+                    return;
+                }
+                let mutation = delete(family, Bytes::copy_from_slice(cell.qualifier), Some(cell.timestamp));
+                writes.push(cell.row, cell.timestamp, cell.qualifier.len(), [mutation]);
+            })?;
+            writes.send(job, WRITE_BYTES).await?;
+        }
+        for Group { key, statistics } in self.groups {
+            if kept.contains(&key.bucket) {
+                continue;
+            }
+            // A column's statistics change together.
+            let mut cells = Vec::new();
+            for (suffix, value) in SUFFIXES.into_iter().zip(statistics) {
+                let Some(value) = value else { continue };
+                let qualifier = [&key.qualifier, suffix.as_bytes()].concat();
+                let value = v1::put::Data::Float64Value(value);
+                cells.push(put(family, qualifier.into(), Some(key.bucket), value));
+            }
+            writes.push(&key.row, key.bucket, key.qualifier.len(), cells);
+            writes.send(job, WRITE_BYTES).await?;
+        }
+        writes.send(job, 1).await
+    }
+
+    /// A scan of the stored cells.
+    fn request(&self) -> v1::ScanRequest {
+        v1::ScanRequest {
+            table: self.job.assignment.table.clone(),
+            ranges: vec![v1::RowRange {
+                start: self.window.start.row.clone(),
+                end: self.window.end.as_ref().and_then(|end| RowRange::row(&end.row).end),
+            }],
+            filter: self.job.rollup_request(&self.times).filter,
+            packed: true,
+            ..Default::default()
+        }
+    }
+
+    fn locate(&self, cell: &PackedCell<'_>) -> Place {
+        let Some((column, statistic)) = split_suffix(cell.qualifier) else {
+            return Place::Outside;
         };
-        // A column's statistics change together.
-        let cells = SUFFIXES.into_iter().zip(totals).filter_map(cell);
-        writes.push(&key.row, key.bucket, key.qualifier.len(), cells);
-        writes.send(job, WRITE_BYTES).await?;
+        let family = self.job.rollup().family.as_str();
+        if !self.window.contains((cell.row, cell.timestamp, family, column)) {
+            return Place::Outside;
+        }
+        let wanted = (cell.row, cell.timestamp, column);
+        let order = |Group { key, .. }: &Group| (&key.row[..], key.bucket, &key.qualifier[..]).cmp(&wanted);
+        match self.groups.binary_search_by(order) {
+            Ok(group) => Place::At { group, statistic },
+            Err(_) => Place::Absent,
+        }
     }
-    writes.send(job, 1).await
+}
+
+/// Where a stored cell belongs among the groups of a [`Part`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    /// The cell is of another pass, or is no statistic.
+    Outside,
+    /// The source has no such group.
+    Absent,
+    At {
+        group: usize,
+        statistic: usize,
+    },
+}
+
+fn visit_cells(message: &v1::ScanResponse, each: impl FnMut(PackedCell<'_>)) -> Result<()> {
+    if message.packed.is_empty() {
+        return Ok(());
+    }
+    let visited = for_each_cell(&message.packed, each);
+    visited.map_err(|error| Error::internal(format!("a scan returned {error}")))
 }
 
 /// Row mutations that wait to be written. Each has one bucket, because an expired cell fails all of it.

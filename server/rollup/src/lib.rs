@@ -7,7 +7,7 @@
 //! the bucket ends           computed
 //! during the window         computed again if its totals differ from the source's, or the metadata has changed
 //! the window ends           computed again; then it is final
-//! until readings expire     a difference is only reported; a refresh computes it again
+//! until readings expire     computed again if it has only gained readings; another difference is reported
 //! ```
 //!
 //! | Module | Responsibility |
@@ -15,6 +15,7 @@
 //! | `supervisor` | Starts and ends this node's workers, and exports their lag |
 //! | `worker` | One rollup's loop |
 //! | `progress` | Decides what is due, and what the status may claim |
+//! | `audit` | Decides what to do about the final buckets that differ from the source |
 //! | `survey` | The totals of each bucket, which plan the steps and reveal changes |
 //! | `compute` | Computes some buckets, and writes the cells that differ |
 //! | `takeover` | Waits for the buckets of a former owner |
@@ -23,6 +24,7 @@
 //!
 //! **Must not depend on:** storage and consensus. Reads and writes take the path of the `Data` service.
 
+mod audit;
 mod compute;
 mod job;
 mod metadata;
@@ -32,4 +34,4 @@ mod survey;
 mod takeover;
 mod worker;
 
-pub use supervisor::run;
+pub use supervisor::{Holes, run};

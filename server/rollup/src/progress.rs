@@ -1,9 +1,10 @@
 //! [`Progress`]: decides which buckets are due, and what the status may claim. It does no I/O.
 
+use crate::audit::{Audit, Repair, cut_before, widen};
 use crate::job::Retention;
 use crate::survey::Compared;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use tidemark_base::rollup::Status;
 
@@ -29,9 +30,7 @@ pub(crate) struct Progress {
     /// The start of the last comparison, and the hash of the metadata that it saw.
     compared_at: i64,
     groups_hash: u64,
-    /// The position of the pass over the final buckets, and what it has found: the outdated and the purged ones.
-    audited_until: i64,
-    audited: [Option<Range<i64>>; 2],
+    audit: Audit,
 }
 
 impl Progress {
@@ -56,6 +55,8 @@ impl Progress {
         region.clone_into(&mut status.region);
         run.clone_into(&mut status.run);
         status.refreshes.clear();
+        // A client takes 0 for a release that has no audit to wait for.
+        status.audited_at = status.audited_at.max(1);
         Progress {
             compared_at: status.updated_at,
             groups_hash: status.groups_hash,
@@ -89,6 +90,9 @@ impl Progress {
         let from = status.expired_until.max(retention.kept_from);
         status.readable_from = from;
         if status.complete_until < from {
+            if status.complete_from < status.complete_until {
+                widen(&mut status.lost, &(status.complete_until..from));
+            }
             status.complete_from = from;
             status.complete_until = from;
         }
@@ -98,7 +102,14 @@ impl Progress {
         if status.replicated_until < status.complete_from {
             status.replicated_until = status.complete_from;
         }
-        self.stale = self.stale.split_off(&from);
+        let readable = self.stale.split_off(&from);
+        for stale in std::mem::replace(&mut self.stale, readable).values() {
+            if stale.bucket.has_gained {
+                widen(&mut status.lost, &stale.bucket.times);
+            }
+        }
+        self.audit.expire(status);
+        cut_before(&mut status.lost, retention.kept_from);
     }
 
     /// The buckets to compute for the first time, given the end of those that are over and of those that may be final.
@@ -202,54 +213,31 @@ impl Progress {
         }
     }
 
-    /// The final buckets that the current pass has yet to compare with the source.
+    /// The final buckets that the audit has yet to compare with the source.
     pub(crate) fn to_audit(&self) -> Range<i64> {
-        let status = &self.status;
-        let until = status
-            .protected_until
-            .min(status.complete_until)
-            .max(status.final_until);
-        self.audited_until.max(status.readable_from)..until
+        self.audit.to_compare(&self.status)
     }
 
-    /// Records a comparison of final buckets up to `until`. Returns true at the end of a pass.
-    pub(crate) fn audited(&mut self, buckets: &[Compared], until: i64) -> bool {
-        let differs = |bucket: &&Compared| {
-            bucket.times.start >= self.status.readable_from && bucket.difference.is_some_and(|cells| cells > 0)
-        };
-        for bucket in buckets.iter().filter(differs).collect::<Vec<_>>() {
-            let kind = usize::from(bucket.is_purged);
-            let published = if bucket.is_purged {
-                &mut self.status.purged
-            } else {
-                &mut self.status.outdated
-            };
-            for span in [&mut self.audited[kind], published] {
-                let span = span.get_or_insert(bucket.times.clone());
-                *span = span.start.min(bucket.times.start)..span.end.max(bucket.times.end);
-            }
-        }
-        self.audited_until = until;
-        let is_done = self.to_audit().is_empty();
-        if is_done {
-            [self.status.outdated, self.status.purged] = std::mem::take(&mut self.audited);
-            self.audited_until = 0;
-        }
-        is_done
+    /// Records a comparison of the final buckets up to `until`, which began at `at`. Returns true at the end of a pass.
+    pub(crate) fn audited(&mut self, at: i64, buckets: &[Compared], until: i64) -> bool {
+        self.audit.compared(&mut self.status, at, buckets, until);
+        self.audit.finish(&mut self.status)
     }
 
-    /// Records a step of a refresh. What the audit has found there no longer holds.
+    /// The final buckets to compute again, because they have gained readings.
+    pub(crate) fn to_raise(&self, buckets_max: usize, cells_max: u64) -> Option<Repair> {
+        self.audit.to_repair(buckets_max, cells_max)
+    }
+
+    /// Records that the buckets of [`Progress::to_raise`] were computed, except the `kept` ones. A region that takes
+    /// over before it has their cells finds the difference in its own audit.
+    pub(crate) fn raised(&mut self, times: &Range<i64>, kept: &BTreeSet<i64>) {
+        self.audit.repaired(&mut self.status, times.end, kept);
+    }
+
+    /// Records a step of a refresh.
     pub(crate) fn refreshed(&mut self, times: &Range<i64>) {
-        let published = [&mut self.status.outdated, &mut self.status.purged];
-        for span in self.audited.iter_mut().chain(published) {
-            if let Some(span) = span
-                .as_mut()
-                .filter(|span| span.start.max(self.status.readable_from) >= times.start)
-            {
-                span.start = span.start.max(times.end);
-            }
-            span.take_if(|span| span.is_empty());
-        }
+        self.audit.refreshed(&mut self.status, times);
     }
 }
 

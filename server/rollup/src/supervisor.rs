@@ -5,9 +5,10 @@ use crate::worker::Worker;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::rollup::Hole;
 use tidemark_runtime::{CancellationToken, GaugeFamily, Metrics};
 use tidemark_services::ServiceContext;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// How soon a change of leader is noticed.
@@ -16,17 +17,36 @@ const LAG_INTERVAL: Duration = Duration::from_secs(5);
 /// The rollups that one node works on at a time.
 const WORKING_MAX: usize = 2;
 
+/// The holes of the rollups whose first tablet this node leads, by the rollup's name.
+pub type Holes = watch::Sender<BTreeMap<String, Hole>>;
+
+/// Where a node publishes the state of its rollups.
+#[derive(Clone)]
+struct Reports {
+    lag: GaugeFamily,
+    hole: GaugeFamily,
+    holes: Holes,
+}
+
 /// Keeps this node's share of the rollups up to date, until `stop`.
-pub fn run(context: ServiceContext, metrics: &Metrics, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+pub fn run(
+    context: ServiceContext,
+    metrics: &Metrics,
+    holes: Holes,
+    stop: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
     let help =
         "How long a rollup's next bucket is overdue. The leader of its first tablet reports it, in every region.";
     let lag = metrics.gauge("tidemark_rollup_lag_seconds", help, &["table"]);
+    let help = "The span of a rollup's buckets that are incomplete and need an operator, or 0.";
+    let hole = metrics.gauge("tidemark_rollup_hole_seconds", help, &["table"]);
     async move {
-        stop.run_until_cancelled(supervise(context, lag)).await;
+        let reports = Reports { lag, hole, holes };
+        stop.run_until_cancelled(supervise(context, reports)).await;
     }
 }
 
-async fn supervise(context: ServiceContext, lag: GaugeFamily) {
+async fn supervise(context: ServiceContext, reports: Reports) {
     let mut changes = context.catalog.watch();
     let turns = Arc::new(Semaphore::new(WORKING_MAX));
     let mut tasks = JoinSet::new();
@@ -43,8 +63,10 @@ async fn supervise(context: ServiceContext, lag: GaugeFamily) {
             is_kept
         });
         while tasks.try_join_next().is_some() {}
+        let is_led = |name: &String| jobs.iter().any(|job| job.assignment.table == *name);
+        reports.holes.send_modify(|holes| holes.retain(|name, _| is_led(name)));
         for job in jobs {
-            let start = || tasks.spawn(serve(job.clone(), lag.clone(), turns.clone()));
+            let start = || tasks.spawn(serve(job.clone(), reports.clone(), turns.clone()));
             running.entry(job.assignment.clone()).or_insert_with(start);
         }
         let has_rollups = view.tables.values().any(|table| table.rollup.is_some());
@@ -57,25 +79,33 @@ async fn supervise(context: ServiceContext, lag: GaugeFamily) {
     }
 }
 
-async fn serve(job: Job, lag: GaugeFamily, turns: Arc<Semaphore>) {
+async fn serve(job: Job, reports: Reports, turns: Arc<Semaphore>) {
     let work = async {
         if job.assignment.run.is_some() {
             Worker::run(&job, &turns).await;
         }
     };
-    tokio::join!(work, export_lag(&job, lag));
+    tokio::join!(work, report(&job, reports));
 }
 
 /// It reads the status from the table, so a standby notices that no region does the work.
-async fn export_lag(job: &Job, lag: GaugeFamily) {
-    let gauge = lag.hold(&[&job.assignment.table]);
+async fn report(job: &Job, reports: Reports) {
+    let name = &job.assignment.table;
+    let lag = reports.lag.hold(&[name]);
+    let hole_seconds = reports.hole.hold(&[name]);
     loop {
         if let Ok(status) = job.status().await {
             let due = match status.complete_until {
                 0 => job.assignment.defined_at,
                 until => job.bucket_end(until) + job.rollup().delay_micros(),
             };
-            gauge.set(job.now().saturating_sub(due.max(job.assignment.defined_at)).max(0) as f64 / 1e6);
+            lag.set(job.now().saturating_sub(due.max(job.assignment.defined_at)).max(0) as f64 / 1e6);
+            let hole = status.hole();
+            hole_seconds.set(hole.as_ref().map_or(0, |hole| hole.times.end - hole.times.start) as f64 / 1e6);
+            reports.holes.send_modify(|holes| {
+                holes.remove(name);
+                holes.extend(hole.map(|hole| (name.clone(), hole)));
+            });
         }
         tokio::time::sleep(LAG_INTERVAL).await;
     }

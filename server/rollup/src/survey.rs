@@ -9,7 +9,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use tidemark_base::Result;
-use tidemark_base::aggregate::{Number, Stats};
+use tidemark_base::aggregate::{Number, Sample, SampleValue, Stats};
 use tidemark_base::rollup::{COLUMN_BYTES_MAX, SUFFIXES};
 use tidemark_proto::v1;
 
@@ -23,16 +23,27 @@ const SUM_TOLERANCE: f64 = 1e-14;
 const NONSENSE_MIN: f64 = 1e8;
 const RESOLUTION: f64 = 1e-3;
 
-/// The count, sum, minimum and maximum, in the order of [`SUFFIXES`]. A column of strings has only the first.
+/// The count, sum, minimum and maximum. A column of strings has only the first.
 pub(crate) type Totals = [Option<f64>; 4];
+/// The totals and then the first and the last value, in the order of [`SUFFIXES`].
+pub(crate) type Statistics = [Option<f64>; SUFFIXES.len()];
 
-/// What a rollup stores of a column's statistics.
-pub(crate) fn totals(column: &[u8], stats: &Stats) -> Totals {
+fn totals(column: &[u8], stats: &Stats) -> Totals {
     if stats.count == 0 || column.len() > COLUMN_BYTES_MAX {
         return Totals::default();
     }
     let [sum, min, max] = [stats.sum.map(|sum| sum.value()), stats.min, stats.max].map(|it| it.map(Number::to_f64));
     [Some(stats.count as f64), sum, min, max]
+}
+
+/// What a rollup stores of a column's statistics.
+pub(crate) fn statistics(column: &[u8], stats: &Stats, with_first_and_last: bool) -> Statistics {
+    let [count, sum, min, max] = totals(column, stats);
+    let number = |sample: &Option<Sample>| match sample.as_ref()?.value {
+        SampleValue::Number(number) if with_first_and_last && count.is_some() => Some(number.to_f64()),
+        _ => None,
+    };
+    [count, sum, min, max, number(&stats.first), number(&stats.last)]
 }
 
 /// The source's column and the position in [`SUFFIXES`] of a rollup's column.
@@ -66,6 +77,8 @@ pub(crate) struct Compared {
     pub(crate) difference: Option<u64>,
     /// The rollup counts more readings in some column than the source has.
     pub(crate) is_purged: bool,
+    /// The source has more readings in some column than the rollup counts.
+    pub(crate) has_gained: bool,
 }
 
 impl Survey {
@@ -81,10 +94,12 @@ impl Survey {
 
     async fn of_rollup(job: &Job, times: &Range<i64>) -> Result<Survey> {
         let add = |bucket: &mut Bucket, qualifier: Bytes, stats: &Stats| {
-            if let Some((column, at)) = split_suffix(&qualifier) {
-                let sum = stats.sum.map(|sum| sum.value());
-                let total = [sum, sum, stats.min, stats.max][at].map(Number::to_f64);
-                bucket.columns.entry(qualifier.slice_ref(column)).or_default()[at] = total;
+            let sum = stats.sum.map(|sum| sum.value());
+            let totals = [sum, sum, stats.min, stats.max];
+            if let Some((column, at)) = split_suffix(&qualifier)
+                && let Some(total) = totals.get(at)
+            {
+                bucket.columns.entry(qualifier.slice_ref(column)).or_default()[at] = total.map(Number::to_f64);
             }
         };
         Survey::read(job, job.rollup_request(times), times.end, add).await
@@ -124,7 +139,7 @@ impl Survey {
 
 /// Compares the rollup with its source from the start of `times`, and also returns how far it got.
 pub(crate) async fn compare(job: &Job, times: &Range<i64>) -> Result<(Vec<Compared>, i64)> {
-    // The rollup has four columns for each of the source's, so its survey ends first.
+    // The rollup has several columns for each of the source's, so its survey ends first.
     let mut stored = Survey::of_rollup(job, times).await?;
     let mut source = Survey::of_source(job, &(times.start..stored.until)).await?;
     for (start, _) in stored.buckets.range(..source.until) {
@@ -133,11 +148,16 @@ pub(crate) async fn compare(job: &Job, times: &Range<i64>) -> Result<(Vec<Compar
     let compared = source.buckets.into_iter().map(|(start, bucket)| {
         let stored = stored.buckets.remove(&start).unwrap_or_default();
         let count = |name| bucket.columns.get(name).and_then(|totals| totals[0]);
+        let stored_count = |name| stored.columns.get(name).and_then(|totals| totals[0]);
         Compared {
             times: start..job.bucket_end(start),
             cells: bucket.cells,
             difference: difference(&bucket, &stored),
             is_purged: stored.columns.iter().any(|(name, totals)| totals[0] > count(name)),
+            has_gained: bucket
+                .columns
+                .iter()
+                .any(|(name, totals)| totals[0] > stored_count(name)),
         }
     });
     Ok((compared.collect(), source.until))
@@ -153,6 +173,17 @@ pub(crate) async fn purged(job: &Job, mut times: Range<i64>) -> Result<BTreeSet<
         times.start = until;
     }
     Ok(starts)
+}
+
+/// True if a group's `new` statistics can be those of its `stored` readings and of any further ones.
+pub(crate) fn has_only_gained(stored: &Statistics, new: &Statistics) -> bool {
+    let [count, sum, min, max, ..] = *stored;
+    let [new_count, new_sum, new_min, new_max, ..] = *new;
+    if new_count == count {
+        return agree([new_count, new_sum, new_min, new_max], [count, sum, min, max]);
+    }
+    let has_min = min.is_none_or(|min| new_min.is_some_and(|new| new <= min));
+    new_count > count && has_min && new_max >= max
 }
 
 fn difference(source: &Bucket, stored: &Bucket) -> Option<u64> {
@@ -214,6 +245,25 @@ mod tests {
         );
         assert_eq!(difference(&fleet, &bucket([1.2e8 - 7.0, 2.6e9, -40.0, 125.0])), Some(7));
         assert_eq!(difference(&Bucket::default(), &fleet), Some(120_000_000));
+    }
+
+    /// INV-166
+    #[test]
+    fn a_group_has_only_gained_if_it_keeps_its_count_and_its_extremes() {
+        let of = |[count, sum, min, max]: [f64; 4]| [Some(count), Some(sum), Some(min), Some(max), None, None];
+        let stored = of([2.0, 4.0, 1.0, 3.0]);
+        for gained in [[2.0, 4.0, 1.0, 3.0], [3.0, -5.0, -9.0, 3.0]] {
+            assert!(has_only_gained(&stored, &of(gained)));
+            assert!(has_only_gained(&Statistics::default(), &of(gained)));
+        }
+        for other in [
+            [1.0, 3.0, 3.0, 3.0],
+            [2.0, 5.0, 1.0, 4.0],
+            [3.0, 8.0, 2.0, 3.0],
+            [3.0, 4.0, 1.0, 2.0],
+        ] {
+            assert!(!has_only_gained(&stored, &of(other)), "{other:?}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! One rollup's loop. Each round takes one step of every kind that is due, so a long refresh delays no new bucket.
 
-use crate::compute::compute;
+use crate::compute::{Lowering, compute};
 use crate::job::{Job, WRITES_ENDED_AFTER};
 use crate::metadata::Metadata;
 use crate::progress::Progress;
@@ -18,8 +18,10 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The least time between comparisons of the open buckets, between passes over the final ones, and between questions
 /// about the links.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-const AUDIT_INTERVAL: Duration = Duration::from_secs(20);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(5);
 const WATERMARK_INTERVAL: Duration = Duration::from_secs(2);
+/// A shorter pause after a step of the audit is not worth a round's sleep.
+const REPAIR_PAUSE_IGNORED: Duration = Duration::from_millis(10);
 /// The delay after a failure doubles within these bounds.
 const BACKOFF: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(15);
 /// Looking for changes, and taking them in, reads this many cells a second on average: a seventh of one core.
@@ -173,6 +175,10 @@ impl<'a> Worker<'a> {
         }
         if !has_more && self.monotonic() >= self.next_audit {
             self.audit().await?;
+            if self.next_audit < self.monotonic() + REPAIR_PAUSE_IGNORED {
+                self.next_audit = self.monotonic();
+                has_more = true;
+            }
         }
         if (has_more || compares) && self.progress.needs_confirmation() && job.is_replicated().await? {
             self.progress.confirmed();
@@ -205,18 +211,23 @@ impl<'a> Worker<'a> {
             return Ok(None);
         }
         let step = times.start..self.step_end(task, &times).await?.min(times.end);
-        let protected_until = match task {
-            Task::Refresh => 0,
-            Task::Add | Task::Finalize => self.progress.status().protected_until,
+        let lowering = match task {
+            Task::Refresh => Lowering::From(0),
+            Task::Add | Task::Finalize => Lowering::From(self.progress.status().protected_until),
         };
-        let filled = compute(self.job, &mut self.progress, step.clone(), protected_until).await?;
+        let computed = compute(self.job, &mut self.progress, step.clone(), lowering).await?;
+        self.size_steps(computed.filled);
+        self.progress.computed(&step, self.final_until);
+        Ok(Some(step))
+    }
+
+    /// Adapts the number of buckets in a step to how far the last step has filled its pass.
+    fn size_steps(&mut self, filled: f64) {
         self.step_buckets = match filled {
             0.9.. => self.step_buckets.div_ceil(2),
             ..0.4 => (self.step_buckets * 2).min(OPEN_BUCKETS_MAX as usize),
             _ => self.step_buckets,
         };
-        self.progress.computed(&step, self.final_until);
-        Ok(Some(step))
     }
 
     /// A step passes over empty buckets for free, such as those between 1970 and the first real reading.
@@ -279,9 +290,9 @@ impl<'a> Worker<'a> {
             rest.start = until;
         }
         let (ranges, cells) = self.progress.compared(at, hash, &buckets);
-        let protected_until = self.progress.status().protected_until;
+        let lowering = Lowering::From(self.progress.status().protected_until);
         for times in ranges {
-            compute(self.job, &mut self.progress, times.clone(), protected_until).await?;
+            compute(self.job, &mut self.progress, times.clone(), lowering).await?;
             self.progress.computed(&times, self.final_until);
         }
         let compared = self.survey_cost(buckets.iter().map(|bucket| bucket.cells).sum())?;
@@ -294,9 +305,16 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Looks for final buckets that differ from the source. Only an operator can tell whether they should follow it:
-    /// old readings may have been deleted precisely because they are rolled up.
+    /// Computes some final buckets that have gained readings, or else looks for further ones.
     async fn audit(&mut self) -> Result<()> {
+        if let Some(repair) = self.progress.to_raise(self.step_buckets, STEP_CELLS) {
+            let computed = compute(self.job, &mut self.progress, repair.times.clone(), Lowering::Never).await?;
+            self.size_steps(computed.filled);
+            self.progress.raised(&repair.times, &computed.kept);
+            self.next_audit = self.monotonic() + pause(repair.cells);
+            return Ok(());
+        }
+        let at = self.job.now();
         let times = self.progress.to_audit();
         let (buckets, until) = if times.is_empty() {
             (Vec::new(), times.end)
@@ -304,9 +322,10 @@ impl<'a> Worker<'a> {
             compare(self.job, &times).await?
         };
         self.progress.expire(self.job.retention()?);
-        let is_done = self.progress.audited(&buckets, until);
+        let is_done = self.progress.audited(at, &buckets, until);
         let cost = self.survey_cost(buckets.iter().map(|bucket| bucket.cells).sum())?;
-        self.next_audit = self.monotonic() + pause(cost).max(if is_done { AUDIT_INTERVAL } else { IDLE_INTERVAL });
+        let least = if is_done { AUDIT_INTERVAL } else { Duration::ZERO };
+        self.next_audit = self.monotonic() + pause(cost).max(least);
         Ok(())
     }
 

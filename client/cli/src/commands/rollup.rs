@@ -40,13 +40,22 @@ pub(crate) enum Command {
         /// Rollup name [default: all]
         name: Option<String>,
     },
-    /// Wait until a rollup has every bucket that is over, and every earlier write within its window
+    /// Wait until a rollup has every bucket that is over, and every earlier write; fail if it has a hole
     #[command(before_help = "Examples:\n  tidemark rollup wait telemetry_by_site --timeout 10m")]
     Wait {
         /// Rollup name
         name: String,
     },
     Refresh(Refresh),
+    /// Stop reporting the buckets that are incomplete for good, because their readings have expired
+    #[command(
+        before_help = "Examples:\n  tidemark rollup accept telemetry_by_site",
+        after_help = "`rollup status` goes on listing these buckets as lost. A later hole is reported again."
+    )]
+    Accept {
+        /// Rollup name
+        name: String,
+    },
     /// Stop updating a rollup, and keep its table
     #[command(
         before_help = "Examples:\n  tidemark rollup stop telemetry_by_site",
@@ -58,7 +67,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Create a table that keeps the count, sum, minimum and maximum of another, by time and group
+/// Create a table that keeps the statistics of another, by time and group
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -68,8 +77,8 @@ Examples:
   tidemark rollup create by_tenant --from telemetry --every 15m --by-prefix 1 --separator /",
     after_help = "\
 A row of the rollup is a group, and a timestamp is the start of a bucket. The column temperature becomes \
-temperature_count, temperature_sum, temperature_min and temperature_max. The rollup is replicated with the peers of \
-its source.
+temperature_count, temperature_sum, temperature_min, temperature_max, temperature_first and temperature_last. The \
+rollup is replicated with the peers of its source.
 
 The command follows the backfill; Ctrl-C leaves that running. Run it again to change --window, or to continue with a \
 source that was renamed or restored."
@@ -112,7 +121,7 @@ pub(crate) struct Create {
     no_wait: bool,
 }
 
-/// Compute buckets again, after writes, deletes or changes of metadata beyond the window
+/// Compute buckets again, after corrections, deletes or changes of metadata beyond the window
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -150,6 +159,18 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Wait { name } => {
             let watched = Watched::open(&client, &name).await?;
             watched.catch_up(context, false).await?;
+            let status = watched.table.rollup_status().await?;
+            print_record(context.format, &watched.fields(&status))?;
+            if let Some(hole) = status.hole() {
+                return Err(Failure::new(ExitStatus::Partial, hole.describe(&name)).hint(hole.action(&name)));
+            }
+            watched.advise(&status);
+            Ok(())
+        }
+        Command::Accept { name } => {
+            let watched = Watched::open(&client, &name).await?;
+            let status = watched.table.rollup_status().await?;
+            watched.table.accept_lost_buckets(&status).await?;
             watched.describe(context).await
         }
         Command::Refresh(refresh) => refresh.run(&client, context).await,
@@ -397,7 +418,15 @@ impl Watched {
             if status.complete_until < closed_until {
                 return Some(backfill(status));
             }
-            (!is_new && status.updated_at < started).then(|| format!("up to date as of {}", time(status.updated_at)))
+            if !is_new && !status.refreshes.is_empty() {
+                return Some("refreshing".to_owned());
+            }
+            // A node of 0.2.0 does not say when it has last compared the final buckets.
+            let as_of = match status.audited_at {
+                0 => status.updated_at,
+                audited_at => status.updated_at.min(audited_at),
+            };
+            (!is_new && as_of < started).then(|| format!("up to date as of {}", time(as_of)))
         };
         self.wait(context, remaining).await
     }
@@ -451,12 +480,16 @@ impl Watched {
             "refreshing"
         } else if status.outdated.is_some() {
             "outdated"
+        } else if status.gained.is_some() {
+            "refreshing"
+        } else if status.lost.is_some() {
+            "incomplete"
         } else {
             "complete"
         }
     }
 
-    fn fields(&self, status: &RollupStatus) -> [(&'static str, Value); 14] {
+    fn fields(&self, status: &RollupStatus) -> [(&'static str, Value); 15] {
         let text = |text: &str| Value::from((!text.is_empty()).then_some(text));
         let time = |micros: i64| Value::from((!status.shape.is_empty()).then(|| format_time(micros)));
         let window = Duration::from_micros(self.rollup.window_micros.unsigned_abs());
@@ -474,6 +507,7 @@ impl Watched {
             ("peers", self.peers.clone().into()),
             ("outdated", status.outdated.as_ref().map(format_span).into()),
             ("purged", status.purged.as_ref().map(format_span).into()),
+            ("lost", status.lost.as_ref().map(format_span).into()),
             ("error", text(&status.error)),
         ]
     }
@@ -487,12 +521,8 @@ impl Watched {
 
     fn advise(&self, status: &RollupStatus) {
         let (name, source) = (self.table.name(), &self.rollup.source);
-        if let Some(span) = &status.outdated {
-            let (since, until) = (format_time(span.start), format_time(span.end));
-            eprintln!(
-                "warning: {source} has changed beyond the window; to follow it: tidemark rollup refresh {name} \
-                 --since {since} --until {until}"
-            );
+        if let Some(hole) = status.hole() {
+            eprintln!("warning: {}; next: {}", hole.describe(name), hole.action(name));
         }
         if let Some(span) = &status.purged {
             let span = format_span(span);
@@ -510,6 +540,61 @@ impl Watched {
             );
         }
     }
+}
+
+/// Makes the rollups of `source` follow the cells that an undo has removed or replaced within `times`.
+///
+/// The nodes take restored readings in by themselves, but never lower a final bucket. `before` has the rollups'
+/// statuses from before the undo.
+pub(super) async fn refresh_after_undo(before: &[RollupBefore], times: Range<Timestamp>) -> Result<()> {
+    let since = times.start.as_micros();
+    let until = times.end.as_micros();
+    let mut failure = None;
+    for RollupBefore { table, status } in before {
+        let name = table.name();
+        let range = format!("--since {} --until {}", format_time(since), format_time(until));
+        let command = format!("tidemark rollup refresh {name} {range}");
+        let cause = if status
+            .purged
+            .as_ref()
+            .is_some_and(|it| it.start < until && since < it.end)
+        {
+            "a refresh would also drop readings that were deleted earlier".to_owned()
+        } else if let Err(error) = table.refresh_rollup(times.clone()).await {
+            error.message().to_owned()
+        } else {
+            eprintln!("refreshing rollup {name}; to wait for that: tidemark rollup wait {name}");
+            continue;
+        };
+        let message = format!("the cells are restored, but rollup {name} may still count the undone writes: {cause}");
+        if let Some(earlier) = failure.replace(Failure::new(ExitStatus::Partial, message).hint(command)) {
+            eprintln!("warning: {earlier}");
+        }
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+/// A rollup, and its status before an undo.
+pub(super) struct RollupBefore {
+    pub(super) table: Table,
+    status: RollupStatus,
+}
+
+/// The rollups of `source` that the caller may see.
+pub(super) async fn rollups_of(client: &Client, source: &str) -> Result<Vec<RollupBefore>> {
+    let mut rollups = Vec::new();
+    for info in client.admin().list_tables().await? {
+        if info.rollup.is_some_and(|rollup| rollup.source == source) {
+            let table = client.table(&info.name);
+            // Without the right to read the rollup, the refresh fails too, and reports that.
+            let status = match table.rollup_status().await {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => RollupStatus::default(),
+                status => status?,
+            };
+            rollups.push(RollupBefore { table, status });
+        }
+    }
+    Ok(rollups)
 }
 
 async fn list(client: &Client, context: &Context) -> Result<()> {
@@ -537,7 +622,7 @@ fn backfill(status: &RollupStatus) -> String {
 
 fn time(micros: i64) -> String {
     match micros {
-        0 => "the start".to_owned(),
+        0 | 1 => "the start".to_owned(),
         _ => format_time(micros),
     }
 }

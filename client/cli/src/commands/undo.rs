@@ -1,5 +1,6 @@
 //! `tidemark undo`: takes back the deletes of an interval, or all its writes.
 
+use crate::commands::rollup::{RollupBefore, refresh_after_undo, rollups_of};
 use crate::confirm::{confirm, quote};
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -10,7 +11,7 @@ use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::time::{Duration, Instant};
-use tidemark_client::{RowRange, Table, Timestamp};
+use tidemark_client::{RowRange, Table, Timestamp, UndoPage};
 
 /// How many tablets are restored at a time.
 const CONCURRENCY: usize = 4;
@@ -89,6 +90,27 @@ struct Totals {
     rows: u64,
     cells: u64,
     peer_pending: Option<String>,
+    /// The span of the changed cells' timestamps.
+    timestamps: Option<Range<Timestamp>>,
+}
+
+impl Totals {
+    fn add(&mut self, page: UndoPage) {
+        self.rows += page.rows.len() as u64;
+        self.cells += page.cells;
+        self.peer_pending = self.peer_pending.take().or(page.peer_pending);
+        if let Some(added) = page.timestamps {
+            let span = self.timestamps.get_or_insert(added.clone());
+            *span = span.start.min(added.start)..span.end.max(added.end);
+        }
+    }
+
+    async fn refresh(&self, rollups: &[RollupBefore]) -> Result<()> {
+        match self.timestamps.clone() {
+            Some(times) => refresh_after_undo(rollups, times).await,
+            None => Ok(()),
+        }
+    }
 }
 
 pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
@@ -116,13 +138,10 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
         .force(undo.force);
     let (rows, client) = (selection.range()?, context.client().await?);
     let (table, info) = (client.table(&undo.table), client.admin().get_table(&undo.table).await?);
+    let mut rollups = Vec::new();
     if undo.writes && !undo.dry_run {
-        let (from, to) = (exact(committed.start), exact(committed.end));
-        let consequences = [
-            format!("every write to the selected cells from {from} to {to} is taken back, good readings too"),
-            "to count the cells first, add --dry-run".to_owned(),
-        ];
-        confirm(&format!("undoing writes in {}", undo.table), &consequences, undo.yes)?;
+        rollups = rollups_of(&client, &info.name).await?;
+        confirm_writes(&undo, &committed, &rollups)?;
     }
     let parts = by_tablet(&rows, &info.split_at).map(|rows| {
         let mut last_row = None;
@@ -144,9 +163,17 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
                 if undo.writes { " --writes" } else { "" }
             );
         }
-        let page = page?;
-        (totals.rows, totals.cells) = (totals.rows + page.rows.len() as u64, totals.cells + page.cells);
-        totals.peer_pending = totals.peer_pending.or(page.peer_pending);
+        match page {
+            Ok(page) => totals.add(page),
+            Err(error) => {
+                // A repeated undo no longer finds these cells.
+                totals
+                    .refresh(&rollups)
+                    .await
+                    .unwrap_or_else(|failure| eprintln!("warning: {failure}"));
+                return Err(error.into());
+            }
+        }
         if shown.elapsed() >= PROGRESS_INTERVAL {
             eprintln!("{verb} {} cells in {} rows", totals.cells, totals.rows);
             shown = Instant::now();
@@ -155,7 +182,22 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
     if undo.to.is_some() && !undo.dry_run {
         report_later_changes(&table, &undo, selection, &committed).await;
     }
-    report(&undo, &committed, totals, context)
+    let refreshed = totals.refresh(&rollups).await;
+    report(&undo, &committed, totals, context).and(refreshed)
+}
+
+fn confirm_writes(undo: &Undo, committed: &Range<Timestamp>, rollups: &[RollupBefore]) -> Result<()> {
+    let from = format_time(committed.start.as_micros());
+    let to = format_time(committed.end.as_micros());
+    let mut consequences = vec![format!(
+        "every write to the selected cells from {from} to {to} is taken back, good readings too"
+    )];
+    for rollup in rollups {
+        let name = rollup.table.name();
+        consequences.push(format!("rollup {name} is refreshed for the timestamps of those cells"));
+    }
+    consequences.push("to count the cells first, add --dry-run".to_owned());
+    confirm(&format!("undoing writes in {}", undo.table), &consequences, undo.yes)
 }
 
 fn report(undo: &Undo, committed: &Range<Timestamp>, totals: Totals, context: &Context) -> Result<()> {

@@ -83,6 +83,8 @@ kinds! {
     LinkUnprotected = "LINK_UNPROTECTED",
     /// This region should compute a rollup, and its tables do not allow that.
     RollupBlocked = "ROLLUP_BLOCKED",
+    /// Some buckets of a rollup lack readings, and the nodes cannot repair those buckets by themselves.
+    RollupIncomplete = "ROLLUP_INCOMPLETE",
     /// A node's clock is halfway to not being trusted.
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.

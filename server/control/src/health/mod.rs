@@ -93,6 +93,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(protection::check_writes(inputs.observed));
     findings.extend(check_restores(inputs.view));
     findings.extend(check_rollups(inputs.view));
+    findings.extend(check_rollup_holes(inputs.observed));
     findings.extend(certificates::check(inputs));
     findings.extend(credentials::check(inputs));
     certificates::correct_advice(&mut findings);
@@ -124,6 +125,18 @@ fn check_rollups(view: &CatalogView) -> impl Iterator<Item = Finding> {
         let (object, message) = (format!("table {}", table.name), error.message().to_owned());
         Some(Finding::new(Kind::RollupBlocked, object, message).action(error.next_action()))
     })
+}
+
+/// While a rollup's leader changes, two nodes can report the same hole.
+fn check_rollup_holes(observed: &Observations) -> Vec<Finding> {
+    let pongs = observed.nodes.values().filter_map(|seen| seen.pong.as_ref());
+    let holes = std::collections::BTreeMap::from_iter(pongs.flat_map(|pong| &pong.health.rollup_holes));
+    let mut findings = Vec::new();
+    for (name, hole) in holes {
+        let finding = Finding::new(Kind::RollupIncomplete, format!("table {name}"), hole.describe(name));
+        findings.push(finding.action(hole.action(name)));
+    }
+    findings
 }
 
 /// Reports inputs that may hide a problem.

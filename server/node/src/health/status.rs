@@ -38,6 +38,7 @@ const LEADERS_WAIT: Duration = Duration::from_secs(10);
 /// A ping names only the most urgent outage budgets, because a node may have thousands of tables.
 const PING_BUDGETS_MAX: usize = 32;
 const PING_WRITE_STOPS_MAX: usize = 16;
+const PING_ROLLUP_HOLES_MAX: usize = 16;
 
 /// The source of this node's health and status reports.
 pub struct NodeStatus {
@@ -70,6 +71,7 @@ pub struct NodeStatus {
     credentials: Mutex<CredentialsReport>,
     usage: Mutex<Usage>,
     syncs: RecentDurations,
+    rollup_holes: tidemark_rollup::Holes,
 }
 
 impl NodeStatus {
@@ -106,6 +108,7 @@ impl NodeStatus {
             backlog: Mutex::default(),
             tls: Mutex::default(),
             credentials: Mutex::default(),
+            rollup_holes: Default::default(),
         }
     }
 
@@ -117,6 +120,11 @@ impl NodeStatus {
     /// What this node knows of the other nodes.
     pub fn region(&self) -> &RegionState {
         &self.region
+    }
+
+    /// Where the workers of this node's rollups report their holes.
+    pub(crate) fn rollup_holes(&self) -> tidemark_rollup::Holes {
+        self.rollup_holes.clone()
     }
 
     /// Wall time in milliseconds since 1970.
@@ -304,8 +312,10 @@ impl NodeStatus {
         let credentials = self.credentials.lock().clone();
         let mut stopped_writes = self.replicator.stopped_writes();
         stopped_writes.truncate(PING_WRITE_STOPS_MAX);
+        let rollup_holes = self.rollup_holes.borrow().clone();
         NodeHealth {
             stopped_writes,
+            rollup_holes: rollup_holes.into_iter().take(PING_ROLLUP_HOLES_MAX).collect(),
             budgets: NodeBudgets {
                 outages: budgets.outages.iter().take(PING_BUDGETS_MAX).cloned().collect(),
                 changes_age_max: budgets.changes_age_max,

@@ -26,6 +26,7 @@ fn bucket(start: i64, cells: u64, difference: u64) -> Compared {
         cells,
         difference: Some(difference),
         is_purged: cells == 0,
+        has_gained: false,
     }
 }
 
@@ -65,6 +66,7 @@ fn buckets_that_expired_before_they_were_computed_are_not_called_complete() {
         (progress.status().complete_from, progress.to_add(300, 0)),
         (250, 250..300)
     );
+    assert_eq!(progress.status().lost, Some(200..250));
 }
 
 /// INV-135
@@ -120,9 +122,9 @@ fn changed_metadata_is_remembered_until_every_open_bucket_is_regrouped() {
 #[test]
 fn final_buckets_that_differ_are_reported_until_they_are_refreshed() {
     let mut progress = backfilled();
-    assert!(!progress.audited(&[bucket(100, 0, 9), bucket(110, 5, 1)], 130));
+    assert!(!progress.audited(1_000, &[bucket(100, 0, 9), bucket(110, 5, 1)], 130));
     assert_eq!(progress.status().purged, Some(100..110));
-    assert!(progress.audited(&[bucket(130, 5, 2), bucket(140, 5, 0)], 170));
+    assert!(progress.audited(1_000, &[bucket(130, 5, 2), bucket(140, 5, 0)], 170));
     assert_eq!(progress.status().outdated, Some(110..140));
     progress.refreshed(&(120..130));
     assert_eq!(progress.status().outdated, Some(110..140));
@@ -130,4 +132,50 @@ fn final_buckets_that_differ_are_reported_until_they_are_refreshed() {
     assert_eq!(progress.status().outdated, Some(130..140));
     progress.refreshed(&(130..170));
     assert_eq!(progress.status().outdated, None);
+}
+
+fn gained(start: i64, cells: u64) -> Compared {
+    Compared {
+        has_gained: true,
+        ..bucket(start, cells, 1)
+    }
+}
+
+#[test]
+fn gained_buckets_are_computed_oldest_first_and_a_refusal_is_not_repeated() {
+    let mut progress = backfilled();
+    let buckets = [gained(100, 5), gained(110, 5), gained(150, 5)];
+    assert!(!progress.audited(1_000, &buckets, 170));
+    assert_eq!(progress.status().gained, Some(100..160));
+    assert_eq!(progress.to_raise(9, 99).unwrap().times, 100..120);
+    progress.raised(&(100..120), &[110].into());
+    assert_eq!(progress.to_raise(9, 99).unwrap().times, 150..160);
+    assert!(progress.status().audited_at < 1_000);
+    progress.raised(&(150..160), &[].into());
+    assert!(progress.audited(2_000, &[], 170));
+    assert_eq!(progress.status().audited_at, 1_000);
+    assert_eq!(progress.status().gained, None);
+    assert_eq!(progress.status().outdated, Some(110..120));
+
+    assert!(progress.audited(3_000, &[gained(110, 5)], 170));
+    assert_eq!(progress.status().outdated, Some(110..120));
+    assert!(!progress.audited(4_000, &[gained(110, 6)], 170));
+}
+
+/// INV-167
+#[test]
+fn a_hole_outlives_its_readings_until_an_operator_accepts_it() {
+    let mut progress = backfilled();
+    progress.audited(1_000, &[bucket(100, 5, 1), gained(120, 5)], 170);
+    assert!(progress.status().hole().is_some_and(|hole| !hole.is_lost));
+    progress.expire(retention(140, 0));
+    assert!(progress.audited(2_000, &[], 170));
+    assert!(progress.audited(3_000, &[], 170));
+    let mut status = progress.status().clone();
+    let hole = status.hole().unwrap();
+    assert!(hole.is_lost && hole.times == (100..130), "{hole:?}");
+    status.accepted = Some(100..110);
+    assert_eq!(status.hole().unwrap().times, 110..130);
+    status.accepted = status.lost.clone();
+    assert_eq!(status.hole(), None);
 }

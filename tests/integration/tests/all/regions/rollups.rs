@@ -66,7 +66,9 @@ async fn cells(table: &Table) -> Result<Cells> {
 /// Adds up the scanned readings, without the servers' aggregates.
 async fn expected(source: &Table, bucket: i64, group: impl AsyncFn(&str) -> Result<String>) -> Result<Cells> {
     let (mut groups, mut totals) = (BTreeMap::new(), Cells::new());
-    for ((row, column, micros), value) in cells(source).await? {
+    let mut readings = Vec::from_iter(cells(source).await?);
+    readings.sort_by(|one, other| one.0.2.cmp(&other.0.2).then(one.1.total_cmp(&other.1)));
+    for ((row, column, micros), value) in readings {
         if !groups.contains_key(&row) {
             groups.insert(row.clone(), group(&row).await?);
         }
@@ -85,6 +87,8 @@ async fn expected(source: &Table, bucket: i64, group: impl AsyncFn(&str) -> Resu
         add("_sum", value, |a, b| a + b);
         add("_min", value, f64::min);
         add("_max", value, f64::max);
+        add("_first", value, |first, _| first);
+        add("_last", value, |_, last| last);
     }
     Ok(totals)
 }
@@ -137,6 +141,14 @@ async fn wait_status(table: &Table, what: &str, holds: impl Fn(&RollupStatus) ->
     .await
 }
 
+async fn wait_for_hole(cluster: &TestCluster, is_reported: bool) -> Result<()> {
+    wait_for("health to follow the rollup", TIMEOUT, || async {
+        let problems = cluster.clients[EAST].admin().health().await?.problems;
+        Ok((problems.iter().any(|it| it.kind == "ROLLUP_INCOMPLETE") == is_reported).then_some(()))
+    })
+    .await
+}
+
 /// The start of the hour, so many hours ago.
 fn hours_ago(hours: i64) -> i64 {
     (Timestamp::now().as_micros() / HOUR - hours) * HOUR
@@ -180,14 +192,16 @@ async fn a_rollup_follows_late_readings_deletes_and_moves_through_splits_and_a_k
         write(&source, [hours_ago(8) + 3].into_iter()).await?;
         expect_equal(&cluster, EAST, "a kill").await?;
 
-        // Beyond the window, a change is reported, and waits for a refresh.
-        let before = cells(&rollup).await?;
+        // Beyond the window, a bucket takes in new readings, and an undo takes them out again.
+        run(&cluster, EAST, "table alter fleet --history 1h").await?;
+        let from = Timestamp::now().as_millis() + 1_000;
+        wait_status(&rollup, "the history", |it| it.updated_at > from * 1_000).await?;
         let old = hours_ago(50);
         write(&source, [old + 4].into_iter()).await?;
-        let status = wait_status(&rollup, "the report", |it| it.outdated.is_some()).await?;
-        ensure!(status.outdated == Some(old..old + HOUR), "{status:?}");
-        ensure!(run(&cluster, EAST, "rollup status").await?.contains("outdated"));
-        same(&cells(&rollup).await?, &before)?;
+        expect_equal(&cluster, EAST, "readings beyond the window").await?;
+        run(&cluster, EAST, &format!("undo fleet --writes --from {from}ms --yes")).await?;
+        expect_equal(&cluster, EAST, "an undo").await?;
+        let before = within(cells(&rollup).await?, &(old..old + HOUR));
 
         source
             .mutate_row(RowMutation::new(device(0)).put("meta", "site", Timestamp::now(), "s9"))
@@ -198,10 +212,51 @@ async fn a_rollup_follows_late_readings_deletes_and_moves_through_splits_and_a_k
             &within(cells(&rollup).await?, &open),
             &within(by_site(&source, HOUR).await?, &open),
         )?;
+
+        // INV-166: the moved device's former site would lose readings.
+        write(&source, [old + 5].into_iter()).await?;
+        let status = wait_status(&rollup, "the report", |it| it.outdated.is_some()).await?;
+        ensure!(status.outdated == Some(old..old + HOUR), "{status:?}");
+        same(&within(cells(&rollup).await?, &(old..old + HOUR)), &before)?;
+        wait_for_hole(&cluster, true).await?;
+        let cli = cluster.cli(EAST)?;
+        cli.rejected(&["rollup", "wait", "sites"], 5, &["rollup refresh"])
+            .await?;
         run(&cluster, EAST, "rollup refresh sites --yes").await?;
         expect_equal(&cluster, EAST, "a move and a refresh").await?;
         ensure!(rollup.rollup_status().await?.outdated.is_none());
         Ok(())
+    })
+    .await;
+}
+
+/// INV-167
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hole_stays_in_health_after_its_readings_have_expired() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        run(&cluster, EAST, CREATE_SOURCE).await?;
+        let [source, rollup] = ["fleet", "sites"].map(|name| cluster.clients[EAST].table(name));
+        let old = hours_ago(50);
+        write(&source, [old].into_iter()).await?;
+        run(&cluster, EAST, "rollup create sites --from fleet --every 1h").await?;
+        source
+            .put(device(0), "m", "heat", Timestamp::from_micros(old), 1e6)
+            .await?;
+        wait_status(&rollup, "the correction", |it| it.outdated.is_some()).await?;
+
+        run(&cluster, EAST, "table alter fleet --set-family m:ttl=40h --yes").await?;
+        let status = wait_status(&rollup, "the loss", |it| it.lost.is_some()).await?;
+        ensure!(
+            status.lost == Some(old..old + HOUR) && status.outdated.is_none(),
+            "{status:?}"
+        );
+        let cli = cluster.cli(EAST)?;
+        cli.rejected(&["rollup", "wait", "sites"], 5, &["rollup accept"])
+            .await?;
+        wait_for_hole(&cluster, true).await?;
+        ensure!(run(&cluster, EAST, "rollup accept sites").await?.contains("incomplete"));
+        wait_for_hole(&cluster, false).await
     })
     .await;
 }
