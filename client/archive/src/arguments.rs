@@ -2,19 +2,21 @@
 
 use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use jiff::civil::{Date, DateTime};
+use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 use tidemark_client::Timestamp;
-use tidemark_serving::Login;
+use tidemark_serving::{Login, Rows};
 
 const EXAMPLES: &str = "\
 Examples:
-  tidemark-archive run telemetry --to az://lake/telemetry
+  tidemark-archive run telemetry --to az://lake/telemetry --create
+  tidemark-archive backfill telemetry --to az://lake/telemetry
   tidemark-archive view --from az://lake/telemetry --dialect duckdb
   tidemark-archive changes telemetry --from -48h --archive az://lake/telemetry
-  tidemark-archive load --from az://lake/telemetry --day 2026-03-01 --into replay";
+  tidemark-archive maintain az://lake/telemetry";
 
 /// Keeps a Delta table with every change of a Tidemark table, and replays it
 #[derive(Parser)]
@@ -28,22 +30,33 @@ pub struct Arguments {
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Archive a table's cells, and then its changes, until SIGTERM
-    #[command(before_help = "Examples:\n  tidemark-archive run telemetry --to az://lake/telemetry")]
+    /// Archive a table's changes until SIGTERM
+    #[command(before_help = "\
+Examples:
+  tidemark-archive run telemetry --to az://lake/telemetry --create
+  tidemark-archive run telemetry --to az://lake/telemetry
+  tidemark-archive run telemetry --to az://lake/telemetry --start device-5")]
     Run(Run),
+    /// Archive the cells that the table had when its archive began, oldest day first; run it again to continue
+    #[command(before_help = "Examples:\n  tidemark-archive backfill telemetry --to az://lake/telemetry --parallel 8")]
+    Backfill(Backfill),
     /// Print the SQL of a view that has each reading once, with deletes applied
     #[command(before_help = "Examples:\n  tidemark-archive view --from az://lake/telemetry --dialect duckdb")]
     View(View),
     /// Print the archived changes as JSON lines, and continue with the live ones
     #[command(before_help = "Examples:\n  tidemark-archive changes telemetry --from -48h --archive /srv/archive")]
     Changes(Changes),
-    /// Write the archived readings of one day to a table
-    #[command(before_help = "Examples:\n  tidemark-archive load --from /srv/archive --day 2026-03-01 --into replay")]
-    Load(Load),
+    /// Merge small files, and delete the files and the log entries that no query needs any more; run it daily
+    #[command(before_help = "Examples:\n  tidemark-archive maintain az://lake/telemetry")]
+    Maintain(Maintain),
+    /// Copy an archive of release 0.2.0 to a new one that is partitioned by the day of the reading
+    #[command(before_help = "Examples:\n  tidemark-archive convert --from az://lake/old --to az://lake/telemetry")]
+    Convert(Convert),
 }
 
+/// What `run` and `backfill` read, and where they write it.
 #[derive(Args)]
-pub struct Run {
+pub struct Source {
     /// The table. It needs a change log: tidemark table alter TABLE --changes 6h
     #[arg(env = "TIDEMARK_ARCHIVE_TABLE")]
     pub table: String,
@@ -63,9 +76,56 @@ pub struct Run {
     #[arg(long, env = "TIDEMARK_ARCHIVE_BUFFER", value_name = "SIZE", default_value = "512MiB")]
     #[arg(value_parser = buffer_bytes)]
     pub buffer: usize,
+    #[command(flatten)]
+    pub rows: Rows,
+}
+
+#[derive(Args)]
+pub struct Run {
+    #[command(flatten)]
+    pub source: Source,
+    /// Begin to archive the table, or the selected rows, with the changes from now on. Use it only for the first start
+    #[arg(long, env = "TIDEMARK_ARCHIVE_CREATE")]
+    pub create: bool,
     /// Serve /metrics, /healthz and /readyz on this address
     #[arg(long, env = "TIDEMARK_ARCHIVE_METRICS_LISTEN", value_name = "IP:PORT")]
     pub metrics_listen: Option<SocketAddr>,
+}
+
+#[derive(Args)]
+pub struct Backfill {
+    #[command(flatten)]
+    pub source: Source,
+    /// The number of days to archive at a time. Each takes a core and a buffer
+    #[arg(long, value_name = "N", default_value = "2")]
+    pub parallel: NonZeroUsize,
+    /// Go day by day from this time on, and archive all older cells in one last step [default: the longest TTL before
+    /// the archive began, or 30 days]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time)]
+    pub daily_from: Option<Timestamp>,
+}
+
+#[derive(Args)]
+pub struct Maintain {
+    /// The archive
+    #[arg(env = "TIDEMARK_ARCHIVE_TO", hide_env_values = true, value_name = "URL")]
+    pub archive: String,
+    /// How long earlier versions of the Delta table stay readable; at least 1h. It must exceed your longest query
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = retention)]
+    pub retain: Duration,
+}
+
+#[derive(Args)]
+pub struct Convert {
+    /// The archive of release 0.2.0. It is only read
+    #[arg(long, value_name = "URL")]
+    pub from: String,
+    /// An empty location, or that of an interrupted conversion
+    #[arg(long, value_name = "URL")]
+    pub to: String,
+    /// The memory for sorting records
+    #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = buffer_bytes)]
+    pub buffer: usize,
 }
 
 #[derive(Args)]
@@ -100,22 +160,15 @@ pub struct Changes {
     /// The table's archive
     #[arg(long, value_name = "URL")]
     pub archive: String,
+    #[command(flatten)]
+    pub rows: Rows,
 }
 
-#[derive(Args)]
-pub struct Load {
-    /// The archive
-    #[arg(long, value_name = "URL")]
-    pub from: String,
-    /// The day of the readings' timestamps, in UTC
-    #[arg(long, value_name = "DATE")]
-    pub day: Date,
-    /// An existing table with the same families
-    #[arg(long, value_name = "TABLE")]
-    pub into: String,
-    /// The memory for readings. A day that needs more is loaded in several ranges of timestamps
-    #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = buffer_bytes)]
-    pub buffer: usize,
+fn retention(text: &str) -> Result<Duration, &'static str> {
+    match humantime::parse_duration(text) {
+        Ok(retention) if retention.as_secs() >= 3_600 => Ok(retention),
+        _ => Err("use a duration of at least 1h"),
+    }
 }
 
 fn interval(text: &str) -> Result<Duration, &'static str> {

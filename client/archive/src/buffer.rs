@@ -1,4 +1,4 @@
-//! Sorts changes into the contents of files: by commit day and kind, and in a file by row, column and timestamp.
+//! Sorts changes into the contents of files: by kind and day, and in a file by row, column and timestamp.
 //!
 //! It copies every key and value, because a slice would keep the stream's whole message in memory. A fleet sends
 //! only a point or two per device into one buffer, so nothing is allocated for each row:
@@ -9,42 +9,34 @@
 //! samples   a@1  b@1              a@1                   a@2  b@2                sorted within each row
 //! ```
 
-use crate::limits::LATE_AFTER;
-use crate::record::{DAY_MICROS, PUT, Record, ValueRef, delete_record};
+use crate::deletes::Delete;
+use crate::delta::Format;
+use crate::record::{DAY_MICROS, PUT, Record, ValueRef};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
-use tidemark_client::{Cell, Change, CommitTs, Operation, Value};
+use tidemark_client::{Cell, Change, CommitTs, Value};
 
 /// The last day of the year 9999, in days since 1970. Delta's dates and statistics end there.
-const DAY_MAX: i64 = 2_932_896;
+pub const DAY_MAX: i32 = 2_932_896;
 /// About what a map's entry and its allocations take besides the key.
 const ENTRY_BYTES: usize = 160;
 
 /// The changes since the last files were written.
-#[derive(Default)]
 pub struct Buffer {
+    format: Format,
     files: BTreeMap<FileKey, FileContents>,
     bytes: usize,
 }
 
+/// The records with the same key share a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileKey {
-    /// Days since 1970.
-    pub commit_day: i32,
-    pub kind: Kind,
-}
-
-/// Each kind has files of its own, so that statistics let a query skip them.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    Timely,
-    Late,
-    /// Puts with a timestamp that statistics cannot express.
-    Undated,
-    /// Deletes or snapshot ends, with the name of their operation.
-    Deletes(&'static str),
+    /// The day of the puts' timestamps, in days since 1970 and at most [`DAY_MAX`]. `None` for deletes.
+    pub day: Option<i32>,
+    /// The day of the commit timestamps, in [`Format::ByCommitDay`].
+    pub commit_day: Option<i32>,
 }
 
 #[derive(Default)]
@@ -58,7 +50,9 @@ pub struct FileContents {
     column_indexes: HashMap<Column, usize>,
     /// The strings and bytes that the samples refer to.
     values: Vec<Value>,
-    deletes: Vec<Change>,
+    deletes: Vec<Delete>,
+    /// An estimate of its memory.
+    bytes: usize,
 }
 
 /// A family and a qualifier.
@@ -88,32 +82,52 @@ enum SampleValue {
 }
 
 impl Buffer {
+    pub fn new(format: Format) -> Buffer {
+        Buffer {
+            format,
+            files: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+
     /// An estimate of its memory.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub fn push(&mut self, change: &Change) {
-        let commit_micros = (change.commit.hlc.ms() as i64).saturating_mul(1_000);
-        let commit_day = (commit_micros / DAY_MICROS).min(DAY_MAX) as i32;
-        if let Operation::Put(cell) = &change.operation {
-            let kind = kind_of(cell.timestamp.as_micros(), commit_micros);
-            let file = self.files.entry(FileKey { commit_day, kind }).or_default();
-            self.bytes += file.push_put(change, cell);
-        } else if let Some(record) = delete_record(change) {
-            let kind = Kind::Deletes(record.operation);
-            let file = self.files.entry(FileKey { commit_day, kind }).or_default();
-            file.deletes.extend(record.to_change());
-            self.bytes += size_of::<Change>() + ENTRY_BYTES + record.variable_bytes();
-        }
+    pub fn push_put(&mut self, change: &Change, cell: &Cell) {
+        let file = self.file_of(change, Some(day_of(cell.timestamp.as_micros())));
+        let bytes = file.push_put(change, cell);
+        file.bytes += bytes;
+        self.bytes += bytes;
     }
 
-    /// Empties the buffer.
-    pub fn take(&mut self) -> impl Iterator<Item = (FileKey, FileContents)> + use<> {
-        std::mem::take(self).files.into_iter().map(|(key, mut contents)| {
-            contents.sort();
-            (key, contents)
-        })
+    pub fn push_delete(&mut self, mut delete: Delete) {
+        let Some(record) = delete.record() else { return };
+        let bytes = size_of::<Delete>() + ENTRY_BYTES + record.variable_bytes();
+        delete.detach();
+        let file = self.file_of(&delete.change, None);
+        file.deletes.push(delete);
+        file.bytes += bytes;
+        self.bytes += bytes;
+    }
+
+    fn file_of(&mut self, change: &Change, day: Option<i32>) -> &mut FileContents {
+        let commit_day = match self.format {
+            Format::ByCommitDay => Some(day_of((change.commit.hlc.ms() as i64).saturating_mul(1_000))),
+            Format::ByDay => None,
+        };
+        self.files.entry(FileKey { day, commit_day }).or_default()
+    }
+
+    /// Removes the largest file. The few late readings of each earlier day can then wait for the commit, instead of
+    /// becoming a small file whenever the buffer is full.
+    pub fn pop_largest(&mut self) -> Option<(FileKey, FileContents)> {
+        let (&key, _) = self.files.iter().max_by_key(|(_, contents)| contents.bytes)?;
+        let mut contents = self.files.remove(&key)?;
+        self.bytes -= contents.bytes;
+        contents.sort();
+        Some((key, contents))
     }
 }
 
@@ -141,7 +155,7 @@ impl FileContents {
                 ..Record::default()
             }
         });
-        puts.chain(self.deletes.iter().filter_map(delete_record))
+        puts.chain(self.deletes.iter().filter_map(Delete::record))
     }
 
     /// The samples of one row, without those that the stream has repeated.
@@ -222,7 +236,7 @@ impl FileContents {
     fn sort(&mut self) {
         let keys = &self.keys;
         self.runs.sort_by_key(|run| &keys[run.key.clone()]);
-        self.deletes.sort_by(|one, other| one.row.cmp(&other.row));
+        self.deletes.sort_by(|one, other| one.change.row.cmp(&other.change.row));
     }
 
     fn value_of(&self, sample: &Sample) -> ValueRef<'_> {
@@ -239,12 +253,6 @@ impl FileContents {
     }
 }
 
-fn kind_of(timestamp_micros: i64, commit_micros: i64) -> Kind {
-    if !(0..DAY_MAX * DAY_MICROS).contains(&timestamp_micros) {
-        Kind::Undated
-    } else if u128::from(timestamp_micros.abs_diff(commit_micros)) > LATE_AFTER.as_micros() {
-        Kind::Late
-    } else {
-        Kind::Timely
-    }
+fn day_of(micros: i64) -> i32 {
+    (micros / DAY_MICROS).clamp(0, DAY_MAX.into()) as i32
 }

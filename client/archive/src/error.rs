@@ -16,10 +16,13 @@ pub enum ArchiveError {
     #[error("{0}")]
     Refused(String),
     /// A new archive in its place would look healthy without the old readings.
-    #[error("the archive has disappeared; mount or restore it, or restart this process to begin a new one")]
+    #[error("the archive has disappeared; mount or restore it")]
     Vanished,
     #[error("the change stream has stalled; check the region with: tidemark cluster status")]
     Stalled,
+    /// A backfill would pass over those writes, and the archiver has passed over them too.
+    #[error("region {0} may lack writes from before the archive began; see: tidemark replication status")]
+    RegionBehind(String),
     #[error("cannot write to standard output: {0}")]
     Output(std::io::Error),
 }
@@ -29,7 +32,7 @@ impl ArchiveError {
     pub fn is_transient(&self) -> bool {
         match self {
             ArchiveError::Tidemark(error) => error.kind().is_retryable() || error.kind() == ErrorKind::DeadlineExceeded,
-            ArchiveError::Stalled => true,
+            ArchiveError::Stalled | ArchiveError::RegionBehind(_) => true,
             _ => false,
         }
     }

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-/// A reading whose timestamp is further from its commit goes to a file of its own, so that it does not widen the
-/// statistics of the others.
-pub const LATE_AFTER: Duration = Duration::from_secs(3_600);
 /// The records in one Arrow batch.
 pub const BATCH_RECORDS_MAX: usize = 32_768;
 /// The keys and values in one Arrow batch, which repeats the row key in every record.
@@ -13,8 +10,8 @@ pub const BATCH_BYTES_MAX: usize = 16 << 20;
 pub const COMMIT_FILES: usize = 500;
 /// The files that may wait for a checkpoint of the stream. Each takes a few KiB of memory.
 pub const PENDING_FILES_MAX: usize = 20_000;
-/// How often a commit follows the commits of other programs, such as a compaction, before it starts again.
-pub const COMMIT_ATTEMPTS_MAX: usize = 10;
+/// How often a commit follows the commits of other jobs, such as a compaction, before it starts again.
+pub const COMMIT_ATTEMPTS_MAX: usize = 50;
 /// The commits between two Delta checkpoints. It is Delta's default.
 pub const CHECKPOINT_COMMITS: usize = 10;
 /// A progress object is kept for this many versions, for readers that have just opened an older version.
@@ -30,8 +27,22 @@ pub const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 pub const LINK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one request to the object store is retried.
 pub const STORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The deletes and snapshot ends that `load` holds for one range of timestamps, at about 200 bytes each.
-pub const LOAD_DELETES_MAX: usize = 1_000_000;
-/// The cells and bytes of one write of `load`.
-pub const LOAD_CELLS_MAX: usize = 8_192;
-pub const LOAD_BYTES_MAX: usize = 1 << 20;
+/// The health check fails after this many intervals without a commit, but not before the minimum.
+pub const STALLED_INTERVALS: u32 = 3;
+pub const STALLED_MIN: Duration = Duration::from_secs(30);
+/// A backfill divides a TTL into at least this many steps, so that it stays ahead of a short TTL too.
+pub const BACKFILL_STEPS_MIN: i64 = 30;
+/// Delta keeps a transaction ID for each step for ever. This is eleven years of days.
+pub const BACKFILL_STEPS_MAX: i64 = 4_000;
+/// A step gives up after this many failures in a row, which take about ten minutes of pauses.
+pub const BACKFILL_FAILURES_MAX: u32 = 25;
+/// How often a backfill reports its progress.
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Maintenance merges the smaller files into files of the target size. A day of 2 million devices has about 58 GB, so
+/// its 2,200 files become about 230.
+pub const SMALL_FILE_BYTES: i64 = 128 << 20;
+pub const MERGED_FILE_BYTES: i64 = 256 << 20;
+/// A file is committed at most this long after it was written: the longest interval, and as much again.
+pub const COMMIT_DELAY_MAX: Duration = Duration::from_secs(2 * 3_600);
+/// How long `view` waits to learn the format of an archive.
+pub const FORMAT_TIMEOUT: Duration = Duration::from_secs(5);

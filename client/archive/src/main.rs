@@ -1,6 +1,6 @@
 //! # tidemark-archive: every change of a table, in a Delta table
 //!
-//! docs/guides/archive.md is its guide, and ADR 103 gives the reasons for its design.
+//! docs/guides/archive.md is its guide, and ADR 103 and ADR 111 give the reasons for its design.
 //!
 //! ```text
 //! change stream -> buffer -> Parquet files -> one Delta commit, which names the stream's token
@@ -11,28 +11,32 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `arguments` | The command line |
-//! | `run` | `run`: follows the stream, commits, and starts again after a failure |
+//! | `run` | `run`: follows the stream, and starts again after a failure |
+//! | `backfill` | `backfill`: archives the cells from before the archive began, day by day |
+//! | `transfer` | What both do with a stream: buffer its changes, and commit them with its token |
 //! | `links` | Finds regions whose writes cannot reach the archive |
+//! | `deletes` | Limits a delete to the readings that the table still had |
 //! | `buffer` | Sorts changes into files |
 //! | `record` | The schema, and the conversions between changes and Arrow |
-//! | `delta` | The Delta table and its progress objects |
-//! | `metrics` | The metrics and their listener |
+//! | `delta` | The Delta table, its progress objects and its maintenance |
+//! | `metrics` | The metrics, the health check and their listener |
 //! | `view` | `view`: the SQL that turns changes into readings |
-//! | `readings` | The same rules in Rust. When you change one of the two, change the other |
-//! | `load`, `replay` | `load` and `changes` |
+//! | `replay`, `convert` | `changes` and `convert` |
 
 mod arguments;
+mod backfill;
 mod buffer;
+mod convert;
+mod deletes;
 mod delta;
 mod error;
 mod limits;
 mod links;
-mod load;
 mod metrics;
-mod readings;
 mod record;
 mod replay;
 mod run;
+mod transfer;
 mod view;
 
 use arguments::{Arguments, Command};
@@ -62,8 +66,17 @@ async fn execute(arguments: Arguments) -> error::Result<()> {
     match &arguments.command {
         Command::Run(run) => run::run(run, options()?).await,
         Command::Changes(changes) => replay::replay(changes, options()?).await,
-        Command::Load(load) => load::load(load, options()?).await,
-        Command::View(view) => write!(std::io::stdout(), "{}", view::statement(view)).map_err(ArchiveError::Output),
+        Command::Backfill(backfill) => backfill::backfill(backfill, options()?).await,
+        Command::Convert(convert) => convert::convert(convert).await,
+        Command::Maintain(maintain) => {
+            let report = delta::Archive::open(&maintain.archive)?
+                .maintain(maintain.retain)
+                .await?;
+            writeln!(std::io::stdout(), "{report}").map_err(ArchiveError::Output)
+        }
+        Command::View(view) => {
+            write!(std::io::stdout(), "{}", view::statement(view).await).map_err(ArchiveError::Output)
+        }
     }
 }
 

@@ -2,14 +2,17 @@
 //!
 //! The lags come from the archive's last commit and are computed for each scrape, so they grow whatever has stalled.
 
-use crate::delta::Progress;
+use crate::arguments::Source;
+use crate::delta::Version;
 use crate::error::{ArchiveError, Result};
+use crate::limits::{STALLED_INTERVALS, STALLED_MIN};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 use tidemark_client::Timestamp;
 use tidemark_serving::{HTTP_CONNECTIONS_MAX, Listener, Pages, bind};
 use tokio_util::sync::CancellationToken;
@@ -17,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 /// See [`Metrics::encode`] for their meanings.
 #[derive(Default)]
 pub struct Metrics {
+    /// The changes that have been read, whether or not they are committed. Only a backfill reports this number.
+    pub received: Counter,
     pub records: Counter,
     pub bytes: Counter,
     pub commits: Counter,
@@ -29,11 +34,20 @@ pub struct Metrics {
     /// 0 while it is unknown.
     read_through_micros: AtomicI64,
     complete_through_micros: AtomicI64,
+    /// The newest transaction ID of this process's job, and when the process has first seen that ID.
+    transaction: AtomicI64,
+    advanced_at_micros: AtomicI64,
 }
 
 impl Metrics {
     /// Records what the archive has, whichever archiver has committed it.
-    pub fn record(&self, progress: &Progress) {
+    pub fn record(&self, version: &Version) {
+        let Some(progress) = &version.progress else { return };
+        let transaction = version.transaction.unwrap_or(0);
+        if self.transaction.fetch_max(transaction, Ordering::Relaxed) < transaction {
+            self.advanced_at_micros
+                .store(Timestamp::now().as_micros(), Ordering::Relaxed);
+        }
         self.snapshots_pending.set(progress.snapshots_pending.into());
         let found_micros = progress.permanent_gap.as_ref().map_or(0, |gap| gap.found_micros);
         self.permanent_gap_seconds.set(found_micros / 1_000_000);
@@ -43,7 +57,7 @@ impl Metrics {
             .store(progress.complete_through_micros, Ordering::Relaxed);
     }
 
-    pub fn serve(self: Arc<Self>, address: SocketAddr, table: String, stop: CancellationToken) -> Result<()> {
+    pub fn serve(self: Arc<Self>, address: SocketAddr, source: &Source, stop: CancellationToken) -> Result<()> {
         let refused = |error| format!("cannot listen on {address}: {error}; change --metrics-listen");
         let listener = Listener {
             name: "metrics",
@@ -52,17 +66,31 @@ impl Metrics {
             open: Gauge::default(),
             refused: Counter::default(),
         };
+        self.advanced_at_micros
+            .store(Timestamp::now().as_micros(), Ordering::Relaxed);
+        let stalled_after = STALLED_MIN.max(source.interval * STALLED_INTERVALS);
+        let table = source.table.clone();
+        let rows = source.rows.name();
+        let metrics = self.clone();
         let pages = Arc::new(Pages {
-            metrics: Box::new(move || self.encode(&table)),
-            problem: Box::new(|| None),
+            metrics: Box::new(move || metrics.encode(&table, rows.as_deref())),
+            problem: Box::new(move || self.problem(stalled_after)),
+            problem_is_unhealthy: true,
             stop: stop.clone(),
         });
         tokio::spawn(listener.serve(stop, move |socket, _| pages.clone().serve(socket)));
         Ok(())
     }
 
-    fn encode(&self, table: &str) -> std::result::Result<String, std::fmt::Error> {
-        let labels = [("table".into(), table.to_owned().into())];
+    fn problem(&self, stalled_after: Duration) -> Option<String> {
+        let seconds = age(&self.advanced_at_micros).get();
+        let is_stalled = seconds > stalled_after.as_secs_f64();
+        is_stalled.then(|| format!("the archive has had no commit for {seconds:.0} s; the log has the cause"))
+    }
+
+    fn encode(&self, table: &str, rows: Option<&str>) -> std::result::Result<String, std::fmt::Error> {
+        let mut labels = vec![("table".into(), table.to_owned().into())];
+        labels.extend(rows.map(|rows| ("rows".into(), rows.to_owned().into())));
         let mut registry = Registry::with_prefix_and_labels("tidemark_archive", labels.into_iter());
         let help = "The age of the oldest change that the region has applied and the archive may lack";
         registry.register("lag_seconds", help, age(&self.read_through_micros));

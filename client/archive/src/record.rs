@@ -13,7 +13,6 @@ use delta_kernel::schema::{DataType, SchemaRef, StructField, StructType};
 use std::sync::{Arc, LazyLock};
 use tidemark_client::{Cell, Change, CommitTs, Hlc, Operation, RegionId, Timestamp, TimestampRange, Value};
 
-pub const PARTITION_COLUMN: &str = "commit_day";
 pub const PUT: &str = "put";
 pub const DELETE: &str = "delete";
 pub const DELETE_RANGE: &str = "delete_range";
@@ -22,9 +21,6 @@ pub const DAY_MICROS: i64 = 86_400_000_000;
 
 /// The columns of a Parquet file.
 pub static FILE_SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| schema_of(file_columns()));
-/// Those and the partition column.
-pub static TABLE_SCHEMA: LazyLock<SchemaRef> =
-    LazyLock::new(|| schema_of(file_columns().chain([(PARTITION_COLUMN, DataType::DATE)])));
 pub static ARROW_SCHEMA: LazyLock<datatypes::SchemaRef> =
     LazyLock::new(|| Arc::new(FILE_SCHEMA.as_ref().try_into_arrow().expect("Arrow has these types")));
 
@@ -253,6 +249,11 @@ impl<'a> Fill<'_, 'a> {
 
 fn shared(array: Option<impl delta_kernel::arrow::array::Array + 'static>) -> Option<ArrayRef> {
     Some(Arc::new(array?))
+}
+
+/// The columns of a file, followed by these partition columns.
+pub fn table_schema(partition_columns: &[(&'static str, DataType)]) -> SchemaRef {
+    schema_of(file_columns().chain(partition_columns.iter().cloned()))
 }
 
 fn file_columns() -> impl Iterator<Item = (&'static str, DataType)> {

@@ -1,30 +1,29 @@
 //! `changes`: prints the archived changes, and continues with the live stream at the archive's token.
 
 use crate::arguments::Changes;
-use crate::delta::Archive;
+use crate::delta::{Archive, Job};
 use crate::error::{ArchiveError, Result};
-use crate::record::{Record, signed};
+use crate::record::{DELETE, PUT, Record, signed};
 use delta_kernel::expressions::{Expression, Predicate, lit};
 use futures::TryStreamExt;
 use std::io::{BufWriter, Write};
-use std::ops::ControlFlow;
-use tidemark_client::{Change, ChangesRequest, Client, ClientOptions, Hlc, Timestamp};
+use tidemark_client::{Change, ChangesRequest, Client, ClientOptions, Hlc, RowRange, Timestamp};
 
 pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
     if arguments.until.is_some_and(|until| until <= arguments.from) {
         return Err(ArchiveError::Refused("--from must be before --until".to_owned()));
     }
     let archive = Archive::open(&arguments.archive)?;
-    let version = archive.latest().await?;
+    let version = archive.latest(&Job::following(&arguments.rows)).await?;
     let client = Client::connect(options).await?;
     version.ensure_table(&client.admin().get_table(&arguments.table).await?)?;
     let Some(progress) = &version.progress else {
-        let message = "the archive has no commit yet; check the log of: tidemark archive run";
+        let message = "the archive has no position for these rows; use the --prefix, --start and --end of an archiver";
         return Err(ArchiveError::Refused(message.to_owned()));
     };
     progress.warn_of_gap();
     if arguments.from.as_micros() < progress.started_micros {
-        tracing::warn!("--from is before the archive began; of that time, it has only the cells that existed then");
+        tracing::warn!("--from is before the archive began; of that time, it has only what a backfill has found");
     }
     let commits = hlc_at(arguments.from)..arguments.until.map_or(Hlc::MAX, hlc_at);
     let files = Predicate::and(
@@ -32,9 +31,13 @@ pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
         Expression::column(["hlc"]).le(lit(signed(commits.end.0))),
     );
     let mut output = BufWriter::new(std::io::stdout().lock());
-    let is_wanted = |record: &Record| commits.contains(&record.commit.hlc);
-    let print_all = |change| print(&mut output, &change).map(ControlFlow::Continue);
-    let _: ControlFlow<()> = archive.read(&version, files, is_wanted, print_all)?;
+    let rows = arguments.rows.range();
+    let is_wanted = |record: &Record| commits.contains(&record.commit.hlc) && overlaps(record, &rows);
+    for file in archive.files(&version, Some(files))? {
+        for changes in archive.changes(&file, is_wanted)? {
+            changes?.iter().try_for_each(|change| print(&mut output, change))?;
+        }
+    }
     output.flush().map_err(ArchiveError::Output)?;
 
     let is_done = |through: Timestamp, snapshots| snapshots == 0 && arguments.until.is_some_and(|it| through >= it);
@@ -68,6 +71,13 @@ pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
         }
     }
     Err(ArchiveError::Stalled)
+}
+
+fn overlaps(record: &Record, rows: &RowRange) -> bool {
+    if [PUT, DELETE].contains(&record.operation) {
+        return rows.contains(record.row);
+    }
+    rows.end.as_deref().is_none_or(|end| record.row < end) && record.end_row.is_none_or(|end| rows.start < end)
 }
 
 fn hlc_at(time: Timestamp) -> Hlc {

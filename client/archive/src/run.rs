@@ -1,26 +1,15 @@
-//! `run`: follows the change stream, and commits it to the archive.
-//!
-//! ```text
-//! until SIGTERM:
-//!     read the archive's token, and open the stream there, or with a snapshot
-//!     for each page:
-//!         add it to the buffer, and write a full buffer to files
-//!         at a checkpoint, if the interval has passed: write the buffer, and commit the files with the token
-//!     after a failure, or if another archiver has committed: forget what is not committed
-//! ```
-//!
-//! A commit may have changes beyond its token. They come again, and a repeated record changes no reading.
+//! `run`: follows the change stream until SIGTERM, and starts again from the last commit after a failure.
 
 use crate::arguments::Run;
-use crate::buffer::Buffer;
-use crate::delta::{Archive, Outcome, PendingFile, PermanentGap, Progress, Version};
+use crate::delta::{Archive, Format, Job, Origin, Version};
 use crate::error::{ArchiveError, Result};
-use crate::limits::{BACKOFF, BACKOFF_MAX, COMMIT_FILES, PAGE_TIMEOUT, PENDING_FILES_MAX, STABLE_AFTER};
+use crate::limits::{BACKOFF, BACKOFF_MAX, STABLE_AFTER};
 use crate::metrics::Metrics;
-use futures::StreamExt;
+use crate::transfer::{Goal, Transfer};
 use std::sync::Arc;
 use std::time::Instant;
-use tidemark_client::{ChangePage, Changes, ChangesRequest, Checkpoint, Client, ClientOptions, TableInfo, Timestamp};
+use tidemark_client::{ChangesRequest, Client, ClientOptions, TableInfo};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// Archives until SIGTERM or SIGINT. Fails only for a wrong setup; after the start, everything else is retried.
@@ -29,18 +18,17 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
     let mut archiver = Archiver {
         arguments,
         options,
-        archive: Archive::open(&arguments.to)?,
+        archive: Archive::open(&arguments.source.to)?,
         metrics: Arc::default(),
         stop: stop.clone(),
-        client: None,
+        connection: None,
         has_archive: false,
-        has_started: false,
     };
     if let Some(address) = arguments.metrics_listen {
         archiver
             .metrics
             .clone()
-            .serve(address, arguments.table.clone(), stop.clone())?;
+            .serve(address, &arguments.source, stop.clone())?;
     }
     let mut backoff = BACKOFF;
     while !stop.is_cancelled() {
@@ -51,9 +39,12 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
         }
         let Err(error) = result else { continue };
         archiver.metrics.failures.inc();
+        // A client refuses a region that has been rebuilt since it connected. The table's history ID protects the
+        // archive from a wrong region, so a new client is safe.
+        archiver.connection = None;
         if error.is_transient() {
             tracing::warn!("starting again from the last commit in {backoff:?}: {error}");
-        } else if archiver.has_started && !matches!(error, ArchiveError::Refused(_)) {
+        } else if archiver.has_started() && !matches!(error, ArchiveError::Refused(_)) {
             tracing::error!("starting again from the last commit in {backoff:?}: {error}");
         } else {
             return Err(error);
@@ -70,101 +61,121 @@ struct Archiver<'a> {
     archive: Archive,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
-    /// It outlives the attempts, because it knows which region is serving.
-    client: Option<Client>,
+    connection: Option<Connection>,
     /// Whether this process has ever opened the archive.
     has_archive: bool,
-    /// Whether the stream has ever delivered a page after a commit.
-    has_started: bool,
 }
 
-/// What has been read since the last commit.
-struct Pending {
-    base: Version,
-    since: Instant,
-    buffer: Buffer,
-    files: Vec<PendingFile>,
-    checkpoint: Option<Checkpoint>,
-    permanent_gap: Option<PermanentGap>,
+struct Connection {
+    client: Client,
+    /// The check of the table's links, which ends with the connection.
+    tasks: JoinSet<()>,
 }
 
 impl Archiver<'_> {
+    /// Whether the setup has proved to work: this process has committed, or has read until another one did.
+    fn has_started(&self) -> bool {
+        self.metrics.commits.get() + self.metrics.conflicts.get() > 0
+    }
+
     /// Succeeds if the process is stopping, or another archiver has committed.
     async fn attempt(&mut self) -> Result<()> {
         let stop = self.stop.clone();
-        let Some((base, mut pages)) = stop.run_until_cancelled(self.open()).await.transpose()? else {
+        let Some((client, base)) = stop.run_until_cancelled(self.open()).await.transpose()? else {
             return Ok(());
         };
-        let mut pending = Pending::after(base);
-        let ending = loop {
-            let page = match stop
-                .run_until_cancelled(tokio::time::timeout(PAGE_TIMEOUT, pages.next()))
-                .await
-            {
-                None => break Ok(()),
-                Some(Ok(Some(Ok(page)))) => page,
-                Some(Ok(Some(Err(error)))) => break Err(error.into()),
-                Some(Ok(None) | Err(_)) => break Err(ArchiveError::Stalled),
-            };
-            self.has_started |= pending.base.progress.is_some();
-            let has_checkpoint = page.checkpoint.is_some();
-            if let Err(error) = self.add(&mut pending, page).await {
-                self.archive.discard(pending.files).await;
-                return Err(error);
-            }
-            if has_checkpoint && self.is_due(&pending) {
-                let Some(version) = self.commit(pending).await? else {
-                    return Ok(());
-                };
-                pending = Pending::after(version);
-            }
+        let transfer = Transfer {
+            source: &self.arguments.source,
+            client: &client,
+            archive: &self.archive,
+            metrics: &self.metrics,
+            stop: &stop,
+            goal: Goal::Follow,
         };
-        // What a lost region has delivered may exist nowhere else.
-        self.commit(pending).await?;
-        ending
+        transfer.run(base, ChangesRequest::now()).await
     }
 
-    async fn open(&mut self) -> Result<(Version, Changes)> {
-        let client = match &self.client {
-            Some(client) => client.clone(),
-            None => self.client.insert(Client::connect(self.options.clone()).await?).clone(),
+    async fn open(&mut self) -> Result<(Client, Version)> {
+        let source = &self.arguments.source;
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => Connection {
+                client: Client::connect(self.options.clone()).await?,
+                tasks: JoinSet::new(),
+            },
         };
-        let table = client.admin().get_table(&self.arguments.table).await?;
-        if table.changes_window.is_none() && !self.has_started {
+        let client = connection.client.clone();
+        let table = client.admin().get_table(&source.table).await?;
+        if table.changes_window.is_none() && !self.has_started() {
             let name = &table.name;
             let message =
                 format!("table {name} keeps no change log; turn it on: tidemark table alter {name} --changes 6h");
             return Err(ArchiveError::Refused(format!("CHANGES_OFF: {message}")));
         }
-        if !self.has_archive {
-            self.archive.create_if_absent(&table).await?;
-            self.has_archive = true;
-            let (interval, metrics) = (self.arguments.interval, self.metrics.clone());
-            tokio::spawn(crate::links::watch(client.clone(), table.clone(), interval, metrics));
-        } else if !self.archive.exists().await? {
+        if connection.tasks.is_empty() {
+            let watch = crate::links::watch(client.clone(), table.clone(), source.interval, self.metrics.clone());
+            connection.tasks.spawn(watch);
+        }
+        self.connection = Some(connection);
+        let base = self.open_archive(&table).await?;
+        match &base.progress {
+            Some(_) => self.record_inherited(&base, &client.active_region(), &table),
+            None => tracing::warn!(
+                "beginning with the changes from now on; to add the cells that the table has already, run: tidemark \
+                 archive backfill"
+            ),
+        }
+        tracing::info!("archiving table {} after version {}", table.name, base.number());
+        Ok((client, base))
+    }
+
+    /// A volume that is not mounted looks the same as a first start, and other rows look the same as a mistyped key. So
+    /// only `--create` begins without a token.
+    async fn open_archive(&mut self, table: &TableInfo) -> Result<Version> {
+        let is_first_attempt = !self.has_archive;
+        if is_first_attempt && self.arguments.create {
+            self.archive.create_if_absent(&Origin::from(table)).await?;
+        } else if !is_first_attempt && !self.archive.exists().await? {
             return Err(ArchiveError::Vanished);
         }
-        let base = self.archive.latest().await?;
-        base.ensure_table(&table)?;
-        let request = match &base.progress {
-            Some(progress) => {
-                tracing::info!("archiving table {} after version {}", table.name, base.number());
-                self.record_inherited(progress, &client.active_region(), &table);
-                ChangesRequest::resume(progress.token.clone())
-            }
-            None => {
-                tracing::info!("archiving table {}, starting with a snapshot", table.name);
-                ChangesRequest::snapshot()
-            }
+        let base = self
+            .archive
+            .latest(&Job::following(&self.arguments.source.rows))
+            .await?;
+        base.ensure_table(table)?;
+        self.has_archive = true;
+        if base.progress.is_none() {
+            self.check_first_start(&base).await?;
+        } else if is_first_attempt && self.arguments.create {
+            tracing::warn!("the archive exists; remove --create, so that a missing volume cannot begin a new archive");
+        }
+        if is_first_attempt && base.format == Format::ByCommitDay {
+            tracing::warn!(
+                "every query opens all files of this archive of 0.2.0; see: tidemark archive convert --help"
+            );
+        }
+        Ok(base)
+    }
+
+    async fn check_first_start(&self, base: &Version) -> Result<()> {
+        let whole_table = self.archive.latest(&Job::default()).await?;
+        let problem = if base.origin().converted_version.is_some() && whole_table.progress.is_none() {
+            "the conversion of this archive is not complete; run tidemark archive convert again"
+        } else if !self.arguments.create {
+            "the archive has no position for these rows; use the --prefix, --start and --end of an earlier run, or \
+             begin with the changes from now on: --create"
+        } else {
+            return Ok(());
         };
-        Ok((base, client.table(&table.name).changes(request.heal_gaps(true))))
+        Err(ArchiveError::Refused(problem.to_owned()))
     }
 
     /// Another region's commit says nothing of this one's writes unless they are linked. The lag must then grow, or an
     /// archiver that loses every commit to that region would look healthy.
-    fn record_inherited(&self, progress: &Progress, region: &str, table: &TableInfo) {
+    fn record_inherited(&self, base: &Version, region: &str, table: &TableInfo) {
+        let Some(progress) = &base.progress else { return };
         if progress.region == region || table.peers.contains(&progress.region) {
-            self.metrics.record(progress);
+            self.metrics.record(base);
         } else {
             tracing::warn!(
                 "the last commit is from region {}, which has no link with {region}; if an archiver still runs there, \
@@ -172,129 +183,5 @@ impl Archiver<'_> {
                 progress.region
             );
         }
-    }
-
-    async fn add(&self, pending: &mut Pending, page: ChangePage) -> Result<()> {
-        for gap in page.gaps {
-            if gap.permanent {
-                tracing::error!(rows = ?gap.rows, "no snapshot replaces a gap: {}", gap.cause);
-                pending.permanent_gap = Some(PermanentGap {
-                    found_micros: Timestamp::now().as_micros(),
-                    cause: gap.cause,
-                });
-            } else {
-                tracing::warn!("healing a gap with a snapshot: {}", gap.cause);
-                self.metrics.gaps.inc();
-            }
-        }
-        for change in &page.changes {
-            pending.buffer.push(change);
-            if pending.buffer.bytes() >= self.arguments.buffer {
-                self.write_buffer(pending).await?;
-            }
-        }
-        if page.checkpoint.is_some() {
-            pending.checkpoint = page.checkpoint;
-        } else if pending.files.len() > PENDING_FILES_MAX {
-            return Err(ArchiveError::Stalled);
-        }
-        Ok(())
-    }
-
-    /// The first checkpoint is committed at once, so that a store that refuses writes is noticed at the start. So is
-    /// the end of a snapshot, because the view is incomplete without it.
-    fn is_due(&self, pending: &Pending) -> bool {
-        let Some(progress) = &pending.base.progress else {
-            return true;
-        };
-        let has_no_snapshot = pending.checkpoint.as_ref().is_some_and(|it| it.snapshots_pending == 0);
-        (progress.snapshots_pending > 0 && has_no_snapshot)
-            || pending.since.elapsed() >= self.arguments.interval
-            || pending.files.len() >= COMMIT_FILES
-    }
-
-    async fn write_buffer(&self, pending: &mut Pending) -> Result<()> {
-        for (key, contents) in pending.buffer.take() {
-            pending
-                .files
-                .push(self.archive.write_file(&pending.base, key, contents).await?);
-        }
-        Ok(())
-    }
-
-    /// Commits also without changes, because the log keeps a token's position only for a while. Returns `None` if
-    /// there is no checkpoint, or another archiver was first.
-    async fn commit(&self, mut pending: Pending) -> Result<Option<Version>> {
-        let Some(checkpoint) = pending.checkpoint.take() else {
-            self.archive.discard(pending.files).await;
-            return Ok(None);
-        };
-        let progress = progress_at(checkpoint, pending.permanent_gap.take(), pending.base.progress.as_ref());
-        // The commit checks this too, but only after the buffer has been encoded and uploaded.
-        let outcome = if self.archive.is_overtaken(&pending.base)? {
-            Outcome::Overtaken
-        } else {
-            self.write_buffer(&mut pending).await?;
-            self.archive
-                .commit(&pending.base, &pending.files, progress.clone())
-                .await?
-        };
-        match outcome {
-            Outcome::Committed(version) => {
-                let records = pending.files.iter().map(|file| file.records).sum();
-                let bytes = pending.files.iter().map(|file| file.bytes).sum();
-                self.metrics.records.inc_by(records);
-                self.metrics.bytes.inc_by(bytes);
-                self.metrics.commits.inc();
-                self.metrics.record(&progress);
-                tracing::info!(
-                    records,
-                    bytes,
-                    region = progress.region,
-                    "committed version {}",
-                    version.number()
-                );
-                Ok(Some(version))
-            }
-            Outcome::Overtaken => {
-                tracing::info!("another archiver has committed first; continuing from its token");
-                self.metrics.conflicts.inc();
-                self.archive.discard(pending.files).await;
-                Ok(None)
-            }
-        }
-    }
-}
-
-impl Pending {
-    fn after(base: Version) -> Pending {
-        Pending {
-            base,
-            since: Instant::now(),
-            buffer: Buffer::default(),
-            files: Vec::new(),
-            checkpoint: None,
-            permanent_gap: None,
-        }
-    }
-}
-
-/// A stream that has just been opened does not know its times yet, and what the archive had stays true.
-fn progress_at(checkpoint: Checkpoint, permanent_gap: Option<PermanentGap>, previous: Option<&Progress>) -> Progress {
-    let known = |time: Timestamp, previous: Option<i64>| match time.as_micros() {
-        0 => previous.unwrap_or(0),
-        micros => micros,
-    };
-    Progress {
-        token: checkpoint.token.to_vec(),
-        started_micros: previous.map_or(Timestamp::now().as_micros(), |it| it.started_micros),
-        read_through_micros: known(checkpoint.read_through, previous.map(|it| it.read_through_micros)),
-        complete_through_micros: known(
-            checkpoint.complete_through,
-            previous.map(|it| it.complete_through_micros),
-        ),
-        snapshots_pending: checkpoint.snapshots_pending,
-        region: checkpoint.region,
-        permanent_gap: permanent_gap.or_else(|| previous?.permanent_gap.clone()),
     }
 }

@@ -7,6 +7,7 @@ import re
 import runpy
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 from urllib.parse import quote, urlencode
@@ -49,6 +50,25 @@ def archive(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, env=environment())
 
 
+def succeed(*arguments):
+    """Runs `tidemark-archive`, which must succeed, and returns its stdout."""
+    done = archive(*arguments)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def backfill(node, table, url, *flags):
+    return succeed("backfill", table, "--to", url, "--address", node.address, *flags)
+
+
+def start_regions(start_node, env={}):
+    east = start_node("--region", "east", env=env)
+    west = start_node("--region", "west", "--region-id", 2, env=env)
+    cli(east, "peer", "add", "west", "--addresses", west.address)
+    cli(west, "peer", "add", "east", "--addresses", east.address)
+    return east, west
+
+
 @pytest.fixture
 def spawn(tmp_path):
     """Starts a process with a `log`. It is killed when the test ends."""
@@ -72,9 +92,11 @@ def spawn(tmp_path):
 class Archiver:
     """A `tidemark-archive run` that commits every second, unless it has another `interval`."""
 
-    def __init__(self, spawn, address, table, url, *flags, env={}, interval="1s"):
+    def __init__(self, spawn, address, table, url, *flags, env={}, interval="1s", create=True):
         self.metrics = free_address()
         flags = ["--address", address, "--interval", interval, "--metrics-listen", self.metrics, *flags]
+        if create:
+            flags.append("--create")
         self.process = spawn(BIN_DIR / "tidemark-archive", "run", table, "--to", url, *flags, env=env)
         wait_for("the archiver", lambda: self.is_running() and "archiving table" in self.process.log.read_text())
 
@@ -86,6 +108,13 @@ class Archiver:
         self.is_running()
         text = fetch(f"http://{self.metrics}/metrics").decode()
         return float(re.search(rf"^tidemark_archive_{name}{{.*}} (.*)$", text, re.MULTILINE)[1])
+
+    def is_healthy(self):
+        try:
+            fetch(f"http://{self.metrics}/healthz")
+        except urllib.error.HTTPError:
+            return False
+        return True
 
     def catch_up(self):
         """Waits until the archive has what its region has now."""
@@ -178,6 +207,12 @@ def connect_duckdb(directory):
     connection.execute(f"LOAD '{extension}'")
     connection.execute(view("duckdb", directory))
     return connection
+
+
+def count_records(directory, condition="true"):
+    """Counts the records of the Delta table, including the repeated ones."""
+    query = f"SELECT count(*) FROM delta_scan('{directory}') WHERE {condition}"
+    return connect_duckdb(directory).execute(query).fetchone()[0]
 
 
 def readings(records):

@@ -9,8 +9,8 @@ import pyarrow as pa
 import pytest
 import tidemark
 from conftest import (
-    BIN_DIR, LIMIT, REPOSITORY, Archiver, archive, cli, connect_duckdb, fetch, free_address, in_duckdb, in_spark,
-    in_table, view, wait_for
+    BIN_DIR, LIMIT, REPOSITORY, Archiver, archive, backfill, cli, connect_duckdb, count_records, fetch, free_address,
+    in_duckdb, in_spark, in_table, view, wait_for
 )
 
 FAMILIES = ["--family", "m:type=float64,type.count=int64,type.on=bool,type.state=string", "--family", "raw"]
@@ -53,101 +53,132 @@ def change(node, table):
         cli(node, "put", table, row, "m:v=-1", "--timestamp", f"{DAY}T01:00:00Z")
 
 
-def test_the_view_equals_a_scan_and_a_day_can_be_loaded(node, spawn, tmp_path):
+def wait_for_gap(node, table, url):
+    replay = ["changes", table, "--address", node.address, "--archive", url, "--from", "-1h", "--until", "now"]
+    wait_for("the log to be trimmed", lambda: "CHANGES_GAP" in archive(*replay).stderr or time.sleep(1))
+    return replay
+
+
+def test_the_view_equals_a_scan(node, spawn, tmp_path):
     url = tmp_path / "an archive"
     create(node, "viewed")
     fill(node, "viewed", 1)
     # The buffer is small, so that files are written between the commits.
     archiver = Archiver(spawn, node.address, "viewed", url, "--buffer", "64KiB").catch_up()
+    assert in_duckdb(url) == []
+    assert "has added 2000 records" in backfill(node, "viewed", url, "--buffer", "64KiB")
+    assert "has added 0 records" in backfill(node, "viewed", url)
     assert in_duckdb(url) == in_table(node, "viewed")
     fill(node, "viewed", 2, range(0, 10, 2))
     change(node, "viewed")
     archiver.catch_up().stop()
     assert in_duckdb(url) == in_table(node, "viewed")
 
-    create(node, "loaded", changes=None)
-    load = ["load", "--address", node.address, "--from", url, "--day", DAY, "--buffer", "64KiB", "--into"]
-    day = in_table(node, "viewed", since=DAY, until="2026-03-02")
-    assert archive(*load, "loaded").stdout == f"Loaded {len(day)} readings of {DAY} into loaded.\n"
-    assert in_table(node, "loaded") == day
-    cli(node, "table", "create", "brief", "--family", f"{FAMILIES[1]},ttl=1h", "--family", "raw")
-    refused = archive(*load, "brief")
-    assert refused.returncode == 1 and "the TTL of table brief rejects" in refused.stderr
 
-
-def test_a_load_divides_one_timestamp_by_rows(node, spawn, tmp_path):
+def test_a_day_of_some_devices_can_be_loaded_as_the_guide_says(node, spawn, spark, tmp_path):
     url = tmp_path / "archive"
-    create(node, "aligned")
-    for device in range(40):
-        cells = [f"m:c{column}={device}" for column in range(10)]
-        cli(node, "put", "aligned", f"d{device}", *cells, "--timestamp", f"{DAY}T12:00:00Z")
-    Archiver(spawn, node.address, "aligned", url).catch_up().stop()
-    create(node, "aligned_day", changes=None)
-    cli(node, "archive", "load", "--from", url, "--day", DAY, "--buffer", "64KiB", "--into", "aligned_day")
-    assert in_table(node, "aligned_day") == in_table(node, "aligned")
+    create(node, "past")
+    archiver = Archiver(spawn, node.address, "past", url).catch_up()
+    fill(node, "past", 1)
+    change(node, "past")
+    archiver.catch_up().stop()
+    expected = in_table(node, "past", since=DAY, until="2026-03-02", start="d1", end="d6")
+    query = f"FROM readings WHERE day = DATE '{DAY}' AND row >= 'd1' AND row < 'd6'"
+    connect_duckdb(url).execute(f"COPY (SELECT * EXCLUDE (day) {query}) TO '{tmp_path}/duckdb.parquet'")
+    spark.sql(view("spark", url))
+    spark.conf.set("spark.sql.parquet.outputTimestampType", "TIMESTAMP_MICROS")
+    spark.sql(f"SELECT * {query}").drop("day").write.parquet(str(tmp_path / "spark"))
+    for table, path in [("from_duckdb", "duckdb.parquet"), ("from_spark", "spark")]:
+        create(node, table, changes=None)
+        cli(node, "import", tmp_path / path, "--table", table)
+        assert in_table(node, table) == expected
 
 
-def test_a_gap_is_healed_and_expired_readings_stay(node, spawn, spark, tmp_path):
+def test_archivers_share_a_table_by_rows(node, spawn, tmp_path):
+    url = tmp_path / "archive"
+    create(node, "shared")
+    fill(node, "shared", 1)
+    halves = [["--end", "d3"], ["--start", "d3"]]
+    archivers = [Archiver(spawn, node.address, "shared", url, *half).catch_up() for half in halves]
+    for half in halves:
+        backfill(node, "shared", url, *half)
+    fill(node, "shared", 2)
+    assert [archiver.catch_up().metric("records_total") for archiver in archivers] == [600, 1400]
+    assert count_records(url) == 4000
+    change(node, "shared")
+    for archiver in archivers:
+        archiver.catch_up().stop()
+    assert in_duckdb(url) == in_table(node, "shared")
+    mistyped = archive("run", "shared", "--to", url, "--start", "d4", "--address", node.address)
+    assert mistyped.returncode == 1 and "no position for these rows" in mistyped.stderr
+
+
+def test_a_heal_sends_only_the_gap_and_expired_readings_stay(node, spawn, spark, tmp_path):
     url = tmp_path / "archive"
     cli(node, "table", "create", "healed", *FAMILIES, "--family", "brief:type=float64,ttl=10s", "--split-at", "d5")
-    cli(node, "table", "alter", "healed", "--changes", "1s")
-    fill(node, "healed", 1)
+    cli(node, "table", "alter", "healed", "--changes", "1s", "--history", "1h")
     archiver = Archiver(spawn, node.address, "healed", url).catch_up()
+    fill(node, "healed", 1)
     cli(node, "put", "healed", "d8", "brief:v=7")
     expired = in_table(node, "healed", families=["brief"])
     archiver.catch_up().process.kill()
     fill(node, "healed", 2, range(0, 10, 2))
     change(node, "healed")
-    replay = ["changes", "healed", "--address", node.address, "--archive", url, "--from", "-1h", "--until", "now"]
-    wait_for("the log to be trimmed", lambda: "CHANGES_GAP" in archive(*replay).stderr or time.sleep(1))
+    wait_for_gap(node, "healed", url)
     wait_for("the TTL", lambda: not in_table(node, "healed", families=["brief"]))
-    archiver = Archiver(spawn, node.address, "healed", url).catch_up()
-    assert archiver.metric("gaps_total") > 0
+    archiver = Archiver(spawn, node.address, "healed", url, create=False).catch_up()
+    assert archiver.metric("gaps_total") > 0 and archiver.metric("permanent_gap_timestamp_seconds") == 0
     archiver.stop()
     expected = sorted(in_table(node, "healed") + expired)
     assert len(expired) == 1 and in_duckdb(url) == expected
     assert in_spark(spark, url) == expected
-
-    # The table still had its tombstones. Without them, the snapshot ends must have the same effect. The snapshot's
-    # copies of the deleted cells go too, as they would in the table.
-    spark.sql(
-        f"""MERGE INTO delta.`{url}` a USING readings r
-        ON a.row = r.row AND a.family = r.family AND a.qualifier = r.qualifier AND a.timestamp = r.timestamp
-        WHEN NOT MATCHED BY SOURCE AND a.operation != 'snapshot_end'
-          AND a.snapshot >= {first_healing_snapshot(url)} THEN DELETE"""
-    )
-    assert not connect_duckdb(url).execute(f"FROM delta_scan('{url}') WHERE operation LIKE 'delete%'").fetchall()
-    assert in_duckdb(url) == expected and in_spark(spark, url) == expected
-    create(node, "healed_day", changes=None)
-    cli(node, "archive", "load", "--from", url, "--day", DAY, "--into", "healed_day")
-    assert in_table(node, "healed_day") == in_table(node, "healed", since=DAY, until="2026-03-02")
+    assert count_records(url, "operation = 'put' AND row = 'd7'") == 200
 
 
-def test_a_gap_that_can_hide_deletes_is_reported(node, spawn, tmp_path):
+def test_a_gap_whose_deletes_may_be_forgotten_is_reported(node, spawn, tmp_path):
     url = tmp_path / "archive"
-    cli(node, "table", "create", "limited", "--family", "state:max-versions=1")
-    cli(node, "table", "alter", "limited", "--changes", "1s")
-    archiver = Archiver(spawn, node.address, "limited", url).catch_up()
-    assert archiver.metric("permanent_gap_timestamp_seconds") == 0
+    create(node, "forgetful", changes="1s")
+    Archiver(spawn, node.address, "forgetful", url).catch_up().stop()
+    cli(node, "put", "forgetful", "d1", "m:v=1")
+    wait_for_gap(node, "forgetful", url)
+    archiver = Archiver(spawn, node.address, "forgetful", url).catch_up()
+    assert archiver.metric("gaps_total") > 0 and archiver.metric("permanent_gap_timestamp_seconds") == 0
     archiver.stop()
-    cli(node, "put", "limited", "d1", "state:v=1")
-    replay = ["changes", "limited", "--address", node.address, "--archive", url, "--from", "-1h", "--until", "now"]
-    wait_for("the log to be trimmed", lambda: "CHANGES_GAP" in archive(*replay).stderr or time.sleep(1))
-    Archiver(spawn, node.address, "limited", url).catch_up().stop()
-    assert Archiver(spawn, node.address, "limited", url).catch_up().metric("permanent_gap_timestamp_seconds") > 0
-    assert "family state has a version limit" in archive(*replay).stderr
+    cli(node, "delete", "forgetful", "d1")
+    replay = wait_for_gap(node, "forgetful", url)
+    Archiver(spawn, node.address, "forgetful", url).catch_up().stop()
+    assert Archiver(spawn, node.address, "forgetful", url).catch_up().metric("permanent_gap_timestamp_seconds") > 0
+    assert "delete" in archive(*replay).stderr
 
 
-def first_healing_snapshot(url):
-    query = f"SELECT min(snapshot) FROM delta_scan('{url}') WHERE operation = 'snapshot_end'"
-    return connect_duckdb(url).execute(query).fetchone()[0]
+def test_a_delete_hides_only_what_the_table_still_had(node, spawn, spark, tmp_path):
+    """INV-168"""
+    url = tmp_path / "archive"
+    cli(node, "table", "create", "retired", "--family", "m:type=float64,ttl=1h", "--family", "meta:type=string")
+    cli(node, "table", "alter", "retired", "--changes", "1h", "--history", "1h")
+    archiver = Archiver(spawn, node.address, "retired", url).catch_up()
+    for row in ("d1", "d2"):
+        cli(node, "put", "retired", row, "m:v=1", "meta:site=oslo", "--timestamp", "-3590s")
+    expired = in_table(node, "retired", families=["m"])
+    wait_for("the TTL", lambda: not in_table(node, "retired", families=["m"]))
+    for row in ("d1", "d2"):
+        cli(node, "put", "retired", row, "m:v=2")
+    before = in_table(node, "retired")
+    start = f"{time.time_ns() // 1_000_000 + 1}ms"
+    cli(node, "delete", "retired", "d1")
+    cli(node, "delete", "retired", "--prefix", "d2", "--yes")
+    archiver.catch_up()
+    assert len(expired) == 2 and in_duckdb(url) == expired and in_spark(spark, url) == expired
+    cli(node, "undo", "retired", "--from", start, "--prefix", "d")
+    archiver.catch_up().stop()
+    assert in_duckdb(url) == sorted(expired + before)
 
 
 def test_an_archiver_continues_after_a_compaction_in_spark(node, spawn, spark, tmp_path):
     url = tmp_path / "archive"
     create(node, "compacted")
-    fill(node, "compacted", 1)
     archiver = Archiver(spawn, node.address, "compacted", url).catch_up()
+    fill(node, "compacted", 1)
     change(node, "compacted")
     wait_for("a Delta checkpoint", lambda: archiver.is_running() and (url / "_delta_log/_last_checkpoint").exists())
     archiver.catch_up()
@@ -189,9 +220,12 @@ def test_a_wrong_setup_is_refused(node, spawn, tmp_path):
         (["changes", "second", "--from", "-1h", "--archive", url], "belongs to another table: first"),
         (["run", "unlogged", "--to", tmp_path / "other"], "--changes 6h"),
         (["run", "absent", "--to", tmp_path / "other"], "absent"),
-        (["run", "first", "--to", tmp_path], "but no Delta log"),
-        (["run", "first", "--to", "/dev/null/archive"], "check the location"),
-        (["load", "--from", tmp_path / "empty", "--day", DAY, "--into", "second"], "has no archive"),
+        (["run", "first", "--to", tmp_path, "--create"], "but no Delta log"),
+        (["run", "first", "--to", "/dev/null/archive", "--create"], "check the location"),
+        (["run", "first", "--to", tmp_path / "not mounted"], "--create"),
+        (["backfill", "first", "--to", tmp_path / "empty"], "has no archive"),
+        (["backfill", "second", "--to", url], "belongs to another table: first"),
+        (["convert", "--from", url, "--to", tmp_path / "other"], "nothing to convert"),
     ]:
         done = archive(*arguments, "--address", node.address)
         assert done.returncode == 1 and message in done.stderr, done.stderr
@@ -211,10 +245,13 @@ def test_read_and_history_are_the_only_permissions(node, start_node, spawn, tmp_
         token = cli(secure, "token", "create", name, *(f"--grant={grant}:t" for grant in grants))
         return {"TIDEMARK_CA": str(tmp_path / "ca.crt"), "TIDEMARK_TOKEN": token.strip()}
 
-    command = [BIN_DIR / "tidemark", "archive", "run", "t", "--to", "archive", "--address", address]
+    command = [BIN_DIR / "tidemark", "archive", "run", "t", "--to", "archive", "--create", "--address", address]
     refused = spawn(*command, env=variables("reader", "read"))
     assert refused.wait(LIMIT) == 1 and "history" in refused.log.read_text()
-    Archiver(spawn, address, "t", "archive", env=variables("archiver", "read", "history")).catch_up().stop()
+    granted = variables("archiver", "read", "history")
+    Archiver(spawn, address, "t", "archive", env=granted).catch_up().stop()
+    command = [BIN_DIR / "tidemark", "archive", "backfill", "t", "--to", "archive", "--address", address]
+    assert spawn(*command, env=granted).wait(LIMIT) == 0
     assert len(in_duckdb(tmp_path / "archive")) == 1
 
 
@@ -223,10 +260,10 @@ def test_the_lag_grows_while_the_store_or_the_region_fails(start_node, spawn, tm
     create(node, "t")
     archiver = Archiver(spawn, node.address, "t", url).catch_up()
     node.kill()
-    wait_for("the lag", lambda: archiver.metric("lag_seconds") > 5)
+    wait_for("the health check", lambda: archiver.metric("lag_seconds") > 5 and not archiver.is_healthy())
     node.start()
     fill(node, "t", 1)
-    archiver.catch_up()
+    assert archiver.catch_up().is_healthy()
     # A file in place of the directory fails every commit, also for root.
     (url / "_tidemark").rename(url / "aside")
     (url / "_tidemark").touch()

@@ -8,7 +8,7 @@ import time
 
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
-from conftest import BIN_DIR, LIMIT, Archiver, Azurite, cli, in_duckdb, in_spark, in_table, wait_for
+from conftest import BIN_DIR, LIMIT, Archiver, Azurite, cli, in_duckdb, in_spark, in_table, start_regions, wait_for
 
 URL = "az://lake/archives/t"
 
@@ -45,13 +45,6 @@ class Fleet(threading.Thread):
 def delete_some(node, row):
     cli(node, "delete", "t", row, "m")
     cli(node, "delete", "t", "--start", "d4", "--end", "d7", "--since", "-3s", "--until", "-2s", "--yes")
-
-
-def start_regions(start_node):
-    east, west = start_node("--region", "east"), start_node("--region", "west", "--region-id", 2)
-    cli(east, "peer", "add", "west", "--addresses", west.address)
-    cli(west, "peer", "add", "east", "--addresses", east.address)
-    return east, west
 
 
 def test_a_region_without_a_link_is_reported(start_node, spawn, tmp_path):
@@ -92,6 +85,8 @@ def test_the_view_equals_a_scan_after_a_failover_and_a_failback(start_node, spaw
 
     first, second = start_archiver(), start_archiver()
     first.catch_up()
+    command = [BIN_DIR / "tidemark-archive", "backfill", "t", "--to", URL, "--address", address]
+    assert spawn(*command, env=azurite.variables).wait(LIMIT) == 0
     expired = [put_brief(east, "in-east")]
     delete_some(east, "d1")
     wait_for("a conflict", lambda: first.metric("conflicts_total") + second.metric("conflicts_total"))
@@ -124,11 +119,14 @@ def test_the_view_equals_a_scan_after_a_failover_and_a_failback(start_node, spaw
     fleet.mark(east, "last")
     cli(east, "replication", "wait", "t")
     wait_for("the TTL", lambda: not in_table(east, "t", families=["brief"]))
+    # Both archivers have known the former east, and only the rebuilt east remains.
+    west.kill()
+    expired.append(put_brief(east, "in-the-rebuilt-east"))
     first.catch_up().stop()
     second.catch_up().stop()
 
     azurite.download(tmp_path / "lake")
-    expected = sorted(in_table(east, "t") + expired)
+    expected = sorted(in_table(east, "t", families=["m"]) + expired)
     print(f"{len(expected)} readings")
     assert len(expected) > 1000
     assert in_duckdb(tmp_path / "lake/archives/t") == expected

@@ -42,6 +42,16 @@ pub fn invariants(repository: &Repository) -> Vec<Violation> {
             place.get_or_insert_with(|| (file.path.clone(), line_at(&file.text, at)));
         }
     }
+    // The programs with a workspace of their own are tested from Python.
+    for file in repository.files() {
+        if !file.path.ends_with(".py") || !file.path.contains("/test_") {
+            continue;
+        }
+        for (at, number) in numbers(&file.text) {
+            let tests = &mut all.entry(number).or_default().tests;
+            tests.get_or_insert_with(|| (file.path.clone(), line_at(&file.text, at)));
+        }
+    }
     all.iter().flat_map(|(number, uses)| check(number, uses)).collect()
 }
 

@@ -51,7 +51,7 @@ fn functions_are_short() {
 
 #[test]
 fn no_new_function_takes_a_tuple_pattern() {
-    assert_clean(parameters::tuples(&REPOSITORY, 138));
+    assert_clean(parameters::tuples(&REPOSITORY, 137));
 }
 
 #[test]

@@ -1,24 +1,27 @@
 //! The Delta table of an archive.
 //!
 //! ```text
-//! _delta_log/                            commits and checkpoints
-//! _tidemark/NUMBER.json                  a progress object: see `progress`
-//! commit_day=2026-03-01/NAME.parquet     records
+//! _delta_log/                                  commits and checkpoints
+//! _tidemark/NUMBER.json                        a progress object: see `progress`
+//! kind=readings/day=2026-03-01/NAME.parquet    the puts with timestamps of that day
+//! kind=deletes/day=.../NAME.parquet            all other records; their day is null
 //! ```
 //!
 //! The kernel's calls block the thread.
 
+mod maintain;
 mod progress;
 mod read;
 mod write;
 
-pub use progress::{PermanentGap, Progress};
+pub use progress::{Job, PermanentGap, Progress};
 pub use write::{Outcome, PendingFile};
 
 use crate::error::{ArchiveError, Result, cannot};
 use crate::limits::STORE_RETRY_TIMEOUT;
-use crate::record::{PARTITION_COLUMN, TABLE_SCHEMA};
+use crate::record::table_schema;
 use delta_kernel::committer::FileSystemCommitter;
+use delta_kernel::schema::DataType;
 use delta_kernel::transaction::create_table::create_table;
 use delta_kernel::transaction::data_layout::DataLayout;
 use delta_kernel::{Engine, Snapshot, SnapshotRef};
@@ -36,7 +39,56 @@ const ENGINE_INFO: &str = concat!("tidemark-archive/", env!("CARGO_PKG_VERSION")
 const FORMAT_PROPERTY: &str = "tidemark.format";
 const HISTORY_PROPERTY: &str = "tidemark.history";
 const TABLE_PROPERTY: &str = "tidemark.table";
-const FORMAT: &str = "1";
+/// The version of the old archive that `convert` copies.
+const CONVERTED_PROPERTY: &str = "tidemark.converted_version";
+
+const KIND_COLUMN: &str = "kind";
+const DAY_COLUMN: &str = "day";
+const COMMIT_DAY_COLUMN: &str = "commit_day";
+
+/// How the files of an archive are partitioned. Both formats have the same columns in their files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Release 0.2.0 created these archives.
+    ByCommitDay,
+    /// By kind, and by the day of the reading.
+    ByDay,
+}
+
+impl Format {
+    fn property(self) -> &'static str {
+        match self {
+            Format::ByCommitDay => "1",
+            Format::ByDay => "2",
+        }
+    }
+
+    fn partition_columns(self) -> Vec<(&'static str, DataType)> {
+        match self {
+            Format::ByCommitDay => vec![(COMMIT_DAY_COLUMN, DataType::DATE)],
+            Format::ByDay => vec![(KIND_COLUMN, DataType::STRING), (DAY_COLUMN, DataType::DATE)],
+        }
+    }
+}
+
+/// The table properties that say what an archive contains.
+#[derive(PartialEq)]
+pub struct Origin {
+    pub history: String,
+    pub table: String,
+    /// For the result of `convert`: the version of the old archive.
+    pub converted_version: Option<u64>,
+}
+
+impl From<&TableInfo> for Origin {
+    fn from(table: &TableInfo) -> Origin {
+        Origin {
+            history: table.history.clone(),
+            table: table.name.clone(),
+            converted_version: None,
+        }
+    }
+}
 
 /// A location that has an archive, or is going to have one.
 pub struct Archive {
@@ -46,10 +98,14 @@ pub struct Archive {
     engine: Arc<dyn Engine>,
 }
 
-/// One version of an archive.
+/// One version of an archive, as one job sees it.
 pub struct Version {
     snapshot: SnapshotRef,
-    /// `None` before the first commit of an archiver.
+    pub format: Format,
+    job: Job,
+    /// The job's transaction ID, which rises with each of the job's commits.
+    pub transaction: Option<i64>,
+    /// `None` before the job's first commit.
     pub progress: Option<Progress>,
 }
 
@@ -91,29 +147,37 @@ impl Archive {
     }
 
     /// The newest version of an archive that must exist.
-    pub async fn latest(&self) -> Result<Version> {
+    pub async fn latest(&self, job: &Job) -> Result<Version> {
         if !self.exists().await? {
-            let message = "the location has no archive; check the URL, or start one with: tidemark archive run";
+            let message = "the location has no archive; check the URL and the mount, or begin an archive with: \
+                           tidemark archive run --create";
             return Err(ArchiveError::Refused(message.to_owned()));
         }
         let snapshot = Snapshot::builder_for(&self.root).build(&*self.engine);
-        self.version_of(snapshot.map_err(cannot("read the Delta log"))?).await
+        self.version_of(snapshot.map_err(cannot("read the Delta log"))?, job)
+            .await
     }
 
-    /// Creates this table's archive, unless the location has a Delta table.
-    pub async fn create_if_absent(&self, table: &TableInfo) -> Result<()> {
+    /// An earlier version.
+    pub async fn at(&self, number: u64, job: &Job) -> Result<Version> {
+        let snapshot = Snapshot::builder_for(&self.root)
+            .at_version(number)
+            .build(&*self.engine);
+        self.version_of(snapshot.map_err(cannot("read the Delta log"))?, job)
+            .await
+    }
+
+    /// Creates an archive, unless the location has a Delta table.
+    pub async fn create_if_absent(&self, origin: &Origin) -> Result<()> {
         if self.exists().await? {
             return Ok(());
         }
-        let created = self.ensure_empty().await.and_then(|()| self.create(table));
+        let created = self.ensure_empty().await.and_then(|()| self.create(origin));
         // Another archiver may create it at the same time.
         if created.is_err() && self.exists().await? {
             return Ok(());
         }
-        created?;
-        // A volume that is not mounted looks the same as a first start.
-        tracing::warn!("beginning a new archive; if you expected an existing one, stop and check the URL or the mount");
-        Ok(())
+        created
     }
 
     /// Other files may be an archive that has lost its log, and Delta's VACUUM would delete them.
@@ -132,37 +196,52 @@ impl Archive {
         }
     }
 
-    fn create(&self, table: &TableInfo) -> Result<()> {
+    fn create(&self, origin: &Origin) -> Result<()> {
         if let Some(directory) = &self.location.directory {
             std::fs::create_dir_all(directory).map_err(cannot("create the archive's directory"))?;
         }
-        let properties = [
-            (FORMAT_PROPERTY, FORMAT),
-            (HISTORY_PROPERTY, &table.history),
-            (TABLE_PROPERTY, &table.name),
+        let mut properties = vec![
+            (FORMAT_PROPERTY, Format::ByDay.property().to_owned()),
+            (HISTORY_PROPERTY, origin.history.clone()),
+            (TABLE_PROPERTY, origin.table.clone()),
         ];
-        create_table(&self.root, TABLE_SCHEMA.clone(), ENGINE_INFO, true)
-            .with_table_properties(properties)
-            .with_data_layout(DataLayout::partitioned([PARTITION_COLUMN]))
-            .build(&*self.engine, Box::new(FileSystemCommitter::new()))
-            .and_then(|transaction| transaction.commit(&*self.engine))
-            .map(drop)
-            .map_err(cannot("create the Delta table"))
+        properties.extend(origin.converted_version.map(|it| (CONVERTED_PROPERTY, it.to_string())));
+        create_table(
+            &self.root,
+            table_schema(&Format::ByDay.partition_columns()),
+            ENGINE_INFO,
+            true,
+        )
+        .with_table_properties(properties)
+        .with_data_layout(DataLayout::partitioned([KIND_COLUMN, DAY_COLUMN]))
+        .build(&*self.engine, Box::new(FileSystemCommitter::new()))
+        .and_then(|transaction| transaction.commit(&*self.engine))
+        .map(drop)
+        .map_err(cannot("create the Delta table"))
     }
 
-    async fn version_of(&self, snapshot: SnapshotRef) -> Result<Version> {
-        let problem = match snapshot.metadata_configuration().get(FORMAT_PROPERTY) {
-            None => "the location has a Delta table that is not an archive; choose an empty location",
-            Some(format) if format != FORMAT => "a later release wrote this archive; upgrade tidemark-archive",
-            Some(_) if snapshot.schema() != *TABLE_SCHEMA => {
-                "the archive's columns have been altered; undo that with Delta's RESTORE, or choose an empty location"
-            }
-            Some(_) => {
-                let progress = self.read_progress(&snapshot).await?;
-                return Ok(Version { snapshot, progress });
-            }
+    async fn version_of(&self, snapshot: SnapshotRef, job: &Job) -> Result<Version> {
+        let refused = |problem: &str| Err(ArchiveError::Refused(problem.to_owned()));
+        let Some(property) = snapshot.metadata_configuration().get(FORMAT_PROPERTY) else {
+            return refused("the location has a Delta table that is not an archive; choose an empty location");
         };
-        Err(ArchiveError::Refused(problem.to_owned()))
+        let formats = [Format::ByCommitDay, Format::ByDay];
+        let Some(format) = formats.into_iter().find(|format| format.property() == property) else {
+            return refused("a later release wrote this archive; upgrade tidemark-archive");
+        };
+        if snapshot.schema() != table_schema(&format.partition_columns()) {
+            return refused(
+                "the archive's columns have been altered; undo that with Delta's RESTORE, or choose an empty location",
+            );
+        }
+        let transaction = self.transaction_id(&snapshot, job)?;
+        Ok(Version {
+            progress: self.read_progress(job, transaction).await?,
+            job: job.clone(),
+            snapshot,
+            format,
+            transaction,
+        })
     }
 }
 
@@ -171,24 +250,25 @@ impl Version {
         self.snapshot.version()
     }
 
+    pub fn origin(&self) -> Origin {
+        let property = |name| self.snapshot.metadata_configuration().get(name).cloned();
+        Origin {
+            history: property(HISTORY_PROPERTY).unwrap_or_default(),
+            table: property(TABLE_PROPERTY).unwrap_or_default(),
+            converted_version: property(CONVERTED_PROPERTY).and_then(|text| text.parse().ok()),
+        }
+    }
+
     /// Fails if it is the archive of another table.
     pub fn ensure_table(&self, table: &TableInfo) -> Result<()> {
-        let property = |name| {
-            self.snapshot
-                .metadata_configuration()
-                .get(name)
-                .map_or("", String::as_str)
-        };
-        if property(HISTORY_PROPERTY) == table.history {
+        let origin = self.origin();
+        if origin.history == table.history {
             return Ok(());
         }
         Err(ArchiveError::Refused(format!(
             "the archive belongs to another table: {} with history {}, not {} with history {}; give each table a \
              location of its own, also one that was created again or restored",
-            property(TABLE_PROPERTY),
-            property(HISTORY_PROPERTY),
-            table.name,
-            table.history
+            origin.table, origin.history, table.name, table.history
         )))
     }
 }

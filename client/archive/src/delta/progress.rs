@@ -1,4 +1,4 @@
-//! How far an archive has read its change stream.
+//! How far each job of an archive has read its change stream.
 //!
 //! A commit's transaction ID is a number, so the token is in an immutable object that is written first and named by
 //! that number. Delta keeps transaction IDs through checkpoints and the commits of other programs, and its VACUUM
@@ -16,17 +16,53 @@ use futures::TryStreamExt;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutMode};
 use serde::{Deserialize, Serialize};
+use tidemark_serving::Rows;
 
-pub(super) const APPLICATION_ID: &str = "tidemark-archive";
+const APPLICATION_ID: &str = "tidemark-archive";
 const RANDOM_BITS: u32 = 24;
+
+/// A writer with its own token. Processes that do the same job take turns, and different jobs commit independently.
+#[derive(Clone, Default)]
+pub struct Job {
+    /// Empty for the archiver of the whole table.
+    path: Vec<String>,
+}
+
+impl Job {
+    /// Following the changes of these rows.
+    pub fn following(rows: &Rows) -> Job {
+        Job {
+            path: Vec::from_iter(rows.name()),
+        }
+    }
+
+    /// Another job for the same rows, such as one step of a backfill. The name must begin with a letter.
+    pub fn child(&self, name: String) -> Job {
+        let mut job = self.clone();
+        job.path.push(name);
+        job
+    }
+
+    pub(super) fn application_id(&self) -> String {
+        self.path
+            .iter()
+            .fold(APPLICATION_ID.to_owned(), |id, part| id + "/" + part)
+    }
+}
 
 /// The checkpoint of the stream that a commit covers.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Progress {
     #[serde(with = "hex")]
     pub token: Vec<u8>,
-    /// When the archive began. Of earlier changes, it has only the cells that existed then.
+    /// When the job began. Of earlier changes, the archive has only the cells that a backfill has found.
     pub started_micros: i64,
+    /// The region in which the job began. Release 0.2.0 did not record it.
+    #[serde(default)]
+    pub started_region: String,
+    /// For `convert`: the number of the old archive's files that have been copied.
+    #[serde(default)]
+    pub converted_files: usize,
     pub read_through_micros: i64,
     pub complete_through_micros: i64,
     pub snapshots_pending: u32,
@@ -53,19 +89,19 @@ impl Progress {
 }
 
 impl Archive {
-    pub(super) fn progress_number(&self, snapshot: &Snapshot) -> Result<Option<i64>> {
-        let number = snapshot.get_app_id_version(APPLICATION_ID, &*self.engine);
+    pub(super) fn transaction_id(&self, snapshot: &Snapshot, job: &Job) -> Result<Option<i64>> {
+        let number = snapshot.get_app_id_version(&job.application_id(), &*self.engine);
         number.map_err(cannot("read the Delta log"))
     }
 
-    pub(super) async fn read_progress(&self, snapshot: &Snapshot) -> Result<Option<Progress>> {
-        let Some(number) = self.progress_number(snapshot)? else {
+    pub(super) async fn read_progress(&self, job: &Job, transaction: Option<i64>) -> Result<Option<Progress>> {
+        let Some(number) = transaction else {
             return Ok(None);
         };
         let read = async {
             self.location
                 .objects
-                .get(&self.progress_path(number))
+                .get(&self.progress_path(job, number))
                 .await?
                 .bytes()
                 .await
@@ -75,10 +111,10 @@ impl Archive {
     }
 
     /// Returns the transaction ID for the commit of `version`.
-    pub(super) async fn write_progress(&self, version: u64, progress: &Progress) -> Result<i64> {
+    pub(super) async fn write_progress(&self, job: &Job, version: u64, progress: &Progress) -> Result<i64> {
         let number = (version << RANDOM_BITS | rand::random::<u64>() >> (64 - RANDOM_BITS)) as i64;
         let json = serde_json::to_vec(progress).expect("it has only text and numbers");
-        let path = self.progress_path(number);
+        let path = self.progress_path(job, number);
         let written = self
             .location
             .objects
@@ -87,11 +123,12 @@ impl Archive {
         Ok(number)
     }
 
-    /// `version` must be a commit of an archiver, so that the current object is not among the old ones.
-    pub(super) async fn delete_old_progress(&self, version: u64) -> object_store::Result<()> {
+    /// `version` must be a commit of the job, so that the job's current object is not among the old ones. The
+    /// directories of other jobs sort after all numbers.
+    pub(super) async fn delete_old_progress(&self, job: &Job, version: u64) -> object_store::Result<()> {
         let first_kept = (version.saturating_sub(PROGRESS_VERSIONS_KEPT) << RANDOM_BITS) as i64;
-        let first_kept = self.progress_path(first_kept);
-        let mut objects = self.location.objects.list(Some(&self.progress_directory()));
+        let first_kept = self.progress_path(job, first_kept);
+        let mut objects = self.location.objects.list(Some(&self.progress_directory(job)));
         while let Some(object) = objects.try_next().await? {
             if object.location < first_kept {
                 self.location.objects.delete(&object.location).await?;
@@ -100,11 +137,12 @@ impl Archive {
         Ok(())
     }
 
-    fn progress_directory(&self) -> Path {
-        self.location.root.clone().join("_tidemark")
+    fn progress_directory(&self, job: &Job) -> Path {
+        let root = self.location.root.clone().join("_tidemark");
+        job.path.iter().fold(root, |path, part| path.join(part.as_str()))
     }
 
-    fn progress_path(&self, number: i64) -> Path {
-        self.progress_directory().join(format!("{number:020}.json"))
+    fn progress_path(&self, job: &Job, number: i64) -> Path {
+        self.progress_directory(job).join(format!("{number:020}.json"))
     }
 }

@@ -1,72 +1,82 @@
 //! Reads the records of a version, one batch at a time.
 
-use super::{Archive, Version};
+use super::{Archive, COMMIT_DAY_COLUMN, DAY_COLUMN, Version};
 use crate::error::{ArchiveError, Result, cannot};
-use crate::record::{FILE_SCHEMA, PARTITION_COLUMN, Record, from_batch};
+use crate::record::{FILE_SCHEMA, Record, from_batch};
+use delta_kernel::arrow::array::RecordBatch;
 use delta_kernel::engine::arrow_data::ArrowEngineData;
 use delta_kernel::scan::state::ScanFile;
-use delta_kernel::{FileMeta, KernelResult, Predicate};
-use std::ops::ControlFlow;
+use delta_kernel::{FileMeta, KernelResult, Predicate, SnapshotRef};
 use std::sync::Arc;
 use tidemark_client::Change;
 
 impl Archive {
-    /// Passes on the changes that `wanted` selects, from the files whose statistics may match `files`.
-    ///
-    /// The order is by commit day, and then that in which the files were written. The kernel's own scan would start
-    /// with the newest file.
-    pub fn read(
-        &self,
-        version: &Version,
-        files: Predicate,
-        wanted: impl Fn(&Record) -> bool,
-        mut visit: impl FnMut(Change) -> Result<ControlFlow<()>>,
-    ) -> Result<ControlFlow<()>> {
-        for file in self.files(version, files).map_err(cannot("read the Delta log"))? {
-            let url = self.root.join(&file.path).map_err(cannot("read the Delta log"))?;
-            // A DELETE in a query engine can mark records instead of rewriting their file.
-            let kept = file.dv_info.get_selection_vector(&*self.engine, &self.root);
-            let mut kept = kept
-                .map_err(cannot("read a deletion vector"))?
-                .unwrap_or_default()
-                .into_iter();
-            let files = [FileMeta::new(url, file.modification_time, file.size as u64)];
-            let batches = self
-                .engine
-                .parquet_handler()
-                .read_parquet_files(&files, FILE_SCHEMA.clone(), None);
-            for batch in batches.map_err(cannot("read a Parquet file"))? {
-                let batch = batch.and_then(ArrowEngineData::try_from_engine_data);
-                let batch = batch.map_err(cannot("read a Parquet file"))?;
-                for record in from_batch(batch.record_batch()).ok_or_else(|| foreign(&file))? {
-                    if kept.next().unwrap_or(true)
-                        && wanted(&record)
-                        && visit(record.to_change().ok_or_else(|| foreign(&file))?)?.is_break()
-                    {
-                        return Ok(ControlFlow::Break(()));
-                    }
-                }
-            }
-        }
-        Ok(ControlFlow::Continue(()))
+    /// The files whose statistics may match `predicate`, by day, and then in the order in which they were written. The
+    /// kernel's own scan would start with the newest file.
+    pub fn files(&self, version: &Version, predicate: Option<Predicate>) -> Result<Vec<ScanFile>> {
+        let mut files = self
+            .scan_files(&version.snapshot, predicate)
+            .map_err(cannot("read the Delta log"))?;
+        files.sort_by_cached_key(|file| {
+            let values = &file.partition_values;
+            let day = values.get(DAY_COLUMN).or(values.get(COMMIT_DAY_COLUMN)).cloned();
+            (day, file.modification_time, file.path.clone())
+        });
+        Ok(files)
     }
 
-    fn files(&self, version: &Version, predicate: Predicate) -> KernelResult<Vec<ScanFile>> {
-        let scan = version
-            .snapshot
+    pub(super) fn scan_files(
+        &self,
+        snapshot: &SnapshotRef,
+        predicate: Option<Predicate>,
+    ) -> KernelResult<Vec<ScanFile>> {
+        let scan = snapshot
             .clone()
             .scan_builder()
-            .with_predicate(Arc::new(predicate))
+            .with_predicate(predicate.map(Arc::new))
             .build()?;
         let mut files = Vec::new();
         for metadata in scan.scan_metadata(&*self.engine)? {
             files = metadata?.visit_scan_files(files, |files, file| files.push(file))?;
         }
-        files.sort_by_cached_key(|file| {
-            let day = file.partition_values.get(PARTITION_COLUMN).cloned();
-            (day, file.modification_time, file.path.clone())
-        });
         Ok(files)
+    }
+
+    /// The changes of a file that `wanted` selects, one batch at a time.
+    pub fn changes(
+        &self,
+        file: &ScanFile,
+        wanted: impl Fn(&Record) -> bool,
+    ) -> Result<impl Iterator<Item = Result<Vec<Change>>>> {
+        // A DELETE in a query engine can mark records instead of rewriting their file.
+        let kept = file.dv_info.get_selection_vector(&*self.engine, &self.root);
+        let mut kept = kept
+            .map_err(cannot("read a deletion vector"))?
+            .unwrap_or_default()
+            .into_iter();
+        let changes_of = move |batch: Result<RecordBatch>| {
+            let batch = batch?;
+            let mut changes = Vec::new();
+            for record in from_batch(&batch).ok_or_else(|| foreign(file))? {
+                if kept.next().unwrap_or(true) && wanted(&record) {
+                    changes.push(record.to_change().ok_or_else(|| foreign(file))?);
+                }
+            }
+            Ok(changes)
+        };
+        Ok(self.batches(file)?.map(changes_of))
+    }
+
+    /// All records of a file, including those that a deletion vector marks.
+    pub(super) fn batches(&self, file: &ScanFile) -> Result<impl Iterator<Item = Result<RecordBatch>> + use<>> {
+        let url = self.root.join(&file.path).map_err(cannot("read the Delta log"))?;
+        let files = [FileMeta::new(url, file.modification_time, file.size as u64)];
+        let handler = self.engine.parquet_handler();
+        let batches = handler.read_parquet_files(&files, FILE_SCHEMA.clone(), None);
+        Ok(batches.map_err(cannot("read a Parquet file"))?.map(|batch| {
+            let batch = batch.and_then(ArrowEngineData::try_from_engine_data);
+            Ok(batch.map_err(cannot("read a Parquet file"))?.record_batch().clone())
+        }))
     }
 }
 

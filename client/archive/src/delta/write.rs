@@ -3,19 +3,19 @@
 //! A commit is valid only on top of the token that its stream started from. So after a conflict, it is repeated only
 //! if the other commit has left the transaction ID alone, as a compaction does.
 
-use super::progress::APPLICATION_ID;
-use super::{Archive, ENGINE_INFO, Progress, Version};
-use crate::buffer::{FileContents, FileKey, Kind};
+use super::{Archive, COMMIT_DAY_COLUMN, DAY_COLUMN, ENGINE_INFO, Job, KIND_COLUMN, Progress, Version};
+use crate::buffer::{Buffer, DAY_MAX, FileContents, FileKey};
 use crate::error::{ArchiveError, Result, cannot};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, CHECKPOINT_COMMITS, COMMIT_ATTEMPTS_MAX};
-use crate::record::{ARROW_SCHEMA, FILE_SCHEMA, PARTITION_COLUMN, to_batch};
-use delta_kernel::arrow::array::{RecordBatch, StructArray};
+use crate::record::{ARROW_SCHEMA, FILE_SCHEMA, to_batch};
+use delta_kernel::arrow::array::RecordBatch;
 use delta_kernel::committer::FileSystemCommitter;
 use delta_kernel::engine::arrow_data::ArrowEngineData;
 use delta_kernel::expressions::{ColumnName, Scalar};
 use delta_kernel::parquet::arrow::ArrowWriter;
 use delta_kernel::parquet::basic::{Compression, ZstdLevel};
 use delta_kernel::parquet::file::properties::WriterProperties;
+use delta_kernel::schema::DataType;
 use delta_kernel::transaction::{BoundWriteContext, CommitResult, Transaction, UpdateTableOperation};
 use delta_kernel::{FileMeta, KernelResult, Snapshot, SnapshotRef};
 use delta_kernel_default_engine::build_add_file_metadata;
@@ -31,23 +31,41 @@ use tidemark_location::describe;
 pub struct PendingFile {
     path: Path,
     /// Its entry in the Delta log.
-    action: RecordBatch,
+    pub(super) action: RecordBatch,
     pub bytes: u64,
     pub records: u64,
 }
 
 pub enum Outcome {
     Committed(Version),
-    /// Another archiver has committed first. The files are in no commit.
+    /// Another process has committed for the same job first. The files are in no commit.
     Overtaken,
 }
 
 impl Archive {
-    pub async fn write_file(&self, base: &Version, key: FileKey, contents: FileContents) -> Result<PendingFile> {
-        let context = self
-            .write_context(base, key)
-            .map_err(cannot("prepare a Parquet file"))?;
-        let (parquet, statistics, records) = encode(key.kind, contents).map_err(cannot("encode a Parquet file"))?;
+    /// Writes the buffer's largest files, until the buffer has at most `bytes_max`.
+    pub async fn write_files(
+        &self,
+        base: &Version,
+        buffer: &mut Buffer,
+        bytes_max: usize,
+        files: &mut Vec<PendingFile>,
+    ) -> Result<()> {
+        while buffer.bytes() > bytes_max
+            && let Some((key, contents)) = buffer.pop_largest()
+        {
+            let encoder = encode(key, contents).map_err(cannot("encode a Parquet file"))?;
+            files.push(self.write_file(&base.snapshot, encoder).await?);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn write_file(&self, snapshot: &SnapshotRef, encoder: Encoder) -> Result<PendingFile> {
+        let context = self.write_context(snapshot, encoder.key);
+        let context = context.map_err(cannot("prepare a Parquet file"))?;
+        let statistics = encoder.statistics.finish().map_err(cannot("encode a Parquet file"))?;
+        let statistics = statistics.expect("no caller encodes an empty file");
+        let parquet = encoder.writer.into_inner().map_err(cannot("encode a Parquet file"))?;
         let now = Timestamp::now();
         let name = format!("{}-{:016x}.parquet", now.as_micros(), rand::random::<u64>());
         let url = context.write_dir().join(&name).expect("the name is a relative URL");
@@ -65,7 +83,7 @@ impl Archive {
             path,
             action,
             bytes,
-            records,
+            records: encoder.records,
         })
     }
 
@@ -79,35 +97,38 @@ impl Archive {
         }
     }
 
-    /// Whether another archiver has committed since `base`.
+    /// Whether another process has committed for the same job since `base`.
     pub fn is_overtaken(&self, base: &Version) -> Result<bool> {
         let latest = Snapshot::builder_from(base.snapshot.clone()).build(&*self.engine);
         let latest = latest.map_err(cannot("read the Delta log"))?;
-        Ok(self.progress_number(&latest)? != self.progress_number(&base.snapshot)?)
+        Ok(self.transaction_id(&latest, &base.job)? != base.transaction)
     }
 
     /// After an error the commit may exist, so the files must stay.
     pub async fn commit(&self, base: &Version, files: &[PendingFile], progress: Progress) -> Result<Outcome> {
-        let base_number = self.progress_number(&base.snapshot)?;
+        let job = &base.job;
         let mut snapshot = base.snapshot.clone();
         for _ in 0..COMMIT_ATTEMPTS_MAX {
             let latest = Snapshot::builder_from(snapshot).build(&*self.engine);
             snapshot = latest.map_err(cannot("read the Delta log"))?;
-            if self.progress_number(&snapshot)? != base_number {
+            if self.transaction_id(&snapshot, job)? != base.transaction {
                 return Ok(Outcome::Overtaken);
             }
             let version = snapshot.version() + 1;
-            let number = self.write_progress(version, &progress).await?;
-            self.append(&snapshot, files, number)
+            let number = self.write_progress(job, version, &progress).await?;
+            self.append(&snapshot, files, job, number)
                 .map_err(cannot("commit to the Delta log"))?;
             // Only the log tells who has won: a request that the store's client repeats conflicts with itself.
             let next = Snapshot::builder_from(snapshot)
                 .at_version(version)
                 .build(&*self.engine);
             snapshot = next.map_err(cannot("read the Delta log"))?;
-            if self.progress_number(&snapshot)? == Some(number) {
+            if self.transaction_id(&snapshot, job)? == Some(number) {
                 return Ok(Outcome::Committed(Version {
-                    snapshot: self.checkpoint_if_due(snapshot).await,
+                    snapshot: self.checkpoint_if_due(snapshot, job).await,
+                    format: base.format,
+                    job: job.clone(),
+                    transaction: Some(number),
                     progress: Some(progress),
                 }));
             }
@@ -119,10 +140,10 @@ impl Archive {
     }
 
     /// Succeeds also after a conflict.
-    fn append(&self, snapshot: &SnapshotRef, files: &[PendingFile], number: i64) -> KernelResult<()> {
+    fn append(&self, snapshot: &SnapshotRef, files: &[PendingFile], job: &Job, number: i64) -> KernelResult<()> {
         let mut transaction = self
             .transaction(snapshot, !files.is_empty())?
-            .with_transaction_id(APPLICATION_ID.to_owned(), number);
+            .with_transaction_id(job.application_id(), number);
         for file in files {
             transaction.add_files(Box::new(ArrowEngineData::new(file.action.clone())));
         }
@@ -133,12 +154,12 @@ impl Archive {
     }
 
     /// A failure only leaves the log longer, and the next commit tries again.
-    async fn checkpoint_if_due(&self, snapshot: SnapshotRef) -> SnapshotRef {
+    async fn checkpoint_if_due(&self, snapshot: SnapshotRef, job: &Job) -> SnapshotRef {
         let commits = snapshot.version() - snapshot.log_segment().checkpoint_version.unwrap_or(0);
         if commits < CHECKPOINT_COMMITS as u64 {
             return snapshot;
         }
-        if let Err(error) = self.delete_old_progress(snapshot.version()).await {
+        if let Err(error) = self.delete_old_progress(job, snapshot.version()).await {
             tracing::warn!("cannot delete old tokens: {}", describe(&error));
         }
         match snapshot.checkpoint(&*self.engine, None) {
@@ -161,39 +182,67 @@ impl Archive {
         builder.build(&*self.engine, Box::new(FileSystemCommitter::new()))
     }
 
-    fn write_context(&self, base: &Version, key: FileKey) -> KernelResult<BoundWriteContext> {
-        let partition = HashMap::from([(PARTITION_COLUMN.to_owned(), Scalar::Date(key.commit_day))]);
-        let state = self.transaction(&base.snapshot, true)?.write_state()?;
+    fn write_context(&self, snapshot: &SnapshotRef, key: FileKey) -> KernelResult<BoundWriteContext> {
+        let values = match (key.commit_day, key.day) {
+            (Some(day), _) => vec![(COMMIT_DAY_COLUMN, Scalar::Date(day))],
+            (None, Some(day)) => vec![(KIND_COLUMN, "readings".into()), (DAY_COLUMN, Scalar::Date(day))],
+            (None, None) => vec![
+                (KIND_COLUMN, "deletes".into()),
+                (DAY_COLUMN, Scalar::Null(DataType::DATE)),
+            ],
+        };
+        let partition = HashMap::<_, _>::from_iter(values.into_iter().map(|(name, value)| (name.to_owned(), value)));
+        let state = self.transaction(snapshot, true)?.write_state()?;
         state.write_context_builder().with_partition_values(partition).build()
     }
 }
 
-/// The file, its statistics and the number of its records.
-fn encode(kind: Kind, contents: FileContents) -> KernelResult<(Vec<u8>, StructArray, u64)> {
-    let mut columns = vec![ColumnName::new(["operation"]), ColumnName::new(["hlc"])];
-    if kind != Kind::Undated {
-        columns.push(ColumnName::new(["timestamp"]));
+/// A Parquet file in memory, with its statistics.
+pub(super) struct Encoder {
+    key: FileKey,
+    writer: ArrowWriter<Vec<u8>>,
+    statistics: FileStatsAccumulator,
+    pub(super) records: u64,
+}
+
+impl Encoder {
+    pub(super) fn new(key: FileKey) -> KernelResult<Encoder> {
+        let mut columns = vec![ColumnName::new(["operation"]), ColumnName::new(["hlc"])];
+        // Statistics cannot express the timestamps after the last day.
+        if key.day != Some(DAY_MAX) {
+            columns.push(ColumnName::new(["timestamp"]));
+        }
+        Ok(Encoder {
+            key,
+            writer: ArrowWriter::try_new(Vec::new(), ARROW_SCHEMA.clone(), Some(writer_properties()))?,
+            statistics: FileStatsAccumulator::new(&columns, &FILE_SCHEMA),
+            records: 0,
+        })
     }
-    let mut statistics = FileStatsAccumulator::new(&columns, &FILE_SCHEMA);
-    let mut writer = ArrowWriter::try_new(Vec::new(), ARROW_SCHEMA.clone(), Some(writer_properties()))?;
+
+    pub(super) fn add(&mut self, batch: &RecordBatch) -> KernelResult<()> {
+        self.statistics.merge(batch)?;
+        self.writer.write(batch)?;
+        self.records += batch.num_rows() as u64;
+        Ok(())
+    }
+}
+
+fn encode(key: FileKey, contents: FileContents) -> KernelResult<Encoder> {
+    let mut encoder = Encoder::new(key)?;
     let mut records = contents.records().peekable();
     let mut batch = Vec::new();
     let mut batch_bytes = 0;
-    let mut count = 0;
     while let Some(record) = records.next() {
         batch_bytes += record.variable_bytes();
         batch.push(record);
         if batch.len() == BATCH_RECORDS_MAX || batch_bytes >= BATCH_BYTES_MAX || records.peek().is_none() {
-            let arrays = to_batch(&batch);
-            statistics.merge(&arrays)?;
-            writer.write(&arrays)?;
-            count += batch.len() as u64;
+            encoder.add(&to_batch(&batch))?;
             batch.clear();
             batch_bytes = 0;
         }
     }
-    let statistics = statistics.finish()?.expect("the buffer has no empty file");
-    Ok((writer.into_inner()?, statistics, count))
+    Ok(encoder)
 }
 
 /// The columns of a row repeat the same timestamps and clock values, which zstd finds only in the plain encoding: each

@@ -10,14 +10,15 @@ use std::process::Command;
 
 const PROGRAM: &str = "tidemark-archive";
 
-/// Keep a table's changes in a Delta table, and load them again
+/// Keep a table's changes and its past in a Delta table
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
 Examples:
-  tidemark archive run telemetry --to s3://lake/telemetry
+  tidemark archive run telemetry --to s3://lake/telemetry --create
+  tidemark archive backfill telemetry --to s3://lake/telemetry
   tidemark archive view --from s3://lake/telemetry --dialect duckdb
-  tidemark archive load --from s3://lake/telemetry --day 2026-03-01 --into replay
+  tidemark archive maintain s3://lake/telemetry
   tidemark archive help",
     after_help = "\
 Runs the program tidemark-archive, from the directory of tidemark or from the PATH, with the profile and the \

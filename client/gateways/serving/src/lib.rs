@@ -8,15 +8,18 @@
 //! | `listener` | The accept loop |
 //! | `pages` | `/metrics`, `/healthz` and `/readyz` |
 //! | `process` | The log, and signals |
+//! | `rows` | The flags with which several readers of changes share a table |
 
 mod endpoints;
 mod limits;
 mod listener;
 mod pages;
 mod process;
+mod rows;
 
 pub use endpoints::{Endpoints, Login, ensure_paths};
 pub use limits::HTTP_CONNECTIONS_MAX;
 pub use listener::{Accepted, Listener, bind};
 pub use pages::Pages;
 pub use process::{log_to_stderr, stop_on_signal};
+pub use rows::Rows;

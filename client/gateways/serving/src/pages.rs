@@ -16,6 +16,8 @@ pub struct Pages {
     pub metrics: Box<dyn Fn() -> Result<String, std::fmt::Error> + Send + Sync>,
     /// Why the process is not ready.
     pub problem: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Whether a problem also fails `/healthz`, so that a supervisor restarts the process.
+    pub problem_is_unhealthy: bool,
     /// A process that is stopping is not ready either.
     pub stop: CancellationToken,
 }
@@ -41,11 +43,16 @@ impl Pages {
     /// The status, content type and body for a request line.
     fn page(&self, request: &str) -> io::Result<(&'static str, &'static str, String)> {
         let path = request.strip_prefix("GET ").and_then(|it| it.split([' ', '?']).next());
-        let stopping = self.stop.is_cancelled().then(|| "stopping".to_owned());
-        Ok(match (path, stopping.or_else(&self.problem)) {
+        let problem = match path {
+            Some("/readyz") if self.stop.is_cancelled() => Some("stopping".to_owned()),
+            Some("/readyz") => (self.problem)(),
+            Some("/healthz") if self.problem_is_unhealthy => (self.problem)(),
+            _ => None,
+        };
+        Ok(match (path, problem) {
             (Some("/metrics"), _) => ("200 OK", METRICS_TYPE, (self.metrics)().map_err(io::Error::other)?),
-            (Some("/healthz"), _) | (Some("/readyz"), None) => ("200 OK", TEXT_TYPE, "ok\n".to_owned()),
-            (Some("/readyz"), Some(problem)) => ("503 Service Unavailable", TEXT_TYPE, problem + "\n"),
+            (Some("/healthz" | "/readyz"), None) => ("200 OK", TEXT_TYPE, "ok\n".to_owned()),
+            (_, Some(problem)) => ("503 Service Unavailable", TEXT_TYPE, problem + "\n"),
             _ => (
                 "404 Not Found",
                 TEXT_TYPE,
@@ -64,11 +71,14 @@ mod tests {
         let mut pages = Pages {
             metrics: Box::new(|| Ok(String::new())),
             problem: Box::new(|| Some("no quorum".to_owned())),
+            problem_is_unhealthy: false,
             stop: CancellationToken::new(),
         };
         let paths = ["/readyz", "/healthz", "/metrics", "/"];
         let codes = |pages: &Pages| paths.map(|path| &pages.page(&format!("GET {path} HTTP/1.1")).unwrap().0[..3]);
         assert_eq!(codes(&pages), ["503", "200", "200", "404"]);
+        pages.problem_is_unhealthy = true;
+        assert_eq!(codes(&pages), ["503", "503", "200", "404"]);
         pages.problem = Box::new(|| None);
         assert_eq!(codes(&pages)[0], "200");
         pages.stop.cancel();

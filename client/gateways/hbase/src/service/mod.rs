@@ -66,6 +66,7 @@ async fn serve(serving: &Serving, connection: &Connection) -> Result<()> {
     // It responds until the process ends, so that a probe sees the shutdown.
     let (shown_metrics, shown_health) = (metrics.clone(), health.clone());
     let pages = Arc::new(Pages {
+        problem_is_unhealthy: false,
         metrics: Box::new(move || shown_metrics.encode()),
         problem: Box::new(move || shown_health.problem()),
         stop: stop.clone(),

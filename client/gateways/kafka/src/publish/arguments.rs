@@ -5,7 +5,7 @@ use clap::Parser;
 use jiff::Timestamp;
 use std::path::PathBuf;
 use tidemark_client::ChangesRequest;
-use tidemark_serving::Login;
+use tidemark_serving::{Login, Rows};
 
 const HELP_TEMPLATE: &str = "{about}
 
@@ -34,7 +34,7 @@ pub struct PublishArguments {
     /// Another table, with the family `checkpoint` and the same regions, in which to store the stream's token
     #[arg(long, value_name = "TABLE")]
     pub(super) checkpoint_table: String,
-    /// Row of the token [default: TABLE/TOPIC]
+    /// Row of the token [default: TABLE/TOPIC]. A selection of rows is appended
     #[arg(long, value_name = "ROW")]
     checkpoint_row: Option<String>,
     /// Without a stored token, start with the changes committed at this time, such as 2026-03-01T12:00:00Z
@@ -44,7 +44,7 @@ pub struct PublishArguments {
     /// Without a stored token, also send the cells that the table already has
     #[arg(long, conflicts_with = "from")]
     snapshot: bool,
-    /// If the log lacks changes, send a snapshot of the affected rows instead of exiting
+    /// If the log lacks changes, send the cells that were written during the gap instead of exiting
     #[arg(long)]
     pub(super) heal_gaps: bool,
     /// File with a librdkafka property (KEY=VALUE) on each line, for example for TLS and SASL
@@ -56,6 +56,8 @@ pub struct PublishArguments {
     /// Address (host:port) at which to serve /metrics, without TLS or authentication
     #[arg(long, value_name = "ADDRESS")]
     pub(super) metrics_listen: Option<String>,
+    #[command(flatten, next_help_heading = "Sharing a table")]
+    rows: Rows,
     #[command(flatten, next_help_heading = "Connection options")]
     pub(super) connection: Login,
 }
@@ -63,15 +65,21 @@ pub struct PublishArguments {
 impl PublishArguments {
     pub(super) fn checkpoint_row(&self) -> String {
         let default = || format!("{}/{}", self.table, self.topic);
-        self.checkpoint_row.clone().unwrap_or_else(default)
+        let row = self.checkpoint_row.clone().unwrap_or_else(default);
+        // A token has its own rows, so a publisher must not find the token of other rows.
+        match self.rows.name() {
+            Some(name) => format!("{row}/{name}"),
+            None => row,
+        }
     }
 
     /// The start of a stream that has no token yet.
     pub(super) fn first_request(&self) -> ChangesRequest {
-        match self.from {
+        let request = match self.from {
             Some(time) => ChangesRequest::from_time(tidemark_client::Timestamp::from_micros(time.as_microsecond())),
             None if self.snapshot => ChangesRequest::snapshot(),
             None => ChangesRequest::now(),
-        }
+        };
+        request.rows(self.rows.range())
     }
 }

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use checkpoints::CheckpointRow;
 use futures::TryStreamExt;
 use metrics::Metrics;
+use parking_lot::Mutex;
 use producer::{Deliveries, TopicProducer};
 use rdkafka::ClientConfig;
 use std::convert::Infallible;
@@ -29,7 +30,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_client::{Changes, ChangesRequest, Checkpoint, Client, ClientError, ClientOptions, Reason};
 use tokio::runtime::Runtime;
-use tokio::sync::{OnceCell, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 /// The pages that wait for the brokers. Each has about 256 KiB of changes.
 const PAGES_IN_FLIGHT_MAX: usize = 64;
@@ -53,7 +54,7 @@ pub fn publish(arguments: PublishArguments) -> Result<()> {
         options: arguments.connection.builder()?.build()?,
         arguments,
         metrics: Arc::new(Metrics::new()),
-        connection: OnceCell::new(),
+        client: Mutex::new(None),
         acknowledged: watch::Sender::new(None),
     };
     let runtime = Runtime::new()?;
@@ -81,7 +82,8 @@ struct Publisher {
     config: ClientConfig,
     options: ClientOptions,
     metrics: Arc<Metrics>,
-    connection: OnceCell<(Client, CheckpointRow)>,
+    /// Each run connects anew, because a client refuses a region that has been rebuilt since it connected.
+    client: Mutex<Option<Client>>,
     /// The latest token whose records the brokers have, of those that this process has received.
     acknowledged: watch::Sender<Option<Bytes>>,
 }
@@ -112,15 +114,12 @@ impl Publisher {
 
     async fn run(&self) -> Result<Infallible, Failure> {
         let arguments = &self.arguments;
-        let connect = || async {
-            let client = Client::connect(self.options.clone()).await?;
-            let row = CheckpointRow::new(&client, arguments);
-            Ok::<_, ClientError>((client, row))
-        };
-        let (client, row) = self.connection.get_or_try_init(connect).await?;
+        let client = Client::connect(self.options.clone()).await?;
+        *self.client.lock() = Some(client.clone());
+        let row = CheckpointRow::new(&client, arguments);
         let mut token = self.acknowledged.borrow().clone();
         if token.is_none() {
-            token = row.load(client, &arguments.table).await?;
+            token = row.load(&client, &arguments.table).await?;
         }
         let producer = TopicProducer::connect(&self.config, &arguments.topic).await?;
         let start = if token.is_some() {
@@ -216,8 +215,9 @@ impl Publisher {
 
     async fn store_token(&self) -> Result<(), Failure> {
         let token = self.acknowledged.borrow().clone();
-        if let Some(((_, row), token)) = self.connection.get().zip(token) {
-            row.store(token).await?;
+        let client = self.client.lock().clone();
+        if let Some((client, token)) = client.zip(token) {
+            CheckpointRow::new(&client, &self.arguments).store(token).await?;
             self.metrics.record_stored();
         }
         Ok(())
@@ -226,7 +226,7 @@ impl Publisher {
 
 fn stream_failure(error: ClientError) -> Failure {
     if error.reason() == Reason::ChangesGap {
-        let advice = "restart with --heal-gaps to send a snapshot of the affected rows";
+        let advice = "restart with --heal-gaps to send the cells that were written during the gap";
         return Failure::Fatal(format!("{}: {}; {advice}", error.reason(), error.message()));
     }
     error.into()

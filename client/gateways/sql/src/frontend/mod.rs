@@ -89,7 +89,12 @@ impl Frontend {
             prometheus_client::encoding::text::encode(&mut text, &registry).map(|()| text)
         });
         let problem = Box::new(move || self.problem.lock().clone());
-        let pages = Arc::new(Pages { metrics, problem, stop });
+        let pages = Arc::new(Pages {
+            metrics,
+            problem,
+            problem_is_unhealthy: false,
+            stop,
+        });
         let listener = Listener {
             name: "metrics",
             sockets: vec![socket],

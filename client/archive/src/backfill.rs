@@ -1,0 +1,214 @@
+//! `backfill`: archives the cells that a table had when its archive began.
+//!
+//! The past is divided into *steps* by the cells' timestamps, usually one for each day. The oldest step comes first,
+//! because its readings are the first to expire. Each step is a job with its own token, so any process in any region
+//! can continue the step. The archiver has its own stream, which a backfill therefore cannot delay (INV-164).
+
+use crate::arguments::Backfill;
+use crate::delta::{Archive, Job, Progress};
+use crate::error::{ArchiveError, Result};
+use crate::limits::{
+    BACKFILL_FAILURES_MAX, BACKFILL_STEPS_MAX, BACKFILL_STEPS_MIN, BACKOFF, BACKOFF_MAX, PROGRESS_INTERVAL,
+};
+use crate::metrics::Metrics;
+use crate::record::DAY_MICROS;
+use crate::transfer::{Goal, Transfer};
+use std::io::Write;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+use tidemark_client::{ChangesRequest, Client, ClientOptions, TableInfo, TimestampRange};
+use tokio_util::sync::CancellationToken;
+
+const SECOND_MICROS: i64 = 1_000_000;
+
+/// What the threads of a backfill share.
+struct Work<'a> {
+    arguments: &'a Backfill,
+    options: ClientOptions,
+    archive: Archive,
+    /// The progress of the archiver that follows these rows.
+    archiver: Progress,
+    steps: Vec<Range<i64>>,
+    next_step: AtomicUsize,
+    steps_done: Arc<AtomicUsize>,
+    metrics: Arc<Metrics>,
+    stop: CancellationToken,
+}
+
+/// Succeeds once every step is complete.
+pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()> {
+    let source = &arguments.source;
+    let archive = Archive::open(&source.to)?;
+    let table = Client::connect(options.clone())
+        .await?
+        .admin()
+        .get_table(&source.table)
+        .await?;
+    let archiver = find_archiver(&archive, arguments, &table).await?;
+    let work = Work {
+        steps: plan(arguments, &table, archiver.started_micros),
+        arguments,
+        options,
+        archive,
+        archiver,
+        next_step: AtomicUsize::new(0),
+        steps_done: Arc::default(),
+        metrics: Arc::default(),
+        stop: tidemark_serving::stop_on_signal().map_err(anyhow::Error::from)?,
+    };
+    tokio::spawn(report(work.metrics.clone(), work.steps_done.clone(), work.steps.len()));
+    // Encoding and the kernel's calls block, so each stream gets a thread.
+    let runtime = tokio::runtime::Handle::current();
+    std::thread::scope(|scope| {
+        let spawn = |_| scope.spawn(|| runtime.block_on(work.take_steps()));
+        let threads = Vec::from_iter((0..arguments.parallel.get()).map(spawn));
+        let join = |thread: std::thread::ScopedJoinHandle<'_, Result<()>>| match thread.join() {
+            Ok(result) => result,
+            Err(panic) => std::panic::resume_unwind(panic),
+        };
+        threads.into_iter().try_for_each(join)
+    })?;
+    let done = work.steps_done.load(Ordering::Relaxed);
+    if done < work.steps.len() {
+        let message = format!(
+            "stopped after {done} of {} steps; run the same command to continue",
+            work.steps.len()
+        );
+        return Err(ArchiveError::Refused(message));
+    }
+    let records = work.metrics.records.get();
+    writeln!(
+        std::io::stdout(),
+        "The backfill is complete. This run has added {records} records."
+    )
+    .map_err(ArchiveError::Output)
+}
+
+/// A backfill before the archiver's start would leave out the writes between the two.
+async fn find_archiver(archive: &Archive, arguments: &Backfill, table: &TableInfo) -> Result<Progress> {
+    for job in [Job::following(&arguments.source.rows), Job::default()] {
+        let version = archive.latest(&job).await?;
+        version.ensure_table(table)?;
+        if let Some(progress) = version.progress {
+            return Ok(progress);
+        }
+    }
+    let message = "no archiver has begun to follow these rows; use the --prefix, --start and --end of an archiver, or \
+                   first run: tidemark archive run --create";
+    Err(ArchiveError::Refused(message.to_owned()))
+}
+
+/// The timestamps of each step. They do not depend on the present time, so that a later run finds their jobs.
+fn plan(arguments: &Backfill, table: &TableInfo, started_micros: i64) -> Vec<Range<i64>> {
+    let micros = |duration: std::time::Duration| i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+    // A drill adds such a family, which must not change the steps of a backfill that has begun.
+    let families = table.families.iter().filter(|family| !family.name.starts_with('_'));
+    let longest_ttl = families.filter_map(|family| family.ttl).max();
+    let oldest = match arguments.daily_from {
+        Some(time) => time.as_micros().min(started_micros),
+        None => started_micros - longest_ttl.map_or(30 * DAY_MICROS, micros),
+    };
+    let span = started_micros - oldest.max(0);
+    let seconds = (span / BACKFILL_STEPS_MIN / SECOND_MICROS).max(1);
+    let length = if seconds * SECOND_MICROS < DAY_MICROS {
+        seconds * SECOND_MICROS
+    } else {
+        (span / BACKFILL_STEPS_MAX / DAY_MICROS + 1) * DAY_MICROS
+    };
+    let first = oldest.max(0) / length * length;
+    // Devices with a wrong clock have written into the future; the limit was one day in release 0.2.0. This step comes
+    // first, because it would later also read everything that the fleet has written meanwhile.
+    let future = started_micros..started_micros.saturating_add(micros(table.max_future).max(DAY_MICROS));
+    let mut steps = vec![future];
+    let mut start = first;
+    while start < started_micros {
+        steps.push(start..started_micros.min(start + length));
+        start += length;
+    }
+    // No TTL is about to remove these cells, so they come last.
+    if first > 0 {
+        steps.push(0..first);
+    }
+    steps
+}
+
+impl Work<'_> {
+    async fn take_steps(&self) -> Result<()> {
+        while let Some(step) = self.steps.get(self.next_step.fetch_add(1, Ordering::Relaxed)) {
+            // The other threads stop too, and commit what they have read.
+            self.complete(step).await.inspect_err(|_| self.stop.cancel())?;
+        }
+        Ok(())
+    }
+
+    /// Repeats a step until it is complete, the process is stopping, or too many attempts in a row have failed.
+    async fn complete(&self, step: &Range<i64>) -> Result<()> {
+        let name = format!("backfill-{}-{}", step.start / SECOND_MICROS, step.end / SECOND_MICROS);
+        let job = Job::following(&self.arguments.source.rows).child(name);
+        let mut failures = 0;
+        let mut backoff = BACKOFF;
+        while !self.stop.is_cancelled() {
+            let received = self.metrics.received.get();
+            let error = match self.attempt(&job, step).await {
+                Ok(true) => {
+                    self.steps_done.fetch_add(1, Ordering::Relaxed);
+                    return Ok(());
+                }
+                Ok(false) => continue,
+                Err(error) => error,
+            };
+            if self.metrics.received.get() > received {
+                failures = 0;
+                backoff = BACKOFF;
+            }
+            failures += 1;
+            if !error.is_transient() || failures == BACKFILL_FAILURES_MAX {
+                tracing::warn!("the backfill is incomplete; run the same command to continue");
+                return Err(error);
+            }
+            tracing::warn!("starting again from the last commit in {backoff:?}: {error}");
+            self.stop.run_until_cancelled(tokio::time::sleep(backoff)).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+        Ok(())
+    }
+
+    /// Returns true if the archive has the whole step. Otherwise it reads on, and the caller asks again.
+    async fn attempt(&self, job: &Job, step: &Range<i64>) -> Result<bool> {
+        let base = self.archive.latest(job).await?;
+        if base.progress.as_ref().is_some_and(|it| it.snapshots_pending == 0) {
+            return Ok(true);
+        }
+        let time = |micros| jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX);
+        tracing::info!(
+            "archiving the readings from {:.0} to {:.0}",
+            time(step.start),
+            time(step.end)
+        );
+        let client = Client::connect(self.options.clone()).await?;
+        base.ensure_table(&client.admin().get_table(&self.arguments.source.table).await?)?;
+        let transfer = Transfer {
+            source: &self.arguments.source,
+            client: &client,
+            archive: &self.archive,
+            metrics: &self.metrics,
+            stop: &self.stop,
+            goal: Goal::Backfill(&self.archiver),
+        };
+        let request = ChangesRequest::backfill(TimestampRange::from_micros(step.clone()));
+        transfer.run(base, request).await.map(|()| false)
+    }
+}
+
+async fn report(metrics: Arc<Metrics>, steps_done: Arc<AtomicUsize>, steps: usize) {
+    let started = Instant::now();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let done = steps_done.load(Ordering::Relaxed);
+        let records = metrics.received.get();
+        let rate = records / started.elapsed().as_secs().max(1);
+        tracing::info!("{done} of {steps} steps are complete; this run has read {records} records, {rate} a second");
+    }
+}
