@@ -512,6 +512,17 @@ tests:
         expr: count by (region) (ALERTS{alertname="TidemarkRollupBehind",alertstate="firing"})
         exp_samples: [{labels: '{region="east"}', value: 1}]
 
+  - name: TidemarkRollupIncomplete
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_rollup_hole_seconds{region="east",instance="1",table="t"}', values: '0x4 3600x35'}
+      - {series: 'tidemark_rollup_hole_seconds{region="west",instance="1",table="t"}', values: '0x40'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkRollupIncomplete",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkRollupIncomplete",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
   - name: TidemarkCertificateExpiresSoon
     interval: 1m
     input_series:

@@ -357,6 +357,14 @@ groups:
           summary: "The next bucket of the rollup {{ $labels.table }} is over an hour overdue."
           runbook_url: docs/guides/rollups.md#see-how-far-it-is-complete
 
+      - alert: TidemarkRollupIncomplete
+        expr: max by (cluster, region, table) (tidemark_rollup_hole_seconds) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Some buckets of the rollup {{ $labels.table }} lack readings."
+          runbook_url: docs/guides/rollups.md#holes
+
   - name: tidemark-security
     rules:
       # Lower both thresholds if your certificates are renewed later than this.
@@ -495,11 +503,11 @@ groups:
           tidemark_job_last_success_timestamp_seconds
           or label_replace(
             max by (cluster, region, namespace, cronjob) (
-              kube_cronjob_status_last_successful_time{cronjob=~".*tidemark.*-(backup|prune|verify|verify-full)"}
-              or 0 * kube_cronjob_created{cronjob=~".*tidemark.*-(backup|prune|verify)"}
+              kube_cronjob_status_last_successful_time{cronjob=~".*tidemark.*-(backup|prune|maintain|verify|verify-full)"}
+              or 0 * kube_cronjob_created{cronjob=~".*tidemark.*-(backup|prune|maintain|verify)"}
               or kube_cronjob_created{cronjob=~".*tidemark.*-verify-full"}
             ),
-            "task", "$1", "cronjob", ".*-(backup|prune|verify|verify-full)"
+            "task", "$1", "cronjob", ".*-(backup|prune|maintain|verify|verify-full)"
           )
 
       - alert: TidemarkJobOverdue
@@ -581,8 +589,8 @@ groups:
 
       - alert: TidemarkArchiveMissing
         expr: |
-          group by (cluster, table) (present_over_time(tidemark_archive_lag_seconds[24h]))
-          unless on (cluster, table) tidemark_archive_lag_seconds
+          group by (cluster, table, rows) (present_over_time(tidemark_archive_lag_seconds[24h]))
+          unless on (cluster, table, rows) tidemark_archive_lag_seconds
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -124,7 +124,10 @@ archive: {}
 #    location: az://lake/telemetry
 #    # A Secret whose key `token` holds an API token with `read` and `history` on the table.
 #    tokenSecretName: archive-token
+#    # The first start needs --create. Remove it afterwards, so that a wrong location cannot begin a new archive.
 #    extraArgs: [--interval, 5m]
+#    # When a CronJob merges small files and deletes unused ones; "" turns the job off.
+#    maintenanceSchedule: "0 2 * * *"
 #    # Further replicas do no harm, but each reads the whole stream.
 #    replicas: 1
 #    resources: {requests: {cpu: "1", memory: 1536Mi}}

@@ -118,6 +118,24 @@ fn the_cron_jobs_have_the_names_that_the_alerts_expect_and_are_no_nodes() {
 }
 
 #[test]
+fn an_archive_is_maintained_with_the_account_of_its_archiver() {
+    let archive = "archive.a.table=t,archive.a.location=az://lake/t,archive.a.tokenSecretName=t";
+    let objects = render(archive).unwrap();
+    let archiver = &object(&objects, "Deployment")["spec"]["template"];
+    let job = object(&objects, "CronJob");
+    let pod = &job["spec"]["jobTemplate"]["spec"]["template"];
+    assert_eq!(job["metadata"]["name"], "tidemark-a-maintain");
+    assert_eq!(pod["spec"]["containers"][0]["command"][2], "az://lake/t");
+    assert_eq!(
+        pod["spec"]["serviceAccountName"],
+        archiver["spec"]["serviceAccountName"]
+    );
+    assert_ne!(pod["metadata"]["labels"], archiver["metadata"]["labels"]);
+    let objects = render(&format!("{archive},archive.a.maintenanceSchedule=")).unwrap();
+    assert!(objects.iter().all(|object| object["kind"] != "CronJob"));
+}
+
+#[test]
 fn the_gateways_are_no_nodes_and_lack_the_key_of_one() {
     for (name, kind, values, flag) in [
         ("sql", "Deployment", "sql.tlsSecretName=t", "--tls-cert="),
@@ -174,7 +192,7 @@ fn pod_values_reach_every_workload_and_its_own_section_adds_to_them() {
         assert!(env.contains("\"ALL\""), "{name}");
         assert_eq!(env.contains("\"OWN\""), name == "tidemark-sql", "{name}");
     }
-    assert_eq!(count, 9);
+    assert_eq!(count, 10);
 }
 
 #[test]

@@ -78,16 +78,25 @@ fn the_unit_is_valid_and_hardened() -> Result<()> {
 
 #[test]
 fn the_units_of_the_gateways_are_valid_and_hardened() -> Result<()> {
-    ["tidemark-hbase", "tidemark-sql", "tidemark-archive@"]
-        .into_iter()
-        .try_for_each(check_gateway)
+    for name in [
+        "tidemark-hbase",
+        "tidemark-sql",
+        "tidemark-archive@",
+        "tidemark-archive-maintain@",
+    ] {
+        check_gateway(name)?;
+    }
+    Ok(())
 }
 
 fn check_gateway(name: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join(format!("{name}.service"));
     let unit = fs::read_to_string(format!("{DEPLOY}/systemd/{name}.service"))?;
-    let program = format!("/usr/local/bin/{}", name.trim_end_matches('@'));
+    let program = format!(
+        "/usr/local/bin/{}",
+        name.trim_end_matches('@').trim_end_matches("-maintain")
+    );
     fs::write(&path, unit.replace(&program, "/bin/true"))?;
     let warnings = run(analyze().arg("verify").arg(&path))?;
     ensure!(!warnings.contains(name), "{warnings}");
@@ -102,12 +111,15 @@ fn the_timer_and_its_unit_are_valid() -> Result<()> {
         "tidemark-job@.service",
         "tidemark-job@.timer",
         "tidemark-job@verify-full.timer",
+        "tidemark-archive-maintain@.service",
+        "tidemark-archive-maintain@.timer",
     ] {
         let unit = fs::read_to_string(format!("{DEPLOY}/systemd/{name}"))?;
         let path = dir.path().join(name.replace("@.", "@verify-full."));
+        let unit = unit.replace("/usr/local/bin/tidemark-archive", "/bin/true");
         fs::write(&path, unit.replace("/usr/local/bin/tidemark-job", "/bin/true"))?;
         let warnings = run(analyze().arg("verify").arg(&path))?;
-        ensure!(!warnings.contains("tidemark-job"), "{warnings}");
+        ensure!(!warnings.contains("tidemark-"), "{warnings}");
     }
     Ok(())
 }

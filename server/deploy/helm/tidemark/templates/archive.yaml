@@ -20,6 +20,16 @@ spec:
     - {name: token, secret: {secretName: {{ quote $archive.tokenSecretName }}, defaultMode: 0440}}
 {{- end }}
 
+{{- define "tidemark.archiveMaintenancePod" }}
+container:
+  name: maintain
+  command: [tidemark-archive, maintain, {{ quote .values.location }}]
+  volumeMounts: []
+spec:
+  restartPolicy: Never
+  volumes: []
+{{- end }}
+
 {{- range $key, $archive := .Values.archive }}
 {{- $name := include "tidemark.nameWith" (list $ (printf "archive-%s" $key)) }}
 {{- $defaults := dict "replicas" 1 "resources" (dict "requests" (dict "cpu" "1" "memory" "1536Mi")) }}
@@ -39,4 +49,27 @@ spec:
   template:
     {{- include "tidemark.pod" (list $workload "tidemark.archivePod") | nindent 4 }}
 {{- include "tidemark.objects" $workload }}
+
+{{- with dig "maintenanceSchedule" "0 2 * * *" $archive }}
+{{- /* The job has the archiver's service account, because that account may be what grants access to the store. */}}
+{{- $account := dict "serviceAccount" (dict "name" (include "tidemark.serviceAccountName" $workload)) }}
+{{- $job := dict "root" $ "name" (include "tidemark.nameWith" (list $ (printf "%s-maintain" $key)))
+  "app" "tidemark-archive-maintenance" "values" (mergeOverwrite (deepCopy $workload.values) $account)
+}}
+---
+apiVersion: batch/v1
+kind: CronJob
+{{- /* The alert rules find the task by this name. */}}
+{{ include "tidemark.metadata" (list $ $job.name) }}
+spec:
+  schedule: {{ quote . }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: {{ int $.Values.jobs.deadlineSeconds }}
+      template:
+        {{- include "tidemark.pod" (list $job "tidemark.archiveMaintenancePod") | nindent 8 }}
+{{- include "tidemark.objects" $job }}
+{{- end }}
 {{- end }}
