@@ -907,6 +907,7 @@ run_longevity() {
     build_programs tidemark-nemesis
     if [[ -z $binaries ]]; then
         build_optimized tidemarkd tidemark
+        build_archiver release
         binaries="$TARGET/release"
     fi
     exec "$TARGET/debug/tidemark-nemesis" --profile longevity --binaries "$binaries" --chart "$chart" "${arguments[@]}"

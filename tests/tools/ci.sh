@@ -92,6 +92,8 @@ run_rust_tests() {
         --config-file tests/nextest.toml --color never --filterset "$1"
 }
 
+run_longevity_test() { build_archiver debug && run_rust_tests "$LONGEVITY_FILTER"; }
+
 run_fast_mutants() { logged "$TARGET/debug/tidemark-mutants" --layer rules --layer groups; }
 
 check_rustdoc() { RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --no-deps --lib; }
@@ -130,6 +132,8 @@ run_commit_tests() {
 run_all_tests() {
     announce nextest 70
     begin_tests all
+    # The longevity test runs the archiver.
+    build_archiver debug
     lint_and_test "all()"
     try_stage "rustdoc" check_rustdoc
     try_stage "shipped-features" check_shipped_features
@@ -152,7 +156,7 @@ run_group() {
             outages) try_stage "$check" run_rust_tests "test(outages::extended::shard_$(selected_shard))" ;;
             long-faults) try_stage "$check" run_rust_tests "$LONG_FAULTS_FILTER" ;;
             full-nodes) try_stage "$check" run_rust_tests "$FULL_NODES_FILTER" ;;
-            longevity) try_stage "$check" run_rust_tests "$LONGEVITY_FILTER" ;;
+            longevity) try_stage "$check" run_longevity_test ;;
             mutants) try_stage "$check" run_fast_mutants ;;
             rustdoc) try_stage "$check" check_rustdoc ;;
             shipped-features) try_stage "$check" check_shipped_features ;;

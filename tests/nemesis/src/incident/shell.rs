@@ -117,8 +117,8 @@ impl Shell<'_> {
         Ok(output)
     }
 
-    /// Runs a command without a trace in the transcript.
-    pub(crate) async fn query(&self, region: usize, line: &str) -> Result<Output> {
+    /// A command that has not been started. Its process is killed when its handle is dropped.
+    pub(crate) fn command(&self, region: usize, line: &str) -> Command {
         let mut command = Command::new(&self.program);
         command
             .args(line.split_whitespace())
@@ -128,7 +128,12 @@ impl Shell<'_> {
             .env("TIDEMARK_PROFILES", self.dir.join("profiles.toml"))
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        let ended = tokio::time::timeout(COMMAND_MAX, command.output()).await;
+        command
+    }
+
+    /// Runs a command without a trace in the transcript.
+    pub(crate) async fn query(&self, region: usize, line: &str) -> Result<Output> {
+        let ended = tokio::time::timeout(COMMAND_MAX, self.command(region, line).output()).await;
         let output = ended.with_context(|| format!("in {}, {line} did not end", REGIONS[region]))??;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         let code = output.status.code().filter(|_| !stderr.contains("panicked at"));

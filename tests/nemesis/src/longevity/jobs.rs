@@ -76,13 +76,13 @@ pub(super) fn require_coverage(rig: &Rig<'_>) {
     }
 }
 
-async fn run(rig: &Rig<'_>, line: &str) -> Result<Output> {
+pub(super) async fn run(rig: &Rig<'_>, line: &str) -> Result<Output> {
     let ended = tokio::time::timeout(JOB_TIMEOUT, rig.shell.query(EAST, line)).await;
     let output = ended.with_context(|| format!("{line} did not end"))?;
     output.inspect_err(|crash| rig.find("jobs do not crash", format!("{crash:#}")))
 }
 
-fn succeeded(output: Output) -> Result<Output> {
+pub(super) fn succeeded(output: Output) -> Result<Output> {
     ensure!(output.is_ok(), "{}", output.error());
     Ok(output)
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! schedule ─> faults    injects a fault every few minutes, and waits until health is green
 //!             fleet     writes readings ─> ledger: what each time window must hold
-//!             counts    compares both regions with the ledger      changes, rollup: the same for those features
+//!             counts    compares both regions with the ledger      changes, rollup, archive: the same for those
 //!             present   compares the latest values and the open time block with plain scans
 //!             jobs      backup, prune and verify                   caches: keeps each node's caches full
 //!             figures   samples memory, disk, files and lag ─> level: have they grown?    chart: draws them
@@ -13,6 +13,7 @@
 //! `Rig::run_workloads`. The loop reports a wrong answer with `Rig::find`, and passes the requests that a fault may
 //! fail through `Attempts`.
 
+mod archive;
 mod budgets;
 mod caches;
 mod changes;
@@ -53,7 +54,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_checkers::writes::Writes;
 use tidemark_checkers::{AllowedError, Evidence, History, Recorder};
-use tidemark_client::Table;
+use tidemark_client::{Table, Timestamp};
 
 /// The region that takes most writes, computes the rollup and runs the jobs.
 const EAST: usize = 0;
@@ -119,6 +120,8 @@ struct Rig<'a> {
     began: Instant,
     /// The run is *calm* from the recovery from one fault until the next fault begins.
     calm_since: Mutex<Option<Instant>>,
+    /// When the archiver made its first commit.
+    archive_began: Mutex<Option<Timestamp>>,
     ledger: Mutex<Ledger>,
     figures: Mutex<Figures>,
     budgets: Mutex<Budgets>,
@@ -160,6 +163,7 @@ impl<'a> Rig<'a> {
             chart: options.chart.clone().unwrap_or_else(|| dir.join("longevity.svg")),
             began: Instant::now(),
             calm_since: Mutex::default(),
+            archive_began: Mutex::default(),
             ledger: Mutex::new(Ledger::new(schedule.block)),
             figures: Mutex::default(),
             budgets: Mutex::default(),
@@ -192,6 +196,7 @@ impl<'a> Rig<'a> {
             counts::compare(self).boxed_local(),
             present::compare(self).boxed_local(),
             changes::follow(self).boxed_local(),
+            archive::keep(self).boxed_local(),
             jobs::back_up(self).boxed_local(),
             jobs::verify(self).boxed_local(),
             caches::read(self).boxed_local(),
@@ -227,6 +232,7 @@ impl<'a> Rig<'a> {
         self.require(EAST, "replication wait --all --timeout 90s").await?;
         self.require(WEST, "replication wait --all --timeout 90s").await?;
         let converged_after = stopped.elapsed();
+        archive::compare(self).await?;
         rollup::compare(self).await?;
         self.require(EAST, "replication verify --all").await?;
         for (region, name) in REGIONS.iter().enumerate() {
