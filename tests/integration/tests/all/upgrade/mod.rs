@@ -11,6 +11,7 @@ use futures::TryStreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use tidemark_base::{ClusterVersion, VersionRange};
 use tidemark_client::ChangesRequest;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
@@ -30,6 +31,14 @@ enum Release {
 }
 
 impl Release {
+    /// The cluster version that only the new release supports.
+    fn newest_version() -> ClusterVersion {
+        match previous_release() {
+            Some(_) => VersionRange::RELEASE.newest,
+            None => VersionRange::RELEASE.newest.next(),
+        }
+    }
+
     /// Selects the release of the node's next start.
     fn install(self, node: &mut NodeProcess) -> Result<()> {
         match previous_release() {
@@ -254,7 +263,7 @@ async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
         node.kill()?;
         let identity: serde_json::Value = serde_json::from_slice(&fs::read(node.data_dir().join("identity.json"))?)?;
         let version = identity["cluster_version"].as_u64().context("no version")?;
-        let first = u64::from(tidemark_base::VersionRange::RELEASE.oldest.0);
+        let first = u64::from(VersionRange::RELEASE.oldest.0);
         ensure!(version > first, "identity.json has cluster version {version}");
         Old.install(node)?;
         ensure_refuses(node)?;

@@ -1,7 +1,6 @@
 //! Newer data is refused, and never taken for damage (INV-119).
 
 use super::*;
-use tidemark_base::VersionRange;
 use tidemark_proto::internal::{PingRequest, RequestHeader, internode_client::InternodeClient};
 
 fn replace_text(bytes: &[u8], from: &str, to: &str) -> Vec<u8> {
@@ -135,7 +134,7 @@ async fn an_older_region_is_not_linked_and_an_older_node_does_not_join() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_records_the_version_of_a_request_first_or_exits() {
     async fn ping_from_finalized_node(node: &NodeProcess) -> Result<()> {
-        let version = VersionRange::RELEASE.newest.next();
+        let version = Release::newest_version();
         let header = Some(RequestHeader {
             cluster: node.spec().region.clone(),
             region: node.spec().region_id.into(),
