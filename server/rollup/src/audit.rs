@@ -8,6 +8,9 @@
 //! | more readings, but a group would be lowered; or corrected readings | `outdated` | An operator decides. |
 //! | only fewer readings | `purged` | Nothing: operators delete old readings because they are rolled up. |
 //!
+//! Totals cannot show every reading that a purged or an expiring bucket gains. Such a bucket's cells only become fewer,
+//! though, so the audit also reports any increase between two passes.
+//!
 //! INV-167: a bucket that is still `gained` or `outdated` when its readings expire moves to `lost`, and stays there.
 
 use crate::survey::Compared;
@@ -31,6 +34,10 @@ pub(crate) struct Audit {
     /// The source's cells in each bucket whose computation would have lowered a group. Computing an hour of a large
     /// fleet takes minutes, so the worker tries again only after that number has changed.
     refused: BTreeMap<i64, u64>,
+    /// The fewest cells that the source has had in each purged bucket.
+    fewest_cells: BTreeMap<i64, u64>,
+    /// The last comparison of the bucket that is expiring.
+    expiring: Option<Compared>,
 }
 
 /// Some gained buckets, and the cells that computing them reads.
@@ -66,6 +73,32 @@ impl Audit {
         cut_before(&mut self.outdated, from);
         self.gained = self.gained.split_off(&from);
         self.refused = self.refused.split_off(&from);
+        self.fewest_cells = self.fewest_cells.split_off(&from);
+    }
+
+    pub(crate) fn is_between_passes(&self) -> bool {
+        self.began_at.is_none()
+    }
+
+    /// Records a comparison of the bucket before `readable_from`, whose last readings have not expired yet.
+    pub(crate) fn compared_expiring(&mut self, status: &mut Status, bucket: Compared) {
+        let earlier = self.expiring.take().filter(|earlier| earlier.times == bucket.times);
+        let has_grown = earlier.is_some_and(|earlier| bucket.cells > earlier.cells);
+        if bucket.has_gained || has_grown {
+            widen(&mut status.lost, &bucket.times);
+        }
+        self.expiring = Some(bucket);
+    }
+
+    /// True if a purged bucket has more cells than at some earlier comparison.
+    fn has_grown(&mut self, bucket: &Compared) -> bool {
+        let start = bucket.times.start;
+        if self.fewest_cells.len() >= OPEN_BUCKETS_MAX as usize && !self.fewest_cells.contains_key(&start) {
+            return false;
+        }
+        let fewest = self.fewest_cells.entry(start).or_insert(bucket.cells);
+        *fewest = bucket.cells.min(*fewest);
+        bucket.cells > *fewest
     }
 
     /// The final buckets that the current pass has yet to compare with the source.
@@ -80,8 +113,19 @@ impl Audit {
         self.until = until;
         for bucket in buckets {
             let differs = bucket.difference.is_some_and(|cells| cells > 0);
+            if !bucket.is_purged {
+                self.fewest_cells.remove(&bucket.times.start);
+            }
             if !differs || bucket.times.start < status.readable_from {
                 continue;
+            }
+            let has_grown = bucket.is_purged && self.has_grown(bucket);
+            // A backlog that reaches the oldest readable bucket has probably reached the expiring bucket too.
+            if bucket.has_gained
+                && let Some(expiring) = &self.expiring
+                && expiring.times.end == bucket.times.start
+            {
+                widen(&mut status.lost, &expiring.times);
             }
             let was_refused = self.refused.get(&bucket.times.start) == Some(&bucket.cells);
             if bucket.is_purged {
@@ -91,7 +135,7 @@ impl Audit {
             if bucket.has_gained && !bucket.is_purged && !was_refused {
                 widen(&mut status.gained, &bucket.times);
                 self.gained.insert(bucket.times.start, bucket.clone());
-            } else if bucket.has_gained || !bucket.is_purged {
+            } else if bucket.has_gained || has_grown || !bucket.is_purged {
                 self.report_outdated(status, &bucket.times);
             }
         }
@@ -152,6 +196,7 @@ impl Audit {
     pub(crate) fn refreshed(&mut self, status: &mut Status, times: &Range<i64>) {
         self.gained.retain(|start, _| !times.contains(start));
         self.refused.retain(|start, _| !times.contains(start));
+        self.fewest_cells.retain(|start, _| !times.contains(start));
         let readable_from = status.readable_from;
         let found = [&mut self.outdated, &mut self.purged];
         for span in found

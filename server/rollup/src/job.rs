@@ -97,6 +97,11 @@ impl Job {
         self.buckets.containing(micros).to.saturating_add(1)
     }
 
+    /// The start of the bucket that contains `micros`.
+    pub(crate) fn bucket_start(&self, micros: i64) -> i64 {
+        self.buckets.containing(micros).from
+    }
+
     /// Fails unless the job is still this node's.
     fn own_table<'a>(&self, view: &'a CatalogView) -> Result<&'a TableRecord> {
         let table = view.table_or_error(&self.assignment.table)?;

@@ -224,6 +224,18 @@ impl Progress {
         self.audit.finish(&mut self.status)
     }
 
+    /// The end of the bucket that is expiring, if a pass of the audit is about to begin and the rollup has that bucket.
+    pub(crate) fn expiring_until(&self) -> Option<i64> {
+        let status = &self.status;
+        let is_stored = status.complete_from < status.readable_from && status.readable_from <= status.replicated_until;
+        (is_stored && self.audit.is_between_passes()).then_some(status.readable_from)
+    }
+
+    /// Records a comparison of that bucket.
+    pub(crate) fn audited_expiring(&mut self, bucket: Compared) {
+        self.audit.compared_expiring(&mut self.status, bucket);
+    }
+
     /// The final buckets to compute again, because they have gained readings.
     pub(crate) fn to_raise(&self, buckets_max: usize, cells_max: u64) -> Option<Repair> {
         self.audit.to_repair(buckets_max, cells_max)

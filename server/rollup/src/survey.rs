@@ -77,7 +77,8 @@ pub(crate) struct Compared {
     pub(crate) difference: Option<u64>,
     /// The rollup counts more readings in some column than the source has.
     pub(crate) is_purged: bool,
-    /// The source has more readings in some column than the rollup counts.
+    /// In some column, the source has more readings than the rollup counts, or a value beyond the rollup's extremes of
+    /// a bucket that is purged.
     pub(crate) has_gained: bool,
 }
 
@@ -148,16 +149,18 @@ pub(crate) async fn compare(job: &Job, times: &Range<i64>) -> Result<(Vec<Compar
     let compared = source.buckets.into_iter().map(|(start, bucket)| {
         let stored = stored.buckets.remove(&start).unwrap_or_default();
         let count = |name| bucket.columns.get(name).and_then(|totals| totals[0]);
-        let stored_count = |name| stored.columns.get(name).and_then(|totals| totals[0]);
+        let has_gained = |(name, totals): (&Bytes, &Totals)| {
+            let [count, _, min, max] = *totals;
+            let [stored_count, _, stored_min, stored_max] = stored.columns.get(name).copied().unwrap_or_default();
+            let has_new_extreme = min.is_some() && (min < stored_min || max > stored_max);
+            count > stored_count || (count < stored_count && has_new_extreme)
+        };
         Compared {
             times: start..job.bucket_end(start),
             cells: bucket.cells,
             difference: difference(&bucket, &stored),
             is_purged: stored.columns.iter().any(|(name, totals)| totals[0] > count(name)),
-            has_gained: bucket
-                .columns
-                .iter()
-                .any(|(name, totals)| totals[0] > stored_count(name)),
+            has_gained: bucket.columns.iter().any(has_gained),
         }
     });
     Ok((compared.collect(), source.until))

@@ -315,6 +315,14 @@ impl<'a> Worker<'a> {
             return Ok(());
         }
         let at = self.job.now();
+        let mut expiring_cells = 0;
+        if let Some(end) = self.progress.expiring_until() {
+            let (buckets, _) = compare(self.job, &(self.job.bucket_start(end - 1)..end)).await?;
+            for bucket in buckets {
+                expiring_cells = bucket.cells;
+                self.progress.audited_expiring(bucket);
+            }
+        }
         let times = self.progress.to_audit();
         let (buckets, until) = if times.is_empty() {
             (Vec::new(), times.end)
@@ -323,7 +331,7 @@ impl<'a> Worker<'a> {
         };
         self.progress.expire(self.job.retention()?);
         let is_done = self.progress.audited(at, &buckets, until);
-        let cost = self.survey_cost(buckets.iter().map(|bucket| bucket.cells).sum())?;
+        let cost = self.survey_cost(expiring_cells + buckets.iter().map(|bucket| bucket.cells).sum::<u64>())?;
         let least = if is_done { AUDIT_INTERVAL } else { Duration::ZERO };
         self.next_audit = self.monotonic() + pause(cost).max(least);
         Ok(())

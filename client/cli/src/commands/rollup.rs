@@ -484,6 +484,8 @@ impl Watched {
             "refreshing"
         } else if status.lost.is_some() {
             "incomplete"
+        } else if status.purged.is_some() {
+            "purged"
         } else {
             "complete"
         }
@@ -526,7 +528,10 @@ impl Watched {
         }
         if let Some(span) = &status.purged {
             let span = format_span(span);
-            eprintln!("note: within {span}, {name} keeps readings that {source} lacks; a refresh would drop them");
+            eprintln!(
+                "note: within {span}, {name} keeps readings that {source} lacks, and may lack late readings or \
+                 corrections; a refresh would make both tables equal"
+            );
         }
         if self.state(status) == "behind" && !self.peers.is_empty() && !status.region.is_empty() {
             eprintln!(

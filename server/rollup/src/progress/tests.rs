@@ -141,6 +141,31 @@ fn gained(start: i64, cells: u64) -> Compared {
     }
 }
 
+/// INV-167
+#[test]
+fn a_reading_that_a_purged_or_an_expiring_bucket_gains_is_reported() {
+    let mut progress = backfilled();
+    let start = progress.status().readable_from + 10;
+    let purged = |cells| Compared {
+        is_purged: true,
+        ..bucket(start, cells, 1)
+    };
+    for cells in [9, 7, 7] {
+        progress.audited(1, &[purged(cells)], i64::MAX);
+        assert_eq!(progress.status().outdated, None);
+    }
+    for _ in 0..2 {
+        progress.audited(1, &[purged(8)], i64::MAX);
+        assert_eq!(progress.status().outdated, Some(start..start + 10));
+    }
+    for cells in [9, 7, 7] {
+        progress.audited_expiring(bucket(0, cells, 1));
+        assert_eq!(progress.status().lost, None);
+    }
+    progress.audited_expiring(bucket(0, 8, 1));
+    assert_eq!(progress.status().lost, Some(0..10));
+}
+
 #[test]
 fn gained_buckets_are_computed_oldest_first_and_a_refusal_is_not_repeated() {
     let mut progress = backfilled();
