@@ -46,7 +46,18 @@ pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()
         .admin()
         .get_table(&source.table)
         .await?;
-    let archiver = find_archiver(&archive, arguments, &table).await?;
+    let job = Job::following(&source.rows);
+    let version = archive.latest(&job).await?;
+    version.ensure_table(&table)?;
+    // A backfill before the archiver's start would leave out the writes between the two.
+    let Some(archiver) = version.progress.clone() else {
+        let message = "no archiver has begun to follow these rows; use the --prefix, --start and --end of an \
+                       archiver, or first run: tidemark archive run --create";
+        return Err(ArchiveError::Refused(message.to_owned()));
+    };
+    if archive.has_past(&version)? {
+        return report_success(0);
+    }
     let work = Work {
         steps: plan(arguments, &table, archiver.started_micros),
         arguments,
@@ -78,26 +89,14 @@ pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()
         );
         return Err(ArchiveError::Refused(message));
     }
-    let records = work.metrics.records.get();
-    writeln!(
-        std::io::stdout(),
-        "The backfill is complete. This run has added {records} records."
-    )
-    .map_err(ArchiveError::Output)
+    let base = work.archive.latest(&job.backfilled()).await?;
+    work.archive.commit(&base, &[], work.archiver.clone()).await?;
+    report_success(work.metrics.records.get())
 }
 
-/// A backfill before the archiver's start would leave out the writes between the two.
-async fn find_archiver(archive: &Archive, arguments: &Backfill, table: &TableInfo) -> Result<Progress> {
-    for job in [Job::following(&arguments.source.rows), Job::default()] {
-        let version = archive.latest(&job).await?;
-        version.ensure_table(table)?;
-        if let Some(progress) = version.progress {
-            return Ok(progress);
-        }
-    }
-    let message = "no archiver has begun to follow these rows; use the --prefix, --start and --end of an archiver, or \
-                   first run: tidemark archive run --create";
-    Err(ArchiveError::Refused(message.to_owned()))
+fn report_success(records: u64) -> Result<()> {
+    let message = format!("The backfill is complete. This run has added {records} records.");
+    writeln!(std::io::stdout(), "{message}").map_err(ArchiveError::Output)
 }
 
 /// The timestamps of each step. They do not depend on the present time, so that a later run finds their jobs.
@@ -118,9 +117,9 @@ fn plan(arguments: &Backfill, table: &TableInfo, started_micros: i64) -> Vec<Ran
         (span / BACKFILL_STEPS_MAX / DAY_MICROS + 1) * DAY_MICROS
     };
     let first = oldest.max(0) / length * length;
-    // Devices with a wrong clock have written into the future; the limit was one day in release 0.2.0. This step comes
-    // first, because it would later also read everything that the fleet has written meanwhile.
-    let future = started_micros..started_micros.saturating_add(micros(table.max_future).max(DAY_MICROS));
+    // Devices with a wrong clock have written into the future. This step comes first, because it would later also read
+    // everything that the fleet has written meanwhile.
+    let future = started_micros..i64::MAX;
     let mut steps = vec![future];
     let mut start = first;
     while start < started_micros {
@@ -182,11 +181,7 @@ impl Work<'_> {
             return Ok(true);
         }
         let time = |micros| jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX);
-        tracing::info!(
-            "archiving the readings from {:.0} to {:.0}",
-            time(step.start),
-            time(step.end)
-        );
+        tracing::info!("archiving the step that begins at {:.0}", time(step.start));
         let client = Client::connect(self.options.clone()).await?;
         base.ensure_table(&client.admin().get_table(&self.arguments.source.table).await?)?;
         let transfer = Transfer {

@@ -70,6 +70,25 @@ impl Delete {
         parts
     }
 
+    /// The family whose TTL may have been lowered since `change`. The table had more readings at the time of the delete
+    /// than [`Delete::parts`] covers, and the former TTL is unknown.
+    pub fn family_with_lower_ttl<'a>(change: &Change, table: &'a TableInfo) -> Option<&'a str> {
+        let record = delete_record(change)?;
+        let commit_micros = (change.commit.hlc.ms() as i64).saturating_mul(1_000);
+        for changed in &table.ttl_changes {
+            let family = table.families.iter().find(|family| family.name == changed.family);
+            let Some(ttl) = family.and_then(|family| family.ttl) else {
+                continue;
+            };
+            let is_named = record.family.is_none_or(|name| name == changed.family);
+            let was_raised = changed.expired_until > changed.changed_at - ttl;
+            if is_named && commit_micros < changed.changed_at.as_micros() && !was_raised {
+                return Some(&changed.family);
+            }
+        }
+        None
+    }
+
     /// Copies the keys, because a slice would keep the stream's whole message in memory.
     pub fn detach(&mut self) {
         if let Some(copy) = delete_record(&self.change).and_then(Record::to_change) {
@@ -101,7 +120,7 @@ fn reaches(change: &Change, family: &Family, table: &TableInfo) -> Vec<Reach> {
         since: ttl_micros.map(|ttl| commit_micros - ttl).filter(|since| *since > 0),
         ..Reach::default()
     };
-    let raised = table.raised_ttls.iter().find(|raised| raised.family == family.name);
+    let raised = table.ttl_changes.iter().find(|raised| raised.family == family.name);
     let Some(raised) = raised.filter(|raised| Some(raised.expired_until.as_micros()) > within_ttl.since) else {
         return vec![within_ttl];
     };

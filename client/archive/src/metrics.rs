@@ -29,6 +29,7 @@ pub struct Metrics {
     pub failures: Counter,
     pub gaps: Counter,
     pub unlinked_regions: Gauge,
+    pub backfill_pending: Gauge,
     snapshots_pending: Gauge,
     permanent_gap_seconds: Gauge,
     /// 0 while it is unknown.
@@ -98,6 +99,8 @@ impl Metrics {
         registry.register("complete_lag_seconds", help, age(&self.complete_through_micros));
         let help = "Row ranges whose snapshot the archive does not have completely";
         registry.register("snapshots_pending", help, self.snapshots_pending.clone());
+        let help = "1 until a backfill has archived the cells from before the archive began";
+        registry.register("backfill_pending", help, self.backfill_pending.clone());
         let help = "When a gap was last found that no snapshot replaces; 0 if never";
         registry.register(
             "permanent_gap_timestamp_seconds",

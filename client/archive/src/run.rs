@@ -118,12 +118,11 @@ impl Archiver<'_> {
         }
         self.connection = Some(connection);
         let base = self.open_archive(&table).await?;
-        match &base.progress {
-            Some(_) => self.record_inherited(&base, &client.active_region(), &table),
-            None => tracing::warn!(
-                "beginning with the changes from now on; to add the cells that the table has already, run: tidemark \
-                 archive backfill"
-            ),
+        self.record_inherited(&base, &client.active_region(), &table);
+        let has_past = self.archive.has_past(&base)?;
+        let was_pending = self.metrics.backfill_pending.set((!has_past).into()) > 0;
+        if !has_past && !was_pending {
+            tracing::warn!("the archive lacks the cells from before it began; run: tidemark archive backfill");
         }
         tracing::info!("archiving table {} after version {}", table.name, base.number());
         Ok((client, base))

@@ -106,11 +106,7 @@ impl Transfer<'_> {
     async fn add(&self, pending: &mut Pending, page: ChangePage) -> Result<()> {
         for gap in page.gaps {
             if gap.permanent {
-                tracing::error!(rows = ?gap.rows, "no snapshot replaces a gap: {}", gap.cause);
-                pending.permanent_gap = Some(PermanentGap {
-                    found_micros: Timestamp::now().as_micros(),
-                    cause: gap.cause,
-                });
+                pending.report_permanent_gap(&gap.rows, gap.cause);
             } else {
                 tracing::warn!("healing a gap with a snapshot: {}", gap.cause);
                 self.metrics.gaps.inc();
@@ -128,8 +124,19 @@ impl Transfer<'_> {
         if !deletes.is_empty() {
             // A cached description could lack a family that these deletes cover.
             let table = self.client.admin().get_table(&self.source.table).await?;
-            for part in deletes.into_iter().flat_map(|delete| Delete::parts(delete, &table)) {
-                pending.buffer.push_delete(part);
+            // A backfill reads only cells that the table has, so its deletes need to reach no further.
+            let is_following = matches!(self.goal, Goal::Follow);
+            for delete in deletes {
+                if is_following && let Some(family) = Delete::family_with_lower_ttl(&delete, &table) {
+                    let cause = format!(
+                        "the TTL of family {family} was lowered before a delete was archived, so the view keeps the \
+                         deleted readings that are older than the new TTL"
+                    );
+                    pending.report_permanent_gap(&delete.row, cause);
+                }
+                for part in Delete::parts(delete, &table) {
+                    pending.buffer.push_delete(part);
+                }
             }
         }
         if pending.buffer.bytes() >= self.source.buffer {
@@ -161,6 +168,14 @@ impl Transfer<'_> {
         self.archive.write_files(base, buffer, bytes_max, files).await
     }
 
+    fn watch_backfill(&self, version: &Version) -> Result<()> {
+        let pending = &self.metrics.backfill_pending;
+        if pending.get() > 0 && self.archive.has_past(version)? {
+            pending.set(0);
+        }
+        Ok(())
+    }
+
     /// Commits also without changes, because the log keeps a token's position only for a while. Returns `None` if
     /// there is no checkpoint, or another process was first.
     async fn commit(&self, mut pending: Pending) -> Result<Option<Version>> {
@@ -186,6 +201,7 @@ impl Transfer<'_> {
                 self.metrics.bytes.inc_by(bytes);
                 self.metrics.commits.inc();
                 self.metrics.record(&version);
+                self.watch_backfill(&version)?;
                 tracing::info!(
                     records,
                     bytes,
@@ -206,6 +222,14 @@ impl Transfer<'_> {
 }
 
 impl Pending {
+    fn report_permanent_gap(&mut self, rows: &dyn std::fmt::Debug, cause: String) {
+        tracing::error!(?rows, "no snapshot replaces a gap: {cause}");
+        self.permanent_gap = Some(PermanentGap {
+            found_micros: Timestamp::now().as_micros(),
+            cause,
+        });
+    }
+
     fn after(base: Version) -> Pending {
         Pending {
             buffer: Buffer::new(base.format),
@@ -229,7 +253,7 @@ fn progress_at(checkpoint: Checkpoint, permanent_gap: Option<PermanentGap>, prev
         token: checkpoint.token.to_vec(),
         started_micros: previous.map_or(known(checkpoint.read_through, Some(now)), |it| it.started_micros),
         started_region: previous.map_or(&checkpoint.region, |it| &it.started_region).clone(),
-        converted_files: 0,
+        conversion: None,
         read_through_micros: known(checkpoint.read_through, previous.map(|it| it.read_through_micros)),
         complete_through_micros: known(
             checkpoint.complete_through,

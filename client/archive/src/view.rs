@@ -32,6 +32,9 @@ pub async fn statement(view: &View) -> String {
 async fn format_of(view: &View) -> Format {
     let read = async { Archive::open(&view.from)?.latest(&Job::default()).await };
     if let Ok(Ok(version)) = tokio::time::timeout(FORMAT_TIMEOUT, read).await {
+        if version.origin().converted_version.is_some() && version.progress.is_none() {
+            tracing::warn!("the conversion of this archive is not complete; run tidemark archive convert again");
+        }
         return version.format;
     }
     tracing::warn!("cannot read an archive at this URL; the view is for an archive of release 0.3 or later");

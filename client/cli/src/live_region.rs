@@ -257,7 +257,7 @@ pub(crate) mod tests {
             }),
             history_window: None,
             changes_window: None,
-            raised_ttls: Vec::new(),
+            ttl_changes: Vec::new(),
             restore: None,
             rollup: None,
         }

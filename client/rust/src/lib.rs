@@ -122,8 +122,8 @@ pub use admin::{
 };
 #[cfg(feature = "admin")]
 pub use admin::{
-    Admin, Compression, DisableOutcome, Erasure, Family, FamilyChange, Layout, LinkOptions, Peer, RaisedTtl,
-    RecoveredTablet, Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
+    Admin, Compression, DisableOutcome, Erasure, Family, FamilyChange, Layout, LinkOptions, Peer, RecoveredTablet,
+    Recovery, ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, TtlChange, Verification, VerifyPage,
     VerifyRun,
 };
 #[cfg(feature = "admin")]

@@ -1180,16 +1180,17 @@ pub struct Table {
     /// How long the change log keeps a change for Data.ReadChanges; 0 = there is none.
     #[prost(uint64, tag = "18")]
     pub changes_ms: u64,
-    /// The families whose TTL has been raised or removed.
+    /// The families whose TTL has been changed.
     #[prost(message, repeated, tag = "19")]
-    pub raised_ttls: ::prost::alloc::vec::Vec<RaisedTtl>,
+    pub ttl_changes: ::prost::alloc::vec::Vec<TtlChange>,
 }
-/// How far a family's cells had expired under the shorter TTLs that it has had.
+/// When a family's TTL was last changed, and how far its cells had expired under shorter TTLs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RaisedTtl {
+pub struct TtlChange {
     #[prost(string, tag = "1")]
     pub family: ::prost::alloc::string::String,
-    /// The cells with an earlier timestamp are gone, unless they were written after `changed_micros`.
+    /// The cells with an earlier timestamp are gone, unless they were written after `changed_micros`. It is 0 if the
+    /// TTL has never been raised.
     #[prost(int64, tag = "2")]
     pub expired_until_micros: i64,
     /// When the TTL was last changed.

@@ -844,6 +844,17 @@ tests:
         exp_samples: [{labels: '{table="bad"}', value: 1}]
       - {eval_time: 25h, expr: 'ALERTS{alertname="TidemarkArchivePermanentGap",alertstate="firing"}'}
 
+  - name: TidemarkArchiveLacksPast
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_backfill_pending{table="bad"}', values: '1x70'}
+      - {series: 'tidemark_archive_backfill_pending{table="good"}', values: '1x30 0x40'}
+    promql_expr_test:
+      - {eval_time: 59m, expr: 'ALERTS{alertname="TidemarkArchiveLacksPast",alertstate="firing"}'}
+      - eval_time: 62m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchiveLacksPast",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]
+
   - name: TidemarkArchiveIncomplete
     interval: 1m
     input_series:

@@ -605,6 +605,14 @@ groups:
           summary: "The archive of {{ $labels.table }} has been waiting for a snapshot for six hours."
           runbook_url: docs/guides/archive.md#the-archive-is-behind
 
+      - alert: TidemarkArchiveLacksPast
+        expr: tidemark_archive_backfill_pending > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.table }} lacks the readings from before it began, and they keep expiring."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind
+
       - alert: TidemarkArchiveUnlinked
         expr: tidemark_archive_unlinked_regions > 0
         for: 30m

@@ -65,13 +65,14 @@ def test_the_view_equals_a_scan(node, spawn, tmp_path):
     fill(node, "viewed", 1)
     # The buffer is small, so that files are written between the commits.
     archiver = Archiver(spawn, node.address, "viewed", url, "--buffer", "64KiB").catch_up()
-    assert in_duckdb(url) == []
+    assert in_duckdb(url) == [] and archiver.metric("backfill_pending") == 1
     assert "has added 2000 records" in backfill(node, "viewed", url, "--buffer", "64KiB")
     assert "has added 0 records" in backfill(node, "viewed", url)
     assert in_duckdb(url) == in_table(node, "viewed")
     fill(node, "viewed", 2, range(0, 10, 2))
     change(node, "viewed")
-    archiver.catch_up().stop()
+    assert archiver.catch_up().metric("backfill_pending") == 0
+    archiver.stop()
     assert in_duckdb(url) == in_table(node, "viewed")
 
 
@@ -149,6 +150,19 @@ def test_a_gap_whose_deletes_may_be_forgotten_is_reported(node, spawn, tmp_path)
     Archiver(spawn, node.address, "forgetful", url).catch_up().stop()
     assert Archiver(spawn, node.address, "forgetful", url).catch_up().metric("permanent_gap_timestamp_seconds") > 0
     assert "delete" in archive(*replay).stderr
+
+
+def test_a_ttl_that_is_lowered_before_a_delete_is_archived_is_reported(node, spawn, tmp_path):
+    url = tmp_path / "archive"
+    cli(node, "table", "create", "lowered", "--family", "m:type=float64,ttl=30d")
+    cli(node, "table", "alter", "lowered", "--changes", "1h")
+    for ttl, is_reported in [("40d", False), ("5d", True)]:
+        Archiver(spawn, node.address, "lowered", url).catch_up().stop()
+        cli(node, "delete", "lowered", "d1")
+        cli(node, "table", "alter", "lowered", "--set-family", f"m:ttl={ttl}", "--yes")
+        archiver = Archiver(spawn, node.address, "lowered", url).catch_up()
+        assert (archiver.metric("permanent_gap_timestamp_seconds") > 0) == is_reported
+        archiver.stop()
 
 
 def test_a_delete_hides_only_what_the_table_still_had(node, spawn, spark, tmp_path):

@@ -123,6 +123,8 @@ def test_an_archiver_continues_at_the_position_of_a_converted_archive(node, spaw
     succeed("convert", "--from", old, "--to", new, "--buffer", "64KiB")
     change(node, "converted")
     archiver.catch_up().stop()
+    succeed("convert", "--from", old, "--to", new)
+    assert in_duckdb(new) == in_duckdb(old) == in_table(node, "converted")
     fill(node, "converted", 2, [8])
     archiver = Archiver(spawn, node.address, "converted", new, create=False).catch_up()
     assert archiver.metric("gaps_total") == 0

@@ -14,7 +14,7 @@ mod progress;
 mod read;
 mod write;
 
-pub use progress::{Job, PermanentGap, Progress};
+pub use progress::{Conversion, Job, PermanentGap, Progress};
 pub use write::{Outcome, PendingFile};
 
 use crate::error::{ArchiveError, Result, cannot};
@@ -39,7 +39,7 @@ const ENGINE_INFO: &str = concat!("tidemark-archive/", env!("CARGO_PKG_VERSION")
 const FORMAT_PROPERTY: &str = "tidemark.format";
 const HISTORY_PROPERTY: &str = "tidemark.history";
 const TABLE_PROPERTY: &str = "tidemark.table";
-/// The version of the old archive that `convert` copies.
+/// The version of the old archive that the first round of `convert` copies.
 const CONVERTED_PROPERTY: &str = "tidemark.converted_version";
 
 const KIND_COLUMN: &str = "kind";

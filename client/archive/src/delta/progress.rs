@@ -8,7 +8,7 @@
 //! number := the commit's version << 24 | 24 random bits
 //! ```
 
-use super::Archive;
+use super::{Archive, Version};
 use crate::error::{Result, cannot};
 use crate::limits::PROGRESS_VERSIONS_KEPT;
 use delta_kernel::Snapshot;
@@ -43,6 +43,11 @@ impl Job {
         job
     }
 
+    /// The job whose only commit says that the backfill of this job's rows is complete.
+    pub fn backfilled(&self) -> Job {
+        self.child("backfilled".to_owned())
+    }
+
     pub(super) fn application_id(&self) -> String {
         self.path
             .iter()
@@ -60,15 +65,24 @@ pub struct Progress {
     /// The region in which the job began. Release 0.2.0 did not record it.
     #[serde(default)]
     pub started_region: String,
-    /// For `convert`: the number of the old archive's files that have been copied.
+    /// Set if `convert` has made the commit.
     #[serde(default)]
-    pub converted_files: usize,
+    pub conversion: Option<Conversion>,
     pub read_through_micros: i64,
     pub complete_through_micros: i64,
     pub snapshots_pending: u32,
     pub region: String,
     /// The last one. The log of the archiver that has met them has all.
     pub permanent_gap: Option<PermanentGap>,
+}
+
+/// How far one round of `convert` has copied the files that the old archive has gained between two versions.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Conversion {
+    /// `None` in the first round.
+    pub after_version: Option<u64>,
+    pub through_version: u64,
+    pub copied_files: usize,
 }
 
 /// Changes that the archive lacks for good.
@@ -89,6 +103,19 @@ impl Progress {
 }
 
 impl Archive {
+    /// Whether the archive has the cells from before the job of `version` began. Release 0.2.0 began with those cells.
+    pub fn has_past(&self, version: &Version) -> Result<bool> {
+        if version.progress.as_ref().is_some_and(|it| it.started_region.is_empty()) {
+            return Ok(true);
+        }
+        for job in [version.job.backfilled(), Job::default().backfilled()] {
+            if self.transaction_id(&version.snapshot, &job)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub(super) fn transaction_id(&self, snapshot: &Snapshot, job: &Job) -> Result<Option<i64>> {
         let number = snapshot.get_app_id_version(&job.application_id(), &*self.engine);
         number.map_err(cannot("read the Delta log"))

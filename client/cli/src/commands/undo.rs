@@ -11,7 +11,7 @@ use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::time::{Duration, Instant};
-use tidemark_client::{RowRange, Table, Timestamp, UndoPage};
+use tidemark_client::{Family, RowRange, Table, Timestamp, UndoPage};
 
 /// How many tablets are restored at a time.
 const CONCURRENCY: usize = 4;
@@ -182,6 +182,13 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
     if undo.to.is_some() && !undo.dry_run {
         report_later_changes(&table, &undo, selection, &committed).await;
     }
+    let can_lose_cells = |family: &Family| family.ttl.is_some() || family.max_versions.is_some();
+    if info.changes_window.is_some() && !undo.dry_run && info.families.iter().any(can_lose_cells) {
+        eprintln!(
+            "note: if the table has an archive, its view still hides the deleted cells that have expired since the \
+             delete, and older versions; see docs/guides/archive.md#after-an-undo"
+        );
+    }
     let refreshed = totals.refresh(&rollups).await;
     report(&undo, &committed, totals, context).and(refreshed)
 }
@@ -194,7 +201,10 @@ fn confirm_writes(undo: &Undo, committed: &Range<Timestamp>, rollups: &[RollupBe
     )];
     for rollup in rollups {
         let name = rollup.table.name();
-        consequences.push(format!("rollup {name} is refreshed for the timestamps of those cells"));
+        consequences.push(format!(
+            "rollup {name} is refreshed from the first to the last timestamp of those cells; in that span, a device \
+             that has moved then counts for its present group"
+        ));
     }
     consequences.push("to count the cells first, add --dry-run".to_owned());
     confirm(&format!("undoing writes in {}", undo.table), &consequences, undo.yes)

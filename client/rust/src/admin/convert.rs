@@ -1,6 +1,6 @@
 //! Conversions between the public administration types and their protobuf messages.
 
-use super::{Compression, Family, FamilyChange, Layout, Peer, RaisedTtl, TableChange, TableInfo, TableSpec};
+use super::{Compression, Family, FamilyChange, Layout, Peer, TableChange, TableInfo, TableSpec, TtlChange};
 use crate::model::value::{column_types, wire_column, wire_types};
 use std::time::Duration;
 use tidemark_base::Precision;
@@ -142,7 +142,7 @@ impl From<v1::Table> for TableInfo {
             history: table.history,
             history_window: (table.history_ms > 0).then(|| Duration::from_millis(table.history_ms)),
             changes_window: (table.changes_ms > 0).then(|| Duration::from_millis(table.changes_ms)),
-            raised_ttls: table.raised_ttls.into_iter().map(raised_ttl).collect(),
+            ttl_changes: table.ttl_changes.into_iter().map(ttl_change).collect(),
             // A state of a later release allows as little as possible.
             state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),
             families: table.families.into_iter().map(Family::from).collect(),
@@ -163,8 +163,8 @@ impl From<v1::Table> for TableInfo {
     }
 }
 
-fn raised_ttl(wire: v1::RaisedTtl) -> RaisedTtl {
-    RaisedTtl {
+fn ttl_change(wire: v1::TtlChange) -> TtlChange {
+    TtlChange {
         family: wire.family,
         expired_until: crate::Timestamp::from_micros(wire.expired_until_micros),
         changed_at: crate::Timestamp::from_micros(wire.changed_micros),

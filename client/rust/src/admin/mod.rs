@@ -45,12 +45,13 @@ pub use verify::{Verification, VerifyPage, VerifyRun};
 /// The longest that a node reads a table to list its columns.
 const COLUMN_SCAN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// How far a family's cells had expired under the shorter TTLs that the family has had.
+/// When a family's TTL was last changed, and how far its cells had expired under shorter TTLs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaisedTtl {
+pub struct TtlChange {
     /// The family's name.
     pub family: String,
-    /// The cells with an earlier timestamp are gone, unless they were written after `changed_at`.
+    /// The cells with an earlier timestamp are gone, unless they were written after `changed_at`. It is 0 if the TTL
+    /// has never been raised.
     pub expired_until: crate::Timestamp,
     /// When the TTL was last changed.
     pub changed_at: crate::Timestamp,
@@ -78,8 +79,8 @@ pub struct TableInfo {
     pub history_window: Option<Duration>,
     /// How long the change log keeps a change, for [`crate::Table::changes`].
     pub changes_window: Option<Duration>,
-    /// The families whose TTL has been raised or removed.
-    pub raised_ttls: Vec<RaisedTtl>,
+    /// The families whose TTL has been changed.
+    pub ttl_changes: Vec<TtlChange>,
     /// The longest replication lag that the table tolerates.
     pub max_rpo: Option<Duration>,
     /// Whether writes fail with `RPO_EXCEEDED` beyond `max_rpo`. Otherwise the lag is only reported.

@@ -29,7 +29,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         id: record.id.0,
         history_ms: record.history_micros.unsigned_abs() / 1_000,
         changes_ms: record.changes_micros.unsigned_abs() / 1_000,
-        raised_ttls: record.families.iter().filter_map(raised_ttl).collect(),
+        ttl_changes: record.families.iter().filter_map(ttl_change).collect(),
         history: record.history.clone(),
         restore: record.restore.as_ref().map(|restore| v1::Restore {
             temporary_name: restore.temporary_name.clone(),
@@ -49,14 +49,14 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
     }
 }
 
-fn raised_ttl(family: &FamilyRecord) -> Option<v1::RaisedTtl> {
+fn ttl_change(family: &FamilyRecord) -> Option<v1::TtlChange> {
     let micros = |ms: u64| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
     let stamps = &family.stamps;
     // The removal of a version limit sets the same field, to the time of that removal.
-    let is_of_ttl = stamps.expired_until_ms > 0 && stamps.expired_until_ms != stamps.max_versions.ms;
-    is_of_ttl.then(|| v1::RaisedTtl {
+    let is_of_ttl = stamps.expired_until_ms != stamps.max_versions.ms;
+    (stamps.ttl.ms > 0).then(|| v1::TtlChange {
         family: family.settings.name.clone(),
-        expired_until_micros: micros(stamps.expired_until_ms),
+        expired_until_micros: if is_of_ttl { micros(stamps.expired_until_ms) } else { 0 },
         changed_micros: micros(stamps.ttl.ms),
     })
 }

@@ -211,7 +211,7 @@ mod tests {
             ownership: None,
             history_window: None,
             changes_window: None,
-            raised_ttls: Vec::new(),
+            ttl_changes: Vec::new(),
             restore: None,
         };
         let loss = |text: &str| {
