@@ -74,6 +74,9 @@ async fn execute(arguments: Arguments) -> error::Result<()> {
                 .await?;
             writeln!(std::io::stdout(), "{report}").map_err(ArchiveError::Output)
         }
+        Command::View(view) if tidemark_location::may_hold_secret(&view.from) => {
+            Err(tidemark_location::OpenError::Secret.into())
+        }
         Command::View(view) => {
             write!(std::io::stdout(), "{}", view::statement(view).await).map_err(ArchiveError::Output)
         }

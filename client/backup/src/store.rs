@@ -64,9 +64,7 @@ impl Store {
     pub fn open(url: &str) -> Result<Store> {
         let opened = Location::open(url, RetryConfig::default()).map_err(|error| match &error {
             OpenError::Secret => BackupError::rejected(error.to_string(), error.action()),
-            OpenError::Url(_) => {
-                BackupError::rejected(format!("cannot use {url} as a location: {error}"), error.action())
-            }
+            OpenError::Url(_) => BackupError::rejected(format!("cannot use the location: {error}"), error.action()),
             OpenError::Settings(_) => failed_at(url.to_owned(), &error),
         })?;
         Ok(Store {

@@ -23,15 +23,20 @@ pub(crate) struct Location {
     pub(crate) local: Option<PathBuf>,
 }
 
+/// Fails unless `text` is a URL without a secret, or clearly a path. The error does not repeat `text`.
+pub fn check_location(text: &str) -> Result<()> {
+    let rejected =
+        |error: OpenError| ParquetError::rejected(format!("cannot use the location: {error}"), error.action());
+    tidemark_location::check_location(text).map_err(rejected)
+}
+
 impl Location {
     /// Opens a path or a URL. Sends no request.
     pub(crate) fn open(url: &str) -> Result<Location> {
         let opened = tidemark_location::Location::open(url, RetryConfig::default());
         let opened = opened.map_err(|error| match &error {
             OpenError::Secret => ParquetError::rejected(error.to_string(), error.action()),
-            OpenError::Url(_) => {
-                ParquetError::rejected(format!("cannot use {url} as a location: {error}"), error.action())
-            }
+            OpenError::Url(_) => ParquetError::rejected(format!("cannot use the location: {error}"), error.action()),
             OpenError::Settings(_) => ParquetError::store(url, error),
         })?;
         Ok(Location {

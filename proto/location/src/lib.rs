@@ -40,7 +40,7 @@ pub struct Location {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The URL may hold a secret, so the caller must not repeat it.
-    #[error("the URL has a password or a query, which Tidemark does not use")]
+    #[error("the location has a key, a password or a query, which Tidemark does not use")]
     Secret,
     /// The URL is malformed, or has another scheme.
     #[error("{0}")]
@@ -49,6 +49,9 @@ pub enum OpenError {
     #[error("{0}")]
     Settings(String),
 }
+
+/// A name with one of these endings is a file, and not a host.
+const FILE_ENDINGS: [&str; 8] = [".parquet", ".csv", ".tsv", ".txt", ".json", ".jsonl", ".ndjson", ".gz"];
 
 /// The next step after a request to a store has failed.
 pub const ACCESS_ACTION: &str =
@@ -63,7 +66,7 @@ impl OpenError {
                  AZURE_STORAGE_SAS_KEY"
             }
             OpenError::Url(_) => {
-                "use a directory, file:///PATH, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX"
+                "use /PATH, ./PATH, file:///PATH, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX"
             }
             OpenError::Settings(_) => ACCESS_ACTION,
         }
@@ -84,13 +87,8 @@ impl Location {
     /// Opens a URL or a path, with the credentials in the environment. Sends no request, and touches the file system
     /// only for a path.
     pub fn open(url: &str, retry: RetryConfig) -> Result<Location, OpenError> {
-        if may_hold_secret(url) {
-            return Err(OpenError::Secret);
-        }
+        check_location(url)?;
         if !url.contains("://") {
-            if ["s3:/", "az:/", "gs:/"].iter().any(|typo| url.starts_with(typo)) {
-                return Err(OpenError::url("the scheme needs two slashes"));
-            }
             return Location::local(&resolved(url.as_ref()));
         }
         let parsed = Url::parse(url).map_err(OpenError::url)?;
@@ -132,6 +130,30 @@ impl Location {
     }
 }
 
+/// Fails if `text` may hold a secret, or is neither a URL nor clearly a path. Otherwise a connection string or a host
+/// name would become a local directory. The caller must not repeat a text that fails.
+pub fn check_location(text: &str) -> Result<(), OpenError> {
+    if may_hold_secret(text) {
+        return Err(OpenError::Secret);
+    }
+    if ["s3:/", "az:/", "gs:/"].iter().any(|typo| text.starts_with(typo)) && !text.contains("://") {
+        return Err(OpenError::url("the scheme needs two slashes"));
+    }
+    if text.contains("://") || text.starts_with(['/', '.']) {
+        return Ok(());
+    }
+    let first = text.split('/').next().unwrap_or_default();
+    let is_file = first == text && FILE_ENDINGS.iter().any(|end| text.to_ascii_lowercase().ends_with(end));
+    let may_be_host = first.contains('.') && !is_file && !std::path::Path::new(first).exists();
+    let may_be_url = text.contains(['?', ';']) || text.contains("//") || first.contains([':', '=', '@']);
+    if may_be_host || may_be_url || first.contains('$') || first.starts_with(['~', '\\']) {
+        return Err(OpenError::url(
+            "it is no URL, and a local path of this form must begin with / or ./",
+        ));
+    }
+    Ok(())
+}
+
 /// Resolves `..` and links in the part of a path that exists, because the path of an object cannot contain `..`.
 fn resolved(path: &std::path::Path) -> PathBuf {
     let resolve = |start: &std::path::Path| {
@@ -142,9 +164,16 @@ fn resolved(path: &std::path::Path) -> PathBuf {
     path.ancestors().find_map(resolve).unwrap_or_else(|| path.to_owned())
 }
 
-/// True for `s3://KEY:SECRET@bucket` and for a query or a fragment such as `?sig=`. It reads the text, because a secret
-/// with a slash is no valid URL.
-fn may_hold_secret(url: &str) -> bool {
+/// True for `s3://KEY:SECRET@bucket`, for a query or a fragment such as `?sig=`, and for Azure's connection strings. It
+/// reads the text, because a secret with a slash is no valid URL.
+pub fn may_hold_secret(url: &str) -> bool {
+    let lowercase = url.to_ascii_lowercase();
+    if ["accountkey=", "sharedaccesssignature=", "?sig=", "&sig="]
+        .iter()
+        .any(|key| lowercase.contains(key))
+    {
+        return true;
+    }
     let rest = url
         .split_once(":/")
         .map_or("", |(_, rest)| rest.trim_start_matches('/'));
@@ -161,6 +190,39 @@ mod tests {
         let location = Location::open("../new/x.parquet", RetryConfig::default()).unwrap();
         let parent = std::fs::canonicalize("..").unwrap();
         assert_eq!(location.directory, Some(parent.join("new/x.parquet")));
+    }
+
+    #[test]
+    fn a_location_is_local_only_if_it_clearly_is_a_path() {
+        for path in [
+            "backups",
+            "lake/day=1",
+            "a.parquet",
+            "./a.b/c",
+            "/a=b",
+            "../x",
+            "Cargo.toml",
+        ] {
+            assert!(check_location(path).is_ok(), "{path}");
+        }
+        for text in [
+            "DefaultEndpointsProtocol=https;AccountName=a;AccountKey=SECRET==",
+            "BlobEndpoint=https://a.blob.core.windows.net/;SharedAccessSignature=SECRET",
+            "./AccountKey=SECRET",
+            "a.blob.core.windows.net/backups?sv=1&sig=SECRET",
+            "a.blob.core.windows.net/backups",
+            "a.blob.core.windows.net",
+            "s3:bucket",
+            "s3//bucket/x",
+            "bucket/x?KEY=SECRET",
+            r"\\nas\share",
+            "user@host:backups",
+            "~/backups",
+            "$URL/backups",
+        ] {
+            let error = Location::open(text, RetryConfig::default()).unwrap_err();
+            assert!(!error.to_string().contains("SECRET"), "{text}");
+        }
     }
 
     #[test]
