@@ -103,9 +103,11 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             name,
             issue,
         } => {
-            issue.run(Role::Node, region, &hosts, name, context)?;
+            let stem = name.unwrap_or_else(|| format!("{}-{region}", Role::Node));
+            let hosts = issue.target.hosts_after_renewal(&stem, hosts);
+            issue.run(Role::Node, region, &hosts, Some(stem), context)?;
             if hosts.is_empty() {
-                eprintln!("note: without --host, browsers, Prometheus and other HTTPS clients reject this certificate");
+                eprintln!("note: without --host, Python, Spark, browsers and Prometheus reject this certificate");
             }
             Ok(())
         }
@@ -162,6 +164,23 @@ impl Issue {
 impl Target {
     fn paths(&self, stem: &str) -> [PathBuf; 2] {
         ["crt", "key"].map(|extension| self.dir.join(format!("{stem}.{extension}")))
+    }
+
+    /// The given hosts, or else those of the certificate that is replaced. Clients that check the host name would
+    /// otherwise fail at their next connection, which can be days later.
+    fn hosts_after_renewal(&self, stem: &str, given: Vec<String>) -> Vec<String> {
+        let [certificate, _] = self.paths(stem);
+        let replaced = Certificate::read_all(&certificate).unwrap_or_default();
+        let Some(replaced) = replaced.into_iter().next().filter(|_| self.force) else {
+            return given;
+        };
+        if given.is_empty() {
+            return replaced.hosts;
+        }
+        for host in replaced.hosts.iter().filter(|host| !given.contains(host)) {
+            eprintln!("warning: the new certificate is not valid for {host} any more");
+        }
+        given
     }
 
     fn check_free(&self, stem: &str) -> Result<()> {
