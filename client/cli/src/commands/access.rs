@@ -157,6 +157,16 @@ async fn revoke(command: Revoke, context: &Context) -> Result<()> {
         .await?;
     eprintln!("revoked {} from {from}", scope.describe(permissions));
     warn(&warnings);
+    // The revocation has succeeded, so a failure to list the tables is no error.
+    for table in admin.list_tables().await.unwrap_or_default() {
+        let is_in_scope = scope.table.as_ref().is_none_or(|name| *name == table.name);
+        for rollup in table.rollups.iter().filter(|_| is_in_scope) {
+            eprintln!(
+                "note: the readers of rollup {rollup} still get the statistics of {}; see: tidemark access list",
+                table.name
+            );
+        }
+    }
     Ok(())
 }
 

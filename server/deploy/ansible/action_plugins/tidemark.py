@@ -356,6 +356,10 @@ class Cluster:
 
     def connect(self):
         if self.rebuild:
+            # The region has lost its grants and tokens, so their absence is no revocation.
+            for record in self.dir.glob(f"grants/{self.rebuild}.*"):
+                record.unlink()
+            self.write("tokens.lost", "")
             Display().warning(f"{self.rebuild} is empty. Continue with `dr failback`: docs/runbooks/region-down.md")
             return {"complete": False}
         for region in self.selected_regions():
@@ -365,17 +369,20 @@ class Cluster:
             Display().warning("with --limit, peers, tables, tokens and services are left as they are")
             return {"complete": False}
         tables = dict(self.own.get("tidemark_tables", {}))
+        revoked = set()
         for region, peer in itertools.permutations(self.regions, 2):
-            self.add_peer(region, peer, tables)
+            revoked |= self.add_peer(region, peer, tables)
         existing = {region: self.query(region, "table", "list") for region in self.regions}
         for table, flags in tables.items():
-            self.add_table(table, flags, existing)
+            if table not in revoked:
+                self.add_table(table, flags, existing)
         for name, grants in self.own.get("tidemark_tokens", {}).items():
             self.create_token(next(iter(self.regions)), name, grants)
         for of_host in self.own["tm_plan"]["services"].values():
             for service in of_host.values():
                 for name, grants in service["tokens"].items():
                     self.create_token(service["region"], name, grants)
+        (self.dir / "tokens.lost").unlink(missing_ok=True)
         return {"complete": True, "finalized": finalized}
 
     def finalize(self, region):
@@ -391,16 +398,30 @@ class Cluster:
         )
         return False
 
+    def warn_of_revocation(self, what, record):
+        Display().warning(f"{what} has been revoked, and stays so; to make it again, delete {self.dir / record}")
+
     def add_peer(self, region, peer, tables):
+        """Returns the tables whose grant an operator has revoked."""
+        revoked = set()
         grants = self.query(region, "access", "list")
         own = {(g["principal"], g["permission"], g["table"]) for g in grants if g["source"] == "local"}
         for table in tables:
+            record = f"grants/{region}.{peer}.{table}"
             if (f"region:{peer}", "replicate", table) not in own:
+                if (self.dir / record).exists():
+                    self.warn_of_revocation(f"the grant of {peer} on {table} in {region}", record)
+                    revoked.add(table)
+                    continue
                 self.change(region, "access", "grant", "replicate", "--to", f"region:{peer}", "--table", table)
+            self.write(record, "")
+        if revoked:
+            return revoked
         # Regions keep each other's addresses current, and an operator may have chosen a load balancer.
         if peer not in [known["peer"] for known in self.query(region, "peer", "list")]:
             addresses = ",".join(self.addresses(peer))
             self.change(region, "peer", "add", peer, "--region-id", self.ids[peer], "--addresses", addresses)
+        return revoked
 
     def add_table(self, table, flags, existing):
         """Never merges two tables: an operator may have unlinked them, for example to restore one."""
@@ -417,6 +438,9 @@ class Cluster:
     def create_token(self, region, name, grants):
         """The previous token stays valid until it expires, so that its users have time to change."""
         file, request = f"tokens/{name}.token", sorted(grants)
+        if self.is_revoked(region, file):
+            self.warn_of_revocation(f"the token {name}", f"{file}.json")
+            return
         if not self.is_due(file, request) and not self.is_rejected(region, file):
             return
         # A name has at most 64 characters.
@@ -432,6 +456,18 @@ class Cluster:
                     Display().warning(f"{peer} does not accept {file}; see: tidemark --profile {peer} access list")
                     break
                 time.sleep(1)
+
+    def is_revoked(self, region, file):
+        """True if the token was rejected before its expiry. The record keeps that answer beyond the expiry."""
+        record = self.dir / f"{file}.json"
+        if not (record.exists() and (self.dir / file).exists()):
+            return False
+        issued = json.loads(record.read_text())
+        is_explained = issued["expires"] < time.time() + DAY or (self.dir / "tokens.lost").exists()
+        if not issued.get("revoked") and not is_explained and self.is_rejected(region, file):
+            issued["revoked"] = True
+            self.write(f"{file}.json", json.dumps(issued))
+        return issued.get("revoked", False)
 
     def is_rejected(self, region, file):
         result = self.try_cli("--profile", region, "--token-file", self.dir / file, "access", "whoami")
