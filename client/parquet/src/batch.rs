@@ -57,7 +57,7 @@ impl Builder {
                 let name = cell.map(|cell| format!("{}:{}", cell.family, cell.qualifier.escape_ascii()));
                 let (name, own) = (name.unwrap_or_default(), value.value_type());
                 let message = format!("column {name} has a value of type {own}, which its schema does not list");
-                let action = format!("omit --wide, or add +{own} to the column's type with `tidemark table alter`");
+                let action = "omit --wide, or select other columns; see docs/concepts/data-model.md#new-columns";
                 return Err(ParquetError::rejected(message, action));
             }
         }

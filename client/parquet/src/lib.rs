@@ -30,5 +30,7 @@ pub use batch::Shape;
 pub use dataset::{ParquetFile, is_parquet, list};
 pub use error::{ParquetError, Result};
 pub use export::{DAY_MICROS, Export, Exported, Target};
+pub use location::check_location;
 pub use reader::{Field, Kind, Reader};
 pub use tidemark_arrow::layout;
+pub use tidemark_location::may_hold_secret;

@@ -187,8 +187,7 @@ impl Families {
             let names: Vec<&str> = self.all.iter().map(|(name, _)| &name[..]).collect();
             let (family, names) = (excerpt(family.as_bytes()), names.join(", "));
             let message = format!("the table has no family {family:?}; its families are: {names}");
-            Error::invalid(Reason::FamilyNotFound, message)
-                .action("check the name, or add the family with `tidemark table alter`")
+            Error::invalid(Reason::FamilyNotFound, message).action("use one of those families")
         })
     }
 

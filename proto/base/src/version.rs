@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | The change log: a table setting, a state record, a command, and records in `changes` |
-//! | 3 | 0.3.0 | Fields in the change log's marks and in tokens, copies without a gap, and two columns in rollups |
+//! | 3 | 0.3.0 | Fields in marks and tokens of changes, copies without a gap, more rollup columns, removed types |
 //!
 //! docs/internals/formats/README.md says how to add one.
 
@@ -22,6 +22,8 @@ impl ClusterVersion {
     pub const CHANGES: ClusterVersion = ClusterVersion(2);
     /// The first version that heals a gap without sending the whole table, and that supports a backfill (ADR 111).
     pub const BOUNDED_HEALS: ClusterVersion = ClusterVersion(3);
+    /// The first version in which automatic column types can be removed.
+    pub const FORGOTTEN_TYPES: ClusterVersion = ClusterVersion(3);
     /// The first version in which a rollup keeps the first and the last value of each bucket.
     pub const FIRST_AND_LAST: ClusterVersion = ClusterVersion(3);
 

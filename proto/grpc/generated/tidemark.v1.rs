@@ -721,6 +721,26 @@ pub struct RegionLoad {
     /// At most 20, by rows written plus reads.
     #[prost(message, repeated, tag = "6")]
     pub busiest_tablets: ::prost::alloc::vec::Vec<TabletLoad>,
+    /// The 10 principals that write the most rows to a table, the busiest first.
+    #[prost(message, repeated, tag = "7")]
+    pub busiest_principals: ::prost::alloc::vec::Vec<WriterLoad>,
+    /// The 10 rows that are written most often, among the tables that the caller may read. The rates are estimates.
+    #[prost(message, repeated, tag = "8")]
+    pub busiest_rows: ::prost::alloc::vec::Vec<WriterLoad>,
+}
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WriterLoad {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// As in grants, or "anonymous@ADDRESS" without access control. Empty for the nodes' own writes.
+    #[prost(string, tag = "2")]
+    pub principal: ::prost::alloc::string::String,
+    /// The first 256 bytes of the key, with \xNN for each byte that is not printable. Empty in `busiest_principals`.
+    #[prost(string, tag = "3")]
+    pub row: ::prost::alloc::string::String,
+    #[prost(double, tag = "4")]
+    pub rows_written_per_second: f64,
 }
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1183,6 +1203,9 @@ pub struct Table {
     /// The families whose TTL has been changed.
     #[prost(message, repeated, tag = "19")]
     pub ttl_changes: ::prost::alloc::vec::Vec<TtlChange>,
+    /// The names of the rollups that read this table.
+    #[prost(string, repeated, tag = "20")]
+    pub rollups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// When a family's TTL was last changed, and how far its cells had expired under shorter TTLs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1230,6 +1253,9 @@ pub struct CreateTableRequest {
     /// A restore will load the table; see Table.restore.
     #[prost(bool, tag = "7")]
     pub is_restore: bool,
+    /// Makes the table this rollup, as AlterTableRequest.rollup does. A refused definition creates no table.
+    #[prost(message, optional, tag = "8")]
+    pub rollup: ::core::option::Option<Rollup>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTablesRequest {
@@ -1273,6 +1299,9 @@ pub struct FamilyChange {
     pub auto_types: ::core::option::Option<bool>,
     #[prost(bool, optional, tag = "9")]
     pub is_default: ::core::option::Option<bool>,
+    /// Columns whose automatic types are removed, to make room for others. Their stored values stay.
+    #[prost(bytes = "bytes", repeated, tag = "10")]
+    pub forget_types: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// The change of a replicated table also reaches its peers, after the response.
 #[derive(Clone, PartialEq, ::prost::Message)]

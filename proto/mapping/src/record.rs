@@ -69,6 +69,8 @@ pub struct Record {
     pub time: Time,
     /// Whether the time is the default one, because the record states none.
     pub(crate) has_default_time: bool,
+    /// Whether the record has the form of Tidemark's own export, although its notation does not tell.
+    pub is_exported: bool,
     spans: Vec<Spans>,
     /// The families and values.
     text: String,
@@ -98,6 +100,7 @@ impl Spans {
 impl Record {
     /// Removes the row key and the readings.
     pub fn clear(&mut self) {
+        self.is_exported = false;
         self.row.clear();
         self.spans.clear();
         self.text.clear();

@@ -130,6 +130,41 @@ impl Schema {
         })
     }
 
+    /// Like [`Schema::cell`], for a reading from an export. A value that its column cannot hold keeps its type, if the
+    /// column had that type earlier.
+    pub fn exported_cell<'a>(&'a self, reading: &Reading<'a>, numbers: &Numbers) -> Result<Option<Cell<'a>>> {
+        let converted = self.cell(reading, numbers);
+        // An export writes no bool as 0 or 1.
+        let is_number_as_bool =
+            |cell: &Cell<'_>| matches!(cell.value, Value::Bool(_)) && own_type(reading, numbers) != ValueType::Bool;
+        if converted
+            .as_ref()
+            .is_ok_and(|cell| !cell.as_ref().is_some_and(is_number_as_bool))
+        {
+            return converted;
+        }
+        let Ok(column) = self.column(reading) else {
+            return converted;
+        };
+        let own = match reading.notation {
+            Notation::Declared(declared) => declared,
+            _ => own_type(reading, numbers),
+        };
+        let former = column.types.former_types();
+        // Text does not tell an integer from a float.
+        let candidates = [own, ValueType::Int64, ValueType::String];
+        for value_type in candidates.into_iter().filter(|it| former.contains(*it)) {
+            let column = Column {
+                types: value_type.into(),
+                ..column
+            };
+            if let Ok(cell) = self.cell_in(|| Ok(column), reading, numbers) {
+                return Ok(cell);
+            }
+        }
+        converted
+    }
+
     /// Like [`Schema::cell`], for a caller that may remember the column. A missing reading needs none.
     #[inline]
     pub(crate) fn cell_in<'a>(

@@ -167,6 +167,12 @@ impl Caller {
             Need::Describe => format!("{self} has no permission on {object} in region {region}"),
             _ => format!("{self} lacks the {permission} permission on {object} in region {region}"),
         };
+        // Writers and readers both ask for a table's schema first, so either permission may be the missing one.
+        let permission = match need {
+            Need::Describe if table.is_some() => "PERMISSION".to_owned(),
+            Need::Describe => Permission::Monitor.to_string(),
+            _ => permission.to_string(),
+        };
         denied(message).object(object).action(format!(
             "ask an administrator to run in region {region}: tidemark access grant {permission} --to {self} {flag}"
         ))

@@ -8,6 +8,7 @@ use crate::expiry::UsedCredentials;
 use crate::jwt::JwtVerifier;
 use crate::refresh::Refresher;
 use crate::token;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -41,6 +42,8 @@ struct Enforcer {
     options: AccessOptions,
     refresher: Refresher,
     used: UsedCredentials,
+    /// The hashes of the recent actions, and when each was first seen, on the monotonic clock.
+    recent_actions: parking_lot::Mutex<std::collections::BTreeMap<u64, Duration>>,
     /// Until this monotonic time, an unknown token may be one that a peer created while this region was down.
     importing_until: Duration,
 }
@@ -64,6 +67,7 @@ impl AccessControl {
             options,
             refresher,
             used: UsedCredentials::default(),
+            recent_actions: parking_lot::Mutex::default(),
             importing_until,
         })))
     }
@@ -222,6 +226,23 @@ impl AccessControl {
         }
     }
 
+    /// Returns true if this node has recently seen the same action of the same caller. An undo, a scrub or a
+    /// verification takes thousands of calls, and the caller's claim that a call only continues one proves nothing.
+    pub fn note_action(&self, caller: &Caller, action: &Action, now: Duration) -> bool {
+        let Some(enforcer) = &self.0 else { return false };
+        let text = format!("{caller} {} {:?} {}", action.method, action.table, action.arguments);
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
+        let mut recent = enforcer.recent_actions.lock();
+        recent.retain(|_, seen_at| now < *seen_at + RECENT_ACTION_AGE);
+        if recent.contains_key(&hash) {
+            return true;
+        }
+        if recent.len() < RECENT_ACTIONS_MAX {
+            recent.insert(hash, now);
+        }
+        false
+    }
+
     /// Queues the record of an admin action. The result, which may be dropped, waits briefly until it is on disk.
     pub fn record(&self, caller: &Caller, action: Action) -> impl Future<Output = ()> + Send + use<> {
         let written = self
@@ -236,6 +257,9 @@ impl AccessControl {
     }
 }
 
+/// An action of many calls is recorded again after this time, or with each call while there are too many actions.
+const RECENT_ACTION_AGE: Duration = Duration::from_secs(3_600);
+const RECENT_ACTIONS_MAX: usize = 1_024;
 /// How long the response to an admin action waits for its audit record.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after a restart in which the catalog elects a leader, and that imports the peers' policies.

@@ -31,7 +31,12 @@ impl ClusterService {
         ClusterService { context }
     }
 
-    async fn status(&self, request: v1::ClusterStatusRequest, time_max: Duration) -> v1::ClusterStatusResponse {
+    async fn status(
+        &self,
+        caller: &Authorization,
+        request: v1::ClusterStatusRequest,
+        time_max: Duration,
+    ) -> v1::ClusterStatusResponse {
         let context = &self.context;
         let (observed, reports, backups) = tokio::join!(
             health::observe(context, time_max),
@@ -39,7 +44,11 @@ impl ClusterService {
             OptionFuture::from(request.backups.then(|| backups::survey(context))),
         );
         let mut status = status(context, &observed, request.tablets || request.load);
-        status.load = reports.map(|reports| load::of_region(&status, &reports));
+        let view = context.catalog.view();
+        status.load = reports.map(|reports| v1::RegionLoad {
+            busiest_rows: load::busiest_rows(&view, &reports, |table| caller.may_read(table)),
+            ..load::of_region(&view, &status, &reports)
+        });
         status.backups = backups;
         if !request.tablets {
             status.tablets.clear();
@@ -120,10 +129,11 @@ tidemark_services::service!(
             &self,
             request: Request<v1::ClusterStatusRequest>,
         ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
+            let caller = Authorization::of(&request);
             let (metadata, _, message) = request.into_parts();
             // Pings get at most half of the remaining time: otherwise one powered-off host would fail the whole
             // request.
-            let work = |call: Call| async move { Ok(self.status(message, call.remaining() / 2).await) };
+            let work = |call: Call| async move { Ok(self.status(&caller, message, call.remaining() / 2).await) };
             handle(&self.context, "Cluster.ClusterStatus", &metadata, ADMIN_TIMEOUT, work).await
         }
 

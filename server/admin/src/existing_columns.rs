@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use futures::StreamExt;
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::limits::TYPE_OVERRIDES_MAX;
 use tidemark_base::{Error, FamilySettings};
@@ -50,33 +51,52 @@ async fn undeclared_columns(
     table: &str,
     family: &FamilySettings,
 ) -> Result<BTreeSet<Bytes>, Failure> {
+    let declared: BTreeSet<Bytes> = family.types.declared().into_keys().cloned().collect();
+    let mut found = BTreeSet::<Bytes>::new();
+    let filter = v1::Filter {
+        families: vec![family.name.clone()],
+        ..Default::default()
+    };
+    let add = |qualifier: &[u8]| {
+        if !found.contains(qualifier) && !declared.contains(qualifier) {
+            found.insert(Bytes::copy_from_slice(qualifier));
+        }
+        if found.len() > TYPE_OVERRIDES_MAX {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    };
+    visit_columns(context, call, table, filter, add).await?;
+    Ok(found)
+}
+
+/// Calls `visit` with the qualifier of each selected column of each row, until `visit` breaks.
+pub(crate) async fn visit_columns(
+    context: &ServiceContext,
+    call: &Call,
+    table: &str,
+    filter: v1::Filter,
+    mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
+) -> Result<(), Failure> {
     let request = v1::ScanRequest {
         table: table.to_owned(),
         filter: Some(v1::Filter {
-            families: vec![family.name.clone()],
             latest: Some(1),
             strip_values: true,
-            ..Default::default()
+            ..filter
         }),
         packed: true,
         ..Default::default()
     };
-    let declared: BTreeSet<Bytes> = family.types.declared().into_keys().cloned().collect();
-    let mut found = BTreeSet::<Bytes>::new();
     let mut responses = scan(context, call, request).await?;
-    while found.len() <= TYPE_OVERRIDES_MAX
-        && let Some(response) = responses.next().await
-    {
+    let mut is_done = false;
+    while !is_done && let Some(response) = responses.next().await {
         let packed = response.map_err(|status| from_status(&status))?.packed;
         if packed.is_empty() {
             continue;
         }
-        let read = for_each_cell(&packed, |cell| {
-            if !found.contains(cell.qualifier) && !declared.contains(cell.qualifier) {
-                found.insert(Bytes::copy_from_slice(cell.qualifier));
-            }
-        });
+        let read = for_each_cell(&packed, |cell| is_done |= visit(cell.qualifier).is_break());
         read.map_err(|error| Error::internal(format!("a scan returned malformed cells: {error}")))?;
     }
-    Ok(found)
+    Ok(())
 }

@@ -33,6 +33,7 @@ pub mod sample;
 mod scrub;
 mod split;
 pub mod tables;
+pub mod unused_columns;
 mod verify;
 mod who_am_i;
 

@@ -188,7 +188,7 @@ impl SampleFleet {
 
     async fn write(&self, batch: Option<NumberedBatch>) -> Result<()> {
         let Some(batch) = batch else { return Ok(()) };
-        let mut ingest = Ingest::new(self.context.clone(), TABLE.to_owned(), 0);
+        let mut ingest = Ingest::new(self.context.clone(), "sample".into(), TABLE.to_owned(), 0);
         let written = ingest.write(batch, ADMIN_TIMEOUT).await?;
         match written.rejected.into_iter().next() {
             Some((_, error)) => Err(error),

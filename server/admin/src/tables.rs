@@ -11,7 +11,7 @@ use futures::stream::{self, StreamExt};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, NodeId, Reason, Result, TableId, TabletId, limits};
+use tidemark_base::{ClusterVersion, Error, NodeId, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{Command, CommandOutput, RequestId};
 use tidemark_proto::v1::{self, tables_server::Tables};
 use tidemark_services::access::{Authorization, authorize};
@@ -37,6 +37,13 @@ fn table_of(output: CommandOutput) -> Result<TableId> {
             "the catalog returned {other:?} instead of a table"
         ))),
     }
+}
+
+/// A rollup publishes its source for good, also after its author has lost the right to read. So it needs `admin` there.
+async fn check_source(caller: &Authorization, rollup: Option<&v1::Rollup>) -> Result<()> {
+    let Some(rollup) = rollup else { return Ok(()) };
+    let admin = caller.for_method("/tidemark.v1.Tables/AlterTable")?;
+    admin.check_table(&rollup.source).await
 }
 
 /// Implements the `Tables` gRPC service.
@@ -84,6 +91,15 @@ impl TablesService {
         }
         request.split_at.iter().try_for_each(|row| convert::row_key(row))?;
         let families = convert::family_specs(&request.families)?;
+        if let Some(change) = convert::rollup::change(request.rollup.clone(), false)?
+            && let Some(rollup) = change.definition
+        {
+            self.context.refresh_catalog(0).await?;
+            self.context
+                .catalog
+                .view()
+                .check_new_rollup(&request.name, &families, rollup)?;
+        }
         let has_readings = families
             .iter()
             .any(|family| family.resolved_layout().block_micros().is_some());
@@ -106,11 +122,23 @@ impl TablesService {
             is_restore: request.is_restore,
         };
         let table = self.execute(command).await?;
+        if request.rollup.is_some() {
+            let definition = v1::AlterTableRequest {
+                name: request.name,
+                rollup: request.rollup,
+                ..Default::default()
+            };
+            return self.alter(call, definition).await;
+        }
         self.push_schema(call, table).await;
         Ok(self.describe(table)?)
     }
 
-    async fn alter(&self, call: &Call, request: v1::AlterTableRequest) -> std::result::Result<v1::Table, Failure> {
+    pub(crate) async fn alter(
+        &self,
+        call: &Call,
+        request: v1::AlterTableRequest,
+    ) -> std::result::Result<v1::Table, Failure> {
         let mut set = convert::family_changes(&request.set_families)?;
         for change in &mut set {
             keep_types(&self.context, call, &request.name, change).await?;
@@ -118,6 +146,11 @@ impl TablesService {
         if request.changes_ms.is_some() {
             let supports = |table: &TableView| Ok(table.view.check_supports_changes(&table.name)?);
             self.context.with_table(&request.name, supports).await?;
+        }
+        if set.iter().any(|change| !change.forget_types.is_empty()) {
+            let view = self.context.catalog.view();
+            let table = view.table_or_error(&request.name)?;
+            view.check_shared_version(table, ClusterVersion::FORGOTTEN_TYPES, "removing a type")?;
         }
         let micros = |ms: u64| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
         let restore_change = |loaded_from_micros| tidemark_catalog::RestoreChange {
@@ -256,8 +289,12 @@ tidemark_services::service!(
     #[async_trait]
     impl Tables for TablesService {
         async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> RpcResult<v1::Table> {
+            let caller = Authorization::of(&request);
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { self.create(&call, message).await };
+            let work = |call| async move {
+                check_source(&caller, message.rollup.as_ref()).await?;
+                self.create(&call, message).await
+            };
             handle(&self.context, "Tables.CreateTable", &metadata, ADMIN_TIMEOUT, work).await
         }
 
@@ -299,11 +336,7 @@ tidemark_services::service!(
             let caller = Authorization::of(&request);
             let (metadata, message) = authorize(request).await?;
             let work = |call| async move {
-                if let Some(rollup) = &message.rollup {
-                    // The nodes will read the source for this caller.
-                    let reader = caller.for_method("/tidemark.v1.Data/Aggregate")?;
-                    reader.check_table(&rollup.source).await?;
-                }
+                check_source(&caller, message.rollup.as_ref()).await?;
                 self.alter(&call, message).await
             };
             let timeout = full_scan_timeout(&metadata);

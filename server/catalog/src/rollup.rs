@@ -26,6 +26,21 @@ pub struct RollupTables<'a> {
 }
 
 impl CatalogView {
+    /// Checks a definition for a table that is yet to be created with these families.
+    pub fn check_new_rollup(&self, name: &str, specs: &[crate::FamilySpec], rollup: Rollup) -> Result<()> {
+        // The checks read only the table's ID, name and families.
+        let mut table = self.table_or_error(&rollup.source)?.clone();
+        table.id = tidemark_base::TableId(u64::MAX);
+        table.name = name.to_owned();
+        let mut families = crate::TableFamilies::of(&table);
+        families.live.clear();
+        for spec in specs {
+            crate::operation::family::add(&mut families, name, spec)?;
+        }
+        families.store(&mut table);
+        self.define_rollup(&table, rollup).map(drop)
+    }
+
     /// Completes and checks a definition that an operator gives to `table`.
     pub(crate) fn define_rollup(&self, table: &TableRecord, mut rollup: Rollup) -> Result<Rollup> {
         let source = self.table_or_error(&rollup.source)?;

@@ -116,6 +116,7 @@ pub(crate) fn parse(action: &Action) -> Result<Parsed> {
         CREATE_TABLE => {
             let new: NewTable = parse_json("action's body", &action.body)?;
             Ok(Parsed::CreateTable(v1::CreateTableRequest {
+                rollup: None,
                 name: new.table,
                 families: new
                     .families

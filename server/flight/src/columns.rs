@@ -7,7 +7,9 @@ use crate::aggregate::Groups;
 use crate::command::{Command, Function, KeyType};
 use crate::selector::{check_silence, move_conditions};
 use tidemark_arrow::layout::{COLUMNS_MAX, Column, Families, Form, too_many_columns};
+use tidemark_base::aggregate::{GroupKey, Stats};
 use tidemark_base::column_types::ColumnType;
+use tidemark_base::value::{column_name, excerpt};
 use tidemark_base::{Error, ErrorKind, Reason, Result, ValueType};
 use tidemark_proto::v1;
 use tidemark_services::context::TableView;
@@ -140,16 +142,47 @@ async fn discover(
     let mut groups = Groups::start(context, call, request).await?;
     let mut found = Vec::new();
     while let Some(page) = groups.next().await? {
-        found.extend(
-            page.groups
-                .into_iter()
-                .map(|(key, _)| (key.family.to_string(), key.qualifier)),
-        );
+        found.extend(page.groups);
         if found.len() > COLUMNS_MAX {
-            return Err(too_many_columns().into());
+            drop(groups);
+            return Err(explain_too_many(context, call, command, &found).await.into());
         }
     }
-    Ok(found)
+    let name = |(key, _): (GroupKey, Stats)| (key.family.to_string(), key.qualifier);
+    Ok(found.into_iter().map(name).collect())
+}
+
+/// Names a row with the rarest column, because one device that invents names is the usual cause.
+async fn explain_too_many(
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    found: &[(GroupKey, Stats)],
+) -> Error {
+    let error = too_many_columns();
+    let cells = |stats: &Stats| stats.count + stats.nan + stats.non_numeric;
+    let Some((rarest, _)) = found.iter().min_by_key(|(_, stats)| cells(stats)) else {
+        return error;
+    };
+    let filter = v1::Filter {
+        columns: vec![v1::Column {
+            family: rarest.family.to_string(),
+            qualifier: rarest.qualifier.clone(),
+        }],
+        latest: Some(1),
+        ..command.base_filter().unwrap_or_default()
+    };
+    let mut row = None;
+    // Without the row, the error is still right.
+    let _ = crate::keys::scan_keys(context, call, command, filter, 1, |key| row = Some(key)).await;
+    let Some(row) = row else { return error };
+    let column = column_name(&rarest.family, &rarest.qualifier);
+    let message = format!(
+        "{}; the rarest is {column}, in row \"{}\"",
+        error.message(),
+        excerpt(&row)
+    );
+    Error::invalid(error.reason(), message).action(error.next_action())
 }
 
 fn letter(value_type: ValueType) -> char {

@@ -94,7 +94,8 @@ pub(crate) async fn split_keys(
     Ok((1..parts).map(|part| keys[part * keys.len() / parts].clone()).collect())
 }
 
-async fn scan_keys(
+/// Calls `each` with the keys of the first `count` rows that match `filter`; 0 stands for all rows.
+pub(crate) async fn scan_keys(
     context: &ServiceContext,
     call: &Call,
     command: &Command,

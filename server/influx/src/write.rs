@@ -20,6 +20,7 @@ use tidemark_mapping::{Envelope, Mapper, MessageFormat, Options, Point, excerpt}
 use tidemark_runtime::spawn_blocking;
 use tidemark_services::ServiceContext;
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
+use tidemark_services::rpc::running::principal_of;
 use tidemark_tls::ConnectionInfo;
 
 /// The name of a write in the audit log.
@@ -142,7 +143,9 @@ pub(crate) async fn write(
             .activity
             .rejected(table.id, &error, count, context.clock.monotonic());
     }
-    let (mut ingest, mut outcome) = (Ingest::new(context.clone(), table, 0), packed.outcome);
+    let principal = principal_of(access.is_enforced().then_some(&caller), info.remote);
+    let mut ingest = Ingest::new(context.clone(), principal.into(), table, 0);
+    let mut outcome = packed.outcome;
     for batch in packed.batches {
         let written = ingest.write(batch, WRITE_TIMEOUT).await;
         let written = written.map_err(|error| HttpError::of_write(redact(error)))?;

@@ -67,6 +67,7 @@ impl Backend for NodeBackend {
             Query::Tablets => console.tablets().await,
             Query::Tables => console.tables().await,
             Query::Rows { table, prefix } => console.rows(&table, &prefix).await,
+            Query::BusiestRows { table } => console.busiest_rows(&table).await,
             Query::Row { table, row } => console.row(&table, &row).await,
             Query::Readings {
                 table,

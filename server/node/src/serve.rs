@@ -173,6 +173,7 @@ impl Node {
             storage,
             layer_settings,
         } = env;
+        join::check_may_start(&settings)?;
         let log_disk = storage.log_disk();
         let data = DataDir::open(
             &settings.raw.node.data_dir,

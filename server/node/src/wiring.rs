@@ -51,6 +51,7 @@ pub(crate) fn spawn_tasks(
         inline_reads: InlineReads::default(),
         changing_catalog: Arc::default(),
         type_votes: Arc::default(),
+        backup_cuts: Arc::default(),
         activity: Arc::default(),
         calls: CallMetrics::new(&shared.metrics),
         identity: layers.identity.clone(),
@@ -74,6 +75,8 @@ pub(crate) fn spawn_tasks(
         "rollups",
         tidemark_rollup::run(context.clone(), &shared.metrics, status.rollup_holes(), stop()),
     );
+    let unused_columns = tidemark_admin::unused_columns::run(context.clone(), settings.raw.storage.gc_interval, stop());
+    tasks.spawn("unused-columns", unused_columns);
     let node = status.clone();
     let is_ready = move || node.ready().is_ok();
     let influx = Influx::new(

@@ -1,5 +1,6 @@
-// Why the region is slow: latency, CPU and disk per node, and the busiest tablets.
+// Why the region is slow: latency, CPU and disk per node, and the busiest tablets and writers.
 
+import { attempt } from './api.js';
 import { answer, card, empty, fill, findings, h, muted, table, tableLink } from './dom.js';
 import { bytes, number } from './format.js';
 
@@ -68,7 +69,29 @@ function tabletTable({ busiest_tablets, nodes }) {
   ];
 }
 
+function writerTable(writers) {
+  const rows = writers.map((writer) => [
+    writer.principal || muted('the nodes'), tableLink(writer.table), writer.row || muted('all'),
+    rounded(writer.rows_written_per_second, 3),
+  ]);
+  return rows.length ? table(['Principal', 'Table', 'Row', '>Rows written/s'], rows)
+    : empty('No write in the last minute.');
+}
+
 export function performancePage() {
+  const writers = h('div', {});
+  // Each denied request is audited, so the page asks only once for the rows of such a table.
+  const denied = new Set();
+  async function showWriters(principals) {
+    const names = new Set(principals.slice(0, 3).map((writer) => writer.table).filter((one) => !denied.has(one)));
+    const rows = [];
+    for (const one of names) {
+      const { data, error } = await attempt('busiest-rows', { table: one });
+      if (error?.status === 403) denied.add(one);
+      rows.push(...data?.rows ?? []);
+    }
+    fill(writers, writerTable([...principals, ...rows]));
+  }
   const [top, causes, latencies, resources, tablets] = Array.from({ length: 5 }, () => h('div', {}));
   const bottlenecks = card('Likely causes', null, h('div.problems', {}, causes));
   function show(overview) {
@@ -78,9 +101,11 @@ export function performancePage() {
     fill(latencies, latencyTable(overview.load));
     fill(resources, resourceTable(overview));
     fill(tablets, tabletTable(overview.load));
+    showWriters(overview.load.busiest_principals);
   }
   const element = h('div.page', {}, top, bottlenecks,
     card('Latency', muted('p50 / p99 of the last minute'), latencies),
-    card('CPU and disk', muted('last minute'), resources), card('Busiest tablets', muted('last minute'), tablets));
+    card('CPU and disk', muted('last minute'), resources), card('Busiest tablets', muted('last minute'), tablets),
+    card('Busiest writers', muted('last minute'), writers));
   return { section: 'performance', element, show };
 }

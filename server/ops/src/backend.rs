@@ -67,6 +67,11 @@ pub enum Query {
         /// The row key.
         row: String,
     },
+    /// The rows that are written most often.
+    BusiestRows {
+        /// The table's name.
+        table: String,
+    },
     /// One column of a row, downsampled.
     Readings {
         /// The table's name.
@@ -102,6 +107,7 @@ impl Query {
                 table: table()?,
                 prefix: parameters.get("prefix")?,
             },
+            "busiest-rows" => Query::BusiestRows { table: table()? },
             "row" => Query::Row {
                 table: table()?,
                 row: parameters.get("row")?,
@@ -121,6 +127,7 @@ impl Query {
         match self {
             Query::Overview | Query::Backups | Query::Dr | Query::History { .. } => None,
             Query::Tablets | Query::Tables => None,
+            Query::BusiestRows { table } => Some(table),
             Query::Rows { table, .. } | Query::Row { table, .. } | Query::Readings { table, .. } => Some(table),
         }
     }

@@ -69,7 +69,7 @@ async fn get(secure: bool, path: &str, headers: &[(&str, &str)]) -> (u16, Header
 }
 
 /// Each protected page, and the only token that may see it.
-const PROTECTED: [(&str, &str); 11] = [
+const PROTECTED: [(&str, &str); 12] = [
     ("/metrics", "monitor"),
     ("/status", "monitor"),
     ("/api/overview", "monitor"),
@@ -79,6 +79,7 @@ const PROTECTED: [(&str, &str); 11] = [
     ("/api/tablets", "monitor"),
     ("/api/tables?table=t", "monitor"),
     ("/api/rows?table=t&prefix=", "t"),
+    ("/api/busiest-rows?table=t", "t"),
     ("/api/row?table=t&row=r", "t"),
     ("/api/readings?table=t&row=r&family=m&qualifier=q&start=0&end=9", "t"),
 ];

@@ -74,6 +74,8 @@ pub struct ServiceContext {
     pub changing_catalog: Arc<tokio::sync::Mutex<()>>,
     /// The types that columns with automatic types have received.
     pub type_votes: Arc<crate::data::type_votes::TypeVotes>,
+    /// The positions that backups may continue.
+    pub backup_cuts: Arc<crate::data::backup_page::BackupCuts>,
     /// The recent writes and rejections of each table.
     pub activity: Arc<crate::data::activity::Activity>,
     /// Request metrics.

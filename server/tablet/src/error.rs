@@ -20,7 +20,7 @@ pub(crate) fn engine_error(error: EngineError) -> Error {
         ),
         EngineError::NotANumber(text) => Error::invalid(Reason::TypeMismatch, text).action(
             "select only columns that hold numbers, or compare with text (--value-text); for Java's binary numbers, \
-                 run: tidemark table alter TABLE --set-family FAMILY:type.COLUMN=float64",
+                 see docs/concepts/data-model.md#bytes-from-hbase",
         ),
         EngineError::TooManyTombstones(_) => Error::invalid(Reason::RowTooLarge, error.to_string())
             .action("read a shorter time range, or raise node.memory; garbage collection removes the tombstones later"),
@@ -149,7 +149,7 @@ pub(crate) fn family_not_found(family: FamilyId) -> Error {
         Reason::FamilyNotFound,
         format!("family {family} does not belong to the table"),
     )
-    .action("create the family: tidemark table alter TABLE --add-family FAMILY")
+    .action("list the families: tidemark table describe TABLE")
 }
 
 /// The request ID belongs to a different request. This one had no effect.

@@ -25,6 +25,9 @@ pub(crate) enum Command {
         /// Show the latency, CPU and disk of each node in the last minute; with --tablets, the busiest tablets
         #[arg(long)]
         load: bool,
+        /// With --load, list the principals that write the most, and the rows that are written most often
+        #[arg(long, requires = "load", conflicts_with = "tablets")]
+        writers: bool,
         /// Show the last complete backup of each table
         #[arg(long, conflicts_with_all = ["tablets", "load"])]
         backups: bool,
@@ -66,8 +69,11 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Status { backups: true, .. } => show_backups(context).await,
         Command::Status { budgets: true, .. } => show_budgets(context).await,
         Command::Status {
-            load: true, tablets, ..
-        } => show_load(tablets, context).await,
+            load: true,
+            tablets,
+            writers,
+            ..
+        } => show_load(tablets, writers, context).await,
         Command::Status { tablets, .. } => show(tablets, context).await,
         Command::Finalize { yes } => finalize(yes, context).await,
         Command::Recover(command) => super::recover::run(command, context).await,
@@ -161,11 +167,29 @@ fn rounded_time(seconds: u64) -> String {
     format_duration(Duration::from_secs(seconds / unit * unit))
 }
 
-async fn show_load(tablets: bool, context: &Context) -> Result<()> {
+async fn show_load(tablets: bool, writers: bool, context: &Context) -> Result<()> {
     let load = context.admin().await?.load().await?;
     eprintln!("{}", load.summary);
     for cause in &load.bottlenecks {
         eprintln!("{}: {}\n  next: {}", cause.kind, cause.message, cause.action);
+    }
+    if writers {
+        let columns = ["principal", "table", "row", "rows_written_per_second"];
+        let all = load.busiest_principals.iter().chain(&load.busiest_rows);
+        return print_report(context.format, &columns, all.map(|writer| Record::of(writer).rounded()));
+    }
+    for writer in load
+        .busiest_principals
+        .first()
+        .into_iter()
+        .chain(load.busiest_rows.first())
+    {
+        let name = match writer.row.as_str() {
+            "" => format!("principal is {}", writer.principal),
+            row => format!("row is {row}"),
+        };
+        let rate = writer.rows_written_per_second;
+        eprintln!("The busiest {name}, with {rate:.1} rows a second in {}.", writer.table);
     }
     if tablets {
         let columns = [

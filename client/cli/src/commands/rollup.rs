@@ -188,16 +188,16 @@ impl Create {
         let (admin, name) = (client.admin(), &self.name);
         let source = admin.get_table(&self.from).await?;
         let rollup = self.definition(&source)?;
-        let is_new = self.prepare_table(client, &rollup).await?;
         let grouping = rollup.grouping.clone();
-        if let Err(error) = admin.define_rollup(name, Some(rollup)).await {
-            let failure = Failure::from(error);
-            // The server has refused the definition, so the table is empty and would block a corrected command.
-            if is_new && !failure.is_transient() {
-                let _ = admin.drop_table(name).await;
-            }
-            return Err(failure.context(&format!("creating rollup {name}")));
-        }
+        let is_new = self.is_new(client, &rollup).await?;
+        let defined = if is_new {
+            let mut spec = TableSpec::for_rollup(name, &rollup, self.ttl);
+            spec.rollup = Some(rollup);
+            admin.create_table(spec).await
+        } else {
+            admin.define_rollup(name, Some(rollup)).await
+        };
+        defined.map_err(|error| Failure::from(error).context(&format!("creating rollup {name}")))?;
         warn_about_groups(client, &source, &grouping).await;
         if !self.local_only {
             replicate(&admin, name, &source).await?;
@@ -252,15 +252,11 @@ impl Create {
         Ok(Grouping::Prefix { length, separator })
     }
 
-    /// Creates the table, or checks that the existing one is this rollup's. Returns true in the first case.
-    async fn prepare_table(&self, client: &Client, rollup: &Rollup) -> Result<bool> {
+    /// True if the table does not exist. Fails if it exists, and is not this rollup's.
+    async fn is_new(&self, client: &Client, rollup: &Rollup) -> Result<bool> {
         let name = &self.name;
         let existing = match client.admin().get_table(name).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                let spec = TableSpec::for_rollup(name, rollup, self.ttl);
-                client.admin().create_table(spec).await?;
-                return Ok(true);
-            }
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
             found => found?,
         };
         let refuse = |message: String| Failure::new(ExitStatus::Rejected, message);

@@ -2,7 +2,8 @@
 //! `NAME[:type=float64,type.QUALIFIER=string,ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`,
 //! and the switches `auto-types=true` and `default=true`.
 //!
-//! `ttl=none` and `max-versions=none` mean no limit. A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
+//! `ttl=none` and `max-versions=none` mean no limit, and `type.QUALIFIER=none` removes an automatic type.
+//! A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
 
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::syntax::bytes::{escape, unescape};
@@ -95,9 +96,34 @@ fn parse_settings(text: &str) -> Result<(Family, BTreeMap<Vec<u8>, AddedType>)> 
     Ok((family, columns))
 }
 
+/// The name of the family that a change is for. Fails if the change is malformed.
+pub(crate) fn name_of_change(text: &str) -> Result<String> {
+    let (family, _) = parse_settings(&without_forgotten_types(text, &mut Vec::new())?)?;
+    Ok(family.name)
+}
+
+/// The text without its settings `type.QUALIFIER=none`, whose qualifiers are added to `forgotten`.
+fn without_forgotten_types(text: &str, forgotten: &mut Vec<Vec<u8>>) -> Result<String> {
+    let Some((name, settings)) = text.split_once(':') else {
+        return Ok(text.to_owned());
+    };
+    let mut others = Vec::new();
+    for setting in settings.split(',') {
+        match setting
+            .strip_prefix("type.")
+            .and_then(|rest| rest.strip_suffix("=none"))
+        {
+            Some(qualifier) => forgotten.push(unescape(qualifier)?),
+            None => others.push(setting),
+        }
+    }
+    Ok(format!("{name}:{}", others.join(",")))
+}
+
 /// Parses a change of `current`, which keeps the settings that `text` omits. It may repeat the type and the layout.
 pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange> {
-    let (given, columns) = parse_settings(text)?;
+    let mut forgotten = Vec::new();
+    let (given, columns) = parse_settings(&without_forgotten_types(text, &mut forgotten)?)?;
     let settings = text.split_once(':').map_or("", |(_, settings)| settings);
     let names = |key: &str| {
         settings
@@ -121,6 +147,7 @@ pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange>
         .auto_types(names("auto-types").then_some(given.types.is_automatic))
         .default_family(names("default").then_some(given.types.is_default_family))
         .column_types(columns);
+    change.forget_types = forgotten;
     change.ttl = names("ttl").then_some(given.ttl);
     change.max_versions = names("max-versions").then_some(given.max_versions);
     if change == FamilyChange::new(&current.name) {

@@ -37,6 +37,7 @@ impl From<FamilyChange> for v1::FamilyChange {
             column_types: (change.column_types.into_iter())
                 .map(|(qualifier, value_type)| wire_column((qualifier.into(), value_type)))
                 .collect(),
+            forget_types: change.forget_types.into_iter().map(Into::into).collect(),
             auto_types: change.auto_types,
             is_default: change.is_default,
         }
@@ -98,6 +99,7 @@ impl From<TableSpec> for v1::CreateTableRequest {
             max_future_ms: spec.max_future.map_or(0, millis),
             if_not_exists: spec.if_not_exists,
             is_restore: spec.is_restore,
+            rollup: spec.rollup.map(super::rollup::to_wire),
             precision: spec.precision.map(wire_precision),
         }
     }
@@ -143,6 +145,7 @@ impl From<v1::Table> for TableInfo {
             history_window: (table.history_ms > 0).then(|| Duration::from_millis(table.history_ms)),
             changes_window: (table.changes_ms > 0).then(|| Duration::from_millis(table.changes_ms)),
             ttl_changes: table.ttl_changes.into_iter().map(ttl_change).collect(),
+            rollups: table.rollups,
             // A state of a later release allows as little as possible.
             state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),
             families: table.families.into_iter().map(Family::from).collect(),

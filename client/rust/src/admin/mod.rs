@@ -97,6 +97,8 @@ pub struct TableInfo {
     pub ownership: Option<Ownership>,
     /// Set while a restore is loading the table. A read of timestamps that it lacks fails with `COPY_INCOMPLETE`.
     pub restore: Option<tidemark_base::Restore>,
+    /// The names of the rollups that read this table.
+    pub rollups: Vec<String>,
     /// Set if the nodes fill the table with the statistics of another.
     pub rollup: Option<crate::Rollup>,
 }

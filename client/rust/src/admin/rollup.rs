@@ -28,7 +28,7 @@ impl TableSpec {
 
 impl Admin {
     /// Makes the nodes fill a table from [`TableSpec::for_rollup`] and keep it up to date. `None` ends that, and leaves
-    /// the cells. It needs `admin` on the table and `read` on the source.
+    /// the cells. It needs `admin` on the table and on the source.
     pub async fn define_rollup(&self, table: &str, rollup: Option<Rollup>) -> Result<TableInfo> {
         let change = TableChange {
             rollup: Some(rollup),

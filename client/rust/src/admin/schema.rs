@@ -134,6 +134,8 @@ pub struct TableSpec {
     pub if_not_exists: bool,
     /// A restore will load the table; see [`TableInfo::restore`](crate::TableInfo::restore).
     pub is_restore: bool,
+    /// Makes the table this rollup. If the servers refuse the definition, they create no table.
+    pub rollup: Option<tidemark_base::rollup::Rollup>,
 }
 
 impl TableSpec {
@@ -185,6 +187,8 @@ pub struct FamilyChange {
     pub compression: Option<Compression>,
     /// Qualifiers and their new types. Stored values are kept, and read as the new type where that is possible.
     pub column_types: Vec<(Vec<u8>, AddedType)>,
+    /// Qualifiers whose automatic types are removed, to make room for others. Their stored values stay.
+    pub forget_types: Vec<Vec<u8>>,
     /// Whether a new column gets the type of its first value.
     pub auto_types: Option<bool>,
     /// Whether columns that name no family belong to this one.

@@ -8,6 +8,7 @@ use crate::model::timestamp_range::TimestampRange;
 use crate::model::value::wire_put;
 use bytes::Bytes;
 use tidemark_base::codec::same_name;
+use tidemark_base::column_types::ColumnType;
 use tidemark_base::value::{Value, ValueType};
 use tidemark_base::{BatchBuilder, MutationRef, Reason, RowRef, Scope};
 
@@ -39,6 +40,7 @@ pub struct RowMutation {
     /// The qualifiers and values, concatenated in the order of `ops`.
     data: Vec<u8>,
     is_idempotent: bool,
+    allows_former_types: bool,
 }
 
 /// The acknowledgement of a write that a quorum has on disk.
@@ -102,7 +104,25 @@ impl RowMutation {
             ops: Vec::with_capacity(mutations),
             data: Vec::with_capacity(bytes),
             is_idempotent: true,
+            allows_former_types: false,
         }
+    }
+
+    /// The earlier type of its column that a value keeps, because the column no longer takes that value.
+    fn former_type(&self, column: ColumnType, given: ValueType, plain: &[u8]) -> Option<ValueType> {
+        if !self.allows_former_types || column.write(given, plain, &mut Vec::new()).is_some() {
+            return None;
+        }
+        // A put does not tell text from bytes.
+        let own = if given.is_bytewise() { ValueType::String } else { given };
+        (column.former_types().contains(own) && own.accepts(plain)).then_some(own)
+    }
+
+    /// Lets the puts have a type that their column had earlier. Such a value keeps its type, so that exported cells can
+    /// be written back after the type of their column has changed.
+    pub fn allow_former_types(mut self) -> RowMutation {
+        self.allows_former_types = true;
+        self
     }
 
     /// Writes one cell. `timestamp` may be [`SERVER_TIMESTAMP`].
@@ -320,7 +340,12 @@ impl RowMutation {
                 } => {
                     let (family, qualifier) = (view(family), take(qualifier_bytes));
                     let column = family.types.column(qualifier);
-                    let Some(value) = column.write(value_type, take(value_bytes), &mut buffer) else {
+                    let plain = take(value_bytes);
+                    let stored = match self.former_type(column, value_type, plain) {
+                        Some(former) => column.tag(former, plain, &mut buffer),
+                        None => column.write(value_type, plain, &mut buffer),
+                    };
+                    let Some(value) = stored else {
                         return Err(reject(column.rejection(value_type, &family.name, qualifier)));
                     };
                     MutationRef::Put {
@@ -457,7 +482,7 @@ pub(crate) fn family_not_found(table: &str, family: &str) -> ClientError {
     )
     .with_object(format!("table {table}"))
     .with_action(format!(
-        "add it with: tidemark table alter {table} --add-family {family}"
+        "check the name; if the family is new, add it with: tidemark table alter {table} --add-family {family}"
     ))
 }
 

@@ -1,7 +1,7 @@
 //! [`ColumnType`]: converts between the values of one column and their stored forms.
 
 use super::{AddedType, Encoding, TypeSet};
-use crate::value::{Number, ValueType, column_name, excerpt, retype_command};
+use crate::value::{Number, ValueType, column_name, excerpt};
 use crate::{Error, Reason};
 use bytes::Bytes;
 use std::io::Write;
@@ -69,6 +69,15 @@ impl ColumnType {
             ValueType::String => !self.current.is_bytewise(),
             _ => !self.shows_all_as_text(),
         })
+    }
+
+    /// The types that the column has had before its current type. Its stored values may still have them.
+    pub fn former_types(self) -> TypeSet {
+        if self.initial == ValueType::Bytes {
+            return TypeSet::default();
+        }
+        let all = self.others.with(self.initial).iter();
+        all.filter(|former| *former != self.current).collect()
     }
 
     fn shows_all_as_text(self) -> bool {
@@ -235,8 +244,7 @@ impl ColumnType {
             "column {name} has type {}, but row \"{row}\" has a value of type {own}",
             self.current
         );
-        let retype = retype_command(family, qualifier, self.as_added().also([own]));
-        let action = format!("read again; if this persists, give such values a field of their own: {retype}");
+        let action = "read again; if this persists, use the long form, or see docs/concepts/data-model.md#new-columns";
         Error::invalid(Reason::TypeMismatch, message).action(action)
     }
 

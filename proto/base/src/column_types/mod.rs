@@ -175,14 +175,39 @@ impl Room {
         }
     }
 
-    /// Takes the room for a column, if there is any. Automatic types leave an eighth for the operator.
-    pub fn take(&mut self, qualifier: &[u8], is_automatic: bool) -> bool {
-        let (columns, bytes) = (self.columns + 1, self.bytes + name_bytes(qualifier));
-        let limit = |all: usize| if is_automatic { all - all / 8 } else { all };
-        let fits = columns <= limit(TYPE_OVERRIDES_MAX) && bytes <= limit(TYPE_OVERRIDES_BYTES_MAX);
+    /// True if `claim` allows one more column with this name.
+    pub fn fits(self, qualifier: &[u8], claim: Claim) -> bool {
+        let limit = |all: usize| all / 8 * claim as usize;
+        self.columns < limit(TYPE_OVERRIDES_MAX)
+            && self.bytes + name_bytes(qualifier) <= limit(TYPE_OVERRIDES_BYTES_MAX)
+    }
+
+    /// Takes the room for a column, if it [fits](Room::fits).
+    pub fn take(&mut self, qualifier: &[u8], claim: Claim) -> bool {
+        let fits = self.fits(qualifier, claim);
         if fits {
-            *self = Room { columns, bytes };
+            self.columns += 1;
+            self.bytes += name_bytes(qualifier);
         }
         fits
     }
+
+    /// The number of eighths that are taken, rounded down.
+    pub fn eighths_taken(self) -> usize {
+        (8 * self.columns / TYPE_OVERRIDES_MAX).max(8 * self.bytes / TYPE_OVERRIDES_BYTES_MAX)
+    }
+}
+
+/// Who asks for room. The value is the number of eighths that may be taken afterwards, so that a device which invents
+/// names leaves room for the fleet, and the fleet leaves room for the operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// Only one row has sent the column, and only with the family's own type. Such values need no entry to be read.
+    OneRowWithFamilyType = 4,
+    /// Only one row has sent the column.
+    OneRow = 6,
+    /// Several rows have sent the column.
+    Fleet = 7,
+    /// An operator sets the type.
+    Operator = 8,
 }

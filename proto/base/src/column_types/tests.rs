@@ -203,12 +203,14 @@ fn merging_types_is_commutative_associative_and_idempotent() {
 }
 
 #[test]
-fn automatic_types_leave_room_for_the_operator() {
+fn one_row_leaves_room_for_the_fleet_and_the_fleet_for_the_operator() {
     let mut room = Room::of(&ColumnTypes::default(), [].into_iter());
-    let mut fill = |is_automatic| {
-        std::iter::repeat(())
-            .take_while(|()| room.take(b"q", is_automatic))
-            .count()
-    };
-    assert_eq!([fill(true), fill(false)], [896, 128]);
+    let mut fill = |claim| std::iter::repeat(()).take_while(|()| room.take(b"q", claim)).count();
+    let claims = [
+        Claim::OneRowWithFamilyType,
+        Claim::OneRow,
+        Claim::Fleet,
+        Claim::Operator,
+    ];
+    assert_eq!(claims.map(&mut fill), [512, 256, 128, 128]);
 }

@@ -205,6 +205,7 @@ impl RecordReader {
         times: &mut dyn ReadTime,
         record: &mut Record,
     ) -> Result<()> {
+        record.is_exported = true;
         let (document, is_literal) = (resolver.document, self.is_literal);
         let notation = |id: NodeId| match document[id].kind {
             Kind::String => Notation::Exported {

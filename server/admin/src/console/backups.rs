@@ -97,7 +97,7 @@ fn assess(table: &str, evidence: Evidence, now_ms: u64) -> (State, v1::TableBack
         state: format!("{state:?}").to_lowercase(),
         age_ms,
         backup: backup.id,
-        location: backup.location,
+        location: without_secret(backup.location),
         region,
         unknown_regions: evidence.unknown_regions,
     };
@@ -139,6 +139,14 @@ fn summarize(mut tables: Vec<(State, v1::TableBackup)>, is_stale: bool) -> v1::R
         summary,
         tables: tables.into_iter().map(|(_, table)| table).collect(),
     }
+}
+
+/// A client of release 0.2.0 can report a connection string as its location.
+fn without_secret(location: String) -> String {
+    if tidemark_location::may_hold_secret(&location) {
+        return "(hidden, because it may contain a secret)".to_owned();
+    }
+    location
 }
 
 #[cfg(test)]

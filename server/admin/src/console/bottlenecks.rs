@@ -56,7 +56,10 @@ impl Kind {
                 "STORAGE_BEHIND",
                 "give the node a faster disk, or more cores and memory",
             ),
-            Kind::HotTablet => ("HOT_TABLET", "spread its rows: tidemark table split --help"),
+            Kind::HotTablet => (
+                "HOT_TABLET",
+                "look for a flood: tidemark cluster status --load --writers; if there is none: tidemark table split --help",
+            ),
             Kind::RequestsFail => ("REQUESTS_FAIL", "read the clients' errors, which name the next step"),
         }
     }

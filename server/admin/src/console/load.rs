@@ -3,14 +3,18 @@
 use super::activity::Reports;
 use super::bottlenecks;
 use std::collections::BTreeMap;
+use tidemark_base::TableId;
+use tidemark_base::escape::escape;
+use tidemark_catalog::CatalogView;
 use tidemark_proto::internal::{self as wire, ActivityResponse};
 use tidemark_proto::v1;
 use tidemark_runtime::recent::Durations;
 
 const BUSIEST_MAX: usize = 20;
+const WRITERS_MAX: usize = 10;
 
-/// `status` must have the tablets.
-pub(crate) fn of_region(status: &v1::ClusterStatusResponse, reports: &Reports) -> v1::RegionLoad {
+/// `status` must have the tablets. The result has no row keys; see [`busiest_rows`].
+pub(crate) fn of_region(view: &CatalogView, status: &v1::ClusterStatusResponse, reports: &Reports) -> v1::RegionLoad {
     let nodes = status
         .nodes
         .iter()
@@ -20,12 +24,50 @@ pub(crate) fn of_region(status: &v1::ClusterStatusResponse, reports: &Reports) -
     let mut load = v1::RegionLoad {
         latencies: Some(latencies(&all)),
         nodes: nodes.collect(),
+        busiest_principals: writers(view, reports, |_, writer| writer.row.is_none()),
         ..v1::RegionLoad::default()
     };
     bottlenecks::diagnose(&mut load, status, &tablets);
     tablets.truncate(BUSIEST_MAX);
     load.busiest_tablets = tablets;
     load
+}
+
+/// The busiest rows of the tables that `may_read` allows.
+pub(crate) fn busiest_rows(
+    view: &CatalogView,
+    reports: &Reports,
+    may_read: impl Fn(&str) -> bool,
+) -> Vec<v1::WriterLoad> {
+    writers(view, reports, |table, writer| writer.row.is_some() && may_read(table))
+}
+
+fn writers(
+    view: &CatalogView,
+    reports: &Reports,
+    is_wanted: impl Fn(&str, &wire::WriterActivity) -> bool,
+) -> Vec<v1::WriterLoad> {
+    let mut loads = BTreeMap::new();
+    for report in reports.all() {
+        for writer in &report.writers {
+            let table = view.table_by_id(TableId(writer.table));
+            let Some(table) = table.filter(|table| is_wanted(&table.name, writer)) else {
+                continue;
+            };
+            let load = loads.entry((writer.table, &writer.principal, &writer.row));
+            let load = load.or_insert_with(|| v1::WriterLoad {
+                table: table.name.clone(),
+                principal: writer.principal.clone(),
+                row: escape(writer.row.as_deref().unwrap_or_default()),
+                rows_written_per_second: 0.0,
+            });
+            load.rows_written_per_second += rate(writer.rows_written, report);
+        }
+    }
+    let mut loads = Vec::from_iter(loads.into_values());
+    loads.sort_by(|a, b| b.rows_written_per_second.total_cmp(&a.rows_written_per_second));
+    loads.truncate(WRITERS_MAX);
+    loads
 }
 
 fn of_node(node: u64, report: Option<&ActivityResponse>) -> v1::NodeLoad {

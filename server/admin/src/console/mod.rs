@@ -97,6 +97,13 @@ impl Console {
         self.part(|snapshot| &snapshot.overview).await
     }
 
+    /// The rows of a table that are written most often. The caller must be allowed to read the table.
+    pub async fn busiest_rows(&self, table: &str) -> Result<Value> {
+        let snapshot = self.snapshot().await?;
+        let rows = load::busiest_rows(&self.context.catalog.view(), &snapshot.activity, |name| name == table);
+        Ok(serde_json::json!({"rows": rows}))
+    }
+
     /// Every tablet.
     pub async fn tablets(&self) -> Result<Value> {
         self.part(|snapshot| &snapshot.tablets).await

@@ -26,6 +26,8 @@ pub(super) struct Snapshot {
     pub(super) overview: Value,
     pub(super) tablets: Value,
     pub(super) tables: Value,
+    /// Its row keys are only for callers who may read their table.
+    pub(super) activity: Reports,
 }
 
 pub(super) async fn take(console: &Console) -> Snapshot {
@@ -70,7 +72,7 @@ pub(super) async fn take(console: &Console) -> Snapshot {
         "operations": survey.health.operations,
         "nodes": status.nodes.iter().map(|status| node(status, &listed)).collect::<Value>(),
         "tablets": status.tablets.len(),
-        "load": super::load::of_region(&status, &activity),
+        "load": super::load::of_region(&view, &status, &activity),
         "replication_factor": survey.health.replication_factor,
     });
     Snapshot {
@@ -79,6 +81,7 @@ pub(super) async fn take(console: &Console) -> Snapshot {
         tablets: json!({"tablets": status.tablets.iter().map(tablet).collect::<Value>()}),
         tables: json!({"tables": schemas(&view, &status.tablets, &activity)}),
         links,
+        activity,
     }
 }
 

@@ -71,6 +71,19 @@ impl TableRecord {
         }
     }
 
+    /// Fails with `IN_USE` if the table keeps history, and `set` would lower a version limit. Call it before the
+    /// command is proposed, because a replica of release 0.2.0 applies such a command.
+    pub fn check_keeps_versions(&self, set: &[FamilyChange]) -> Result<()> {
+        for change in set {
+            if let (Some(Some(limit)), Some(family)) = (change.max_versions, self.family(&change.name))
+                && family.settings.max_versions.is_none_or(|old| limit < old)
+            {
+                self.check_no_history(&format!("lowering the version limit of family {}", change.name))?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn check_no_history(&self, operation: &str) -> Result<()> {
         if self.history_micros == 0 {
             return Ok(());
@@ -80,7 +93,7 @@ impl TableRecord {
         Err(Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message)
             .object(format!("table {name}"))
             .action(format!(
-                "give up the history first: tidemark table alter {name} --history none --yes"
+                "give up the history first: tidemark table alter {name} --history none"
             )))
     }
 }

@@ -245,9 +245,17 @@ fn merge_types((ours, stamps): (&mut ColumnTypes, &mut Stamps), theirs: &FamilyR
     if assign((&mut ours.is_default_family, &mut stamps.is_default), to).is_some() {
         changes.push(format!("default={}", to.0));
     }
+    // The region with the later removal decides which columns have an automatic type.
+    let is_outdated = theirs.stamps.forgot_types < stamps.forgot_types;
+    if theirs.stamps.forgot_types > stamps.forgot_types {
+        stamps.forgot_types = theirs.stamps.forgot_types;
+        ours.added
+            .retain(|name, added| added.changes > 0 || given.added.contains_key(name));
+    }
     for (qualifier, added) in &given.added {
         let merged = match (ours.added.get(qualifier), room.checked_sub(name_bytes(qualifier))) {
             (Some(known), _) => known.merge(*added),
+            (None, _) if is_outdated && added.changes == 0 => continue,
             (None, Some(left)) => {
                 room = left;
                 *added

@@ -82,6 +82,9 @@ pub struct FamilyChange {
     /// Columns and their new types.
     #[serde(skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
     pub column_types: Vec<(Bytes, AddedType)>,
+    /// Columns whose automatic types are removed. Cluster version 3.
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+    pub forget_types: Vec<Bytes>,
     /// See [`ColumnTypes::is_automatic`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_types: Option<bool>,

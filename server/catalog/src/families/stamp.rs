@@ -50,6 +50,9 @@ pub struct Stamps {
     /// Of whether this is the default family.
     #[serde(skip_serializing_if = "is_default")]
     pub is_default: Stamp,
+    /// Of the last removal of automatic types. Cluster version 3.
+    #[serde(skip_serializing_if = "is_default")]
+    pub forgot_types: Stamp,
     /// Cells with earlier timestamps may have been lost to a shorter TTL or a lower version limit than the family has
     /// now. In milliseconds since the Unix epoch; it only rises.
     #[serde(skip_serializing_if = "is_default")]

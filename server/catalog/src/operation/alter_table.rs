@@ -131,6 +131,7 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
         request.assign(change.auto_types, &mut types.is_automatic, &mut stamps.auto_types);
         request.assign(change.is_default, &mut types.is_default_family, &mut stamps.is_default);
         family::check_added(&settings.name, types)?;
+        columns::forget(&mut families.live[at], &change.forget_types, request.now)?;
         columns::set(&mut families, at, &change.column_types)?;
     }
     let default = request.default_family(&families);

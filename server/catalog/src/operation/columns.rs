@@ -2,9 +2,11 @@
 
 use crate::command::CommandOutput;
 use crate::families::TableFamilies;
+use crate::families::record::FamilyRecord;
+use crate::families::stamp::Stamp;
 use crate::state::{CatalogState, Outcome};
 use bytes::Bytes;
-use tidemark_base::column_types::{AddedType, Encoding, Room};
+use tidemark_base::column_types::{AddedType, Claim, Encoding, Room};
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX};
 use tidemark_base::value::column_name;
 use tidemark_base::{Error, FamilyId, Reason, Result, TableId, ValueType};
@@ -21,7 +23,7 @@ pub(super) fn add(state: &mut CatalogState, id: TableId, family: FamilyId, colum
         let types = &mut families.live[at].settings.types;
         for (qualifier, seen) in columns.iter().filter(|(name, _)| name.len() <= QUALIFIER_BYTES_MAX) {
             let (column, known) = (types.column(qualifier), types.added.get(qualifier).copied());
-            if !column.takes_any || (known.is_none() && !room.take(qualifier, true)) {
+            if !column.takes_any || (known.is_none() && !room.take(qualifier, Claim::Fleet)) {
                 continue;
             }
             let seen = AddedType { changes: 0, ..*seen };
@@ -53,7 +55,7 @@ pub(super) fn set(families: &mut TableFamilies, at: usize, columns: &[(Bytes, Ad
             return Err(refusal(message, "use float64 or int64"));
         }
         let known = settings.types.added.get(qualifier);
-        if qualifier.len() > QUALIFIER_BYTES_MAX || (known.is_none() && !room.take(qualifier, false)) {
+        if qualifier.len() > QUALIFIER_BYTES_MAX || (known.is_none() && !room.take(qualifier, Claim::Operator)) {
             let message = format!(
                 "types can be added to {TYPE_OVERRIDES_MAX} columns of a family, whose names have at most \
                  {TYPE_OVERRIDES_BYTES_MAX} bytes in the whole table"
@@ -70,6 +72,27 @@ pub(super) fn set(families: &mut TableFamilies, at: usize, columns: &[(Bytes, Ad
             .flat_map(|known| known.others.with(known.value_type).iter());
         let added = AddedType { changes, ..*chosen }.also(earlier);
         settings.types.added.insert(qualifier.clone(), added);
+    }
+    Ok(())
+}
+
+/// Removes automatic types. The new stamp keeps a merge with another region from bringing them back (INV-53).
+pub(super) fn forget(family: &mut FamilyRecord, columns: &[Bytes], now: Stamp) -> Result<()> {
+    let settings = &mut family.settings;
+    for qualifier in columns {
+        let is_chosen = settings
+            .types
+            .added
+            .get(qualifier)
+            .is_some_and(|added| added.changes > 0);
+        if is_chosen || settings.types.overrides.contains_key(qualifier) {
+            let name = column_name(&settings.name, qualifier);
+            let message = format!("an operator has set the type of column {name}, and such a type cannot be removed");
+            return Err(Error::invalid(Reason::SchemaInvalid, message).action("set another type instead"));
+        }
+        if settings.types.added.remove(qualifier).is_some() {
+            family.stamps.forgot_types = now.above(family.stamps.forgot_types);
+        }
     }
     Ok(())
 }

@@ -85,6 +85,8 @@ kinds! {
     RollupBlocked = "ROLLUP_BLOCKED",
     /// Some buckets of a rollup lack readings, and the nodes cannot repair those buckets by themselves.
     RollupIncomplete = "ROLLUP_INCOMPLETE",
+    /// A family with automatic types is about to have no room for the types of new columns.
+    ColumnTypesScarce = "COLUMN_TYPES_SCARCE",
     /// A node's clock is halfway to not being trusted.
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.

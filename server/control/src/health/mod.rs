@@ -41,6 +41,7 @@ pub use serving::{CatchUp, check_serving};
 use crate::region::Observations;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidemark_base::column_types::{Claim, Room};
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::CatalogView;
 
@@ -93,6 +94,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(protection::check_writes(inputs.observed));
     findings.extend(check_restores(inputs.view));
     findings.extend(check_rollups(inputs.view));
+    findings.extend(check_column_types(inputs.view));
     findings.extend(check_rollup_holes(inputs.observed));
     findings.extend(certificates::check(inputs));
     findings.extend(credentials::check(inputs));
@@ -125,6 +127,32 @@ fn check_rollups(view: &CatalogView) -> impl Iterator<Item = Finding> {
         let (object, message) = (format!("table {}", table.name), error.message().to_owned());
         Some(Finding::new(Kind::RollupBlocked, object, message).action(error.next_action()))
     })
+}
+
+/// Warns an eighth before the first values of a device get no type any more.
+fn check_column_types(view: &CatalogView) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for table in view.tables.values() {
+        let all = || table.families.iter().map(|family| &family.settings);
+        for family in all().filter(|family| family.types.is_automatic) {
+            let room = Room::of(&family.types, all().map(|other| &other.types));
+            if room.eighths_taken() + 1 < Claim::OneRow as usize {
+                continue;
+            }
+            let name = &table.name;
+            let count = family.types.added.len();
+            let message = format!(
+                "family {} of {name} has types for {count} columns, with {} bytes of names, and little room for more",
+                family.name,
+                family.types.added_bytes()
+            );
+            let finding = Finding::new(Kind::ColumnTypesScarce, format!("table {name}"), message);
+            findings.push(finding.action(format!(
+                "look for invented names: tidemark table columns {name} --types"
+            )));
+        }
+    }
+    findings
 }
 
 /// While a rollup's leader changes, two nodes can report the same hole.

@@ -72,8 +72,8 @@ pub(crate) async fn do_put(
 ) -> RpcResult<BoxStream<'static, std::result::Result<PutResult, Status>>> {
     let memory = request.extensions().get().cloned().unwrap_or_default();
     let (metadata, authorization, messages) = authorize_later(request);
-    let work = |_| async move {
-        put(context, &authorization, memory, messages)
+    let work = |call| async move {
+        put(context, call, &authorization, memory, messages)
             .await
             .map_err(Failure::from)
     };
@@ -83,6 +83,7 @@ pub(crate) async fn do_put(
 
 async fn put(
     context: &ServiceContext,
+    call: tidemark_services::rpc::call::Call,
     authorization: &Authorization,
     memory: StreamMemory,
     mut messages: Streaming<FlightData>,
@@ -99,7 +100,7 @@ async fn put(
         .await;
     let mut put = Put {
         schema: schema.map_err(|failure| failure.error)?,
-        ingest: Ingest::new(context.clone(), target.table, target.epoch.unwrap_or(0)),
+        ingest: Ingest::new(context.clone(), call.principal, target.table, target.epoch.unwrap_or(0)),
         family: target.family,
         allow_1970: target.allow_1970,
         batcher: Batcher::default(),

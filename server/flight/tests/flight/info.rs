@@ -134,7 +134,7 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
         (json!({"table": "t", "prefx": "d"}), ["REQUEST_INVALID", "`prefix`"]),
         (
             json!({"table": "t", "families": ["n"], "form": "long"}),
-            ["FAMILY_NOT_FOUND", "tidemark table"],
+            ["FAMILY_NOT_FOUND", "use one of those families"],
         ),
         (
             json!({"table": "t", "since": {"micros": 2}, "until": 0, "form": "long"}),

@@ -45,6 +45,9 @@ impl LinkAdmin {
             self.catalog.read_barrier().await?;
         }
         let view = self.catalog.view();
+        if let Some(table) = view.table(name) {
+            table.check_keeps_versions(set)?;
+        }
         let needs_peers = |table: &&TableRecord| !scope.is_empty() && table.live_links().next().is_some();
         let Some(table) = view.table(name).filter(needs_peers) else {
             return self.catalog.execute(command).await;
@@ -101,10 +104,9 @@ impl LinkAdmin {
         regions.push(MemberState::of(view, name));
         // Another region may just have turned the history on.
         let tables = regions.iter().filter_map(|region| region.table.as_ref());
-        tables
-            .max_by_key(|table| table.history_stamp)
-            .unwrap_or(table)
-            .check_keeps_history(set, drop)?;
+        let newest = tables.max_by_key(|table| table.history_stamp).unwrap_or(table);
+        newest.check_keeps_history(set, drop)?;
+        newest.check_keeps_versions(set)?;
         set.iter()
             .try_for_each(|change| check_raise(name, change, &regions, self.clock.now_ms()))
     }

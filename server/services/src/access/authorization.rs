@@ -173,6 +173,10 @@ impl Authorization {
             arguments,
             outcome: "UNKNOWN".to_owned(),
         });
+        state.action.take_if(|action| {
+            let is_repeated = call.access.note_action(&call.caller, action, call.clock.monotonic());
+            is_repeated && subject.continues
+        });
         Ok(())
     }
 

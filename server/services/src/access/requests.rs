@@ -18,6 +18,8 @@ pub struct Subject<'a> {
     pub(super) reads_history: bool,
     /// Makes the request an admin action. Never contains a secret, a row key or a value.
     pub(super) arguments: Option<Value>,
+    /// The message claims to continue an earlier action, so it need not be recorded if that action was.
+    pub(super) continues: bool,
 }
 
 /// A request message that a rule looks at.
@@ -54,6 +56,10 @@ impl<'a> Subject<'a> {
     fn action_if(self, is_action: bool, arguments: Value) -> Subject<'a> {
         let arguments = is_action.then_some(arguments);
         Subject { arguments, ..self }
+    }
+
+    fn continuing(self, continues: bool) -> Subject<'a> {
+        Subject { continues, ..self }
     }
 
     fn read_at(self, as_of_micros: Option<i64>) -> Subject<'a> {
@@ -95,8 +101,8 @@ inspect! { m;
     })),
     v1::DigestRequest | v1::LoadRequest => table(&m.table),
     v1::ReadChangesRequest | v1::ReadChangesPageRequest => table(&m.table),
-    v1::UndoRequest => table(&m.table).action_if(
-        m.resume_token.is_empty() && !m.dry_run,
+    v1::UndoRequest => table(&m.table).continuing(!m.resume_token.is_empty()).action_if(
+        !m.dry_run,
         json!({"from_micros": m.from_micros, "to_micros": m.to_micros, "writes": m.writes, "force": m.force}),
     ),
     v1::GetTableRequest => table(&m.name),
@@ -105,6 +111,7 @@ inspect! { m;
     v1::CreateTableRequest => table(&m.name).action(json!({
         "families": families(&m.families),
         "split_keys": m.split_at.len(),
+        "rollup_of": m.rollup.as_ref().map(|rollup| format!("{:.64}", rollup.source)),
     })),
     v1::AlterTableRequest => table(&m.name).action(json!({
         "add_families": families(&m.add_families),
@@ -124,17 +131,15 @@ inspect! { m;
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
     v1::DropTableRequest => table(&m.name).action(json!({})),
     v1::RenameTableRequest => cluster().action(json!({"id": m.id, "name": m.name})),
-    // These two take thousands of calls. Those that only read are recorded once.
-    v1::ScrubTableRequest => table(&m.name).action_if(m.position.is_none(), json!({})),
+    v1::ScrubTableRequest => table(&m.name).action(json!({})).continuing(m.position.is_some()),
     // The audit log must not get the keys. Each call is recorded, because any of them may start the work.
     v1::EraseRowsRequest => table(&m.table).action_if(
         m.stage() != v1::EraseStage::Check,
         json!({"id": m.id, "ranges": m.ranges.len(), "stage": m.stage().as_str_name()}),
     ),
-    v1::VerifyReplicationRequest => table(&m.table).action_if(
-        m.resume_token.is_empty() || !m.repair_from.is_empty(),
-        json!({"peer": m.peer, "repair_from": m.repair_from}),
-    ),
+    v1::VerifyReplicationRequest => table(&m.table)
+        .action(json!({"peer": m.peer, "repair_from": m.repair_from}))
+        .continuing(!m.resume_token.is_empty() && m.repair_from.is_empty()),
 
     v1::AddPeerRequest => cluster().action(m.peer.as_ref().map_or(json!({}), |peer| {
         json!({"peer": peer.name, "region_id": peer.region_id, "addresses": peer.addresses})

@@ -86,8 +86,8 @@ rules! {
         Write | WaitForPeer | Resend | TrackWrites => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
         Read => on_table(&[READ]),
-        // It changes what operators see, so the right to read one table is not enough.
-        RecordBackup => inspected(MONITOR, &[READ]),
+        // It changes what operators see, so the right to read the table is not enough.
+        RecordBackup => TABLE_ADMIN,
         Scan | Aggregate | Count | DigestRanges | ReadBackupPage => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),

@@ -291,7 +291,7 @@ mod tests {
         })
         .unwrap_err();
         assert_eq!(unknown.reason(), Reason::FamilyNotFound);
-        assert!(unknown.next_action().contains("tidemark table alter telemetry"));
+        assert!(unknown.next_action().contains("FAMILY:QUALIFIER"));
         for (source, ok) in [
             ("a.*", true),
             ("a)|(b", false),

@@ -111,7 +111,7 @@ pub fn family_not_found(schema: &TableSchema, table: &str, name: &str) -> Error 
         ),
     )
     .object(format!("family {name}"))
-    .action(format!("tidemark table alter {table} --add-family {name}"))
+    .action("use one of those families; name a column as FAMILY:QUALIFIER")
 }
 
 /// Groups sorted cells into protobuf rows.

@@ -2,7 +2,7 @@
 
 use super::time::checked_range;
 use super::value::with_put_value;
-use super::{at_most, family_not_found, row_key};
+use super::{at_most, row_key};
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::{
     BatchBuilder, CellsHash, Error, FamilyId, PackedBatch, Reason, Result, RowRange, RowRef, Scope, TableSchema,
@@ -206,6 +206,12 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
         }
         Some(Mutation::DeleteFromRow(delete)) => builder.delete(Scope::Row, timestamps(delete.timestamps.as_ref())?),
     }
+}
+
+/// Unlike a read, a write may be the first to use a new family.
+fn family_not_found(schema: &TableSchema, table: &str, name: &str) -> Error {
+    let action = format!("check the name; if the family is new: tidemark table alter {table} --add-family {name}");
+    super::family_not_found(schema, table, name).action(action)
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
             loaded_from_micros: restore.loaded_from_micros,
         }),
         rollup: record.rollup.as_ref().map(super::rollup::wire_rollup),
+        rollups: rollups_of(record, view),
         state: record.state(view.region).to_string(),
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),
@@ -59,6 +60,12 @@ fn ttl_change(family: &FamilyRecord) -> Option<v1::TtlChange> {
         expired_until_micros: if is_of_ttl { micros(stamps.expired_until_ms) } else { 0 },
         changed_micros: micros(stamps.ttl.ms),
     })
+}
+
+fn rollups_of(source: &TableRecord, view: &CatalogView) -> Vec<String> {
+    let reads_source = |table: &&TableRecord| table.rollup.as_ref().is_some_and(|it| it.source == source.name);
+    let rollups = view.tables.values().filter(reads_source);
+    rollups.map(|table| table.name.clone()).collect()
 }
 
 /// Encodes a family. The TTL is rounded down to milliseconds.
@@ -121,6 +128,7 @@ pub fn family_changes(changes: &[v1::FamilyChange]) -> Result<Vec<FamilyChange>>
             max_versions: set_or_remove(change.max_versions, change.remove_max_versions)?,
             compression: change.compression.map(compression).transpose()?,
             column_types: requested_columns(&change.column_types)?.into_iter().collect(),
+            forget_types: change.forget_types.clone(),
             auto_types: change.auto_types,
             is_default: change.is_default,
         })

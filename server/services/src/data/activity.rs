@@ -4,6 +4,7 @@
 //! A rejection has its reason and its column, but no message, which could reveal a key or a value.
 
 use crate::context::ServiceContext;
+use crate::data::writers::Writers;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -40,6 +41,7 @@ struct Rejection {
 pub struct Activity {
     tables: Mutex<BTreeMap<TableId, TableActivity>>,
     tablets: Mutex<Window<BTreeMap<TabletId, wire::TabletActivity>>>,
+    pub(super) writers: Writers,
 }
 
 impl Activity {
@@ -168,6 +170,7 @@ pub fn report(context: &ServiceContext) -> wire::ActivityResponse {
         syncs: Some(encode(context.node_info.syncs())),
         tablets: context.activity.report_tablets(now).into_iter().collect(),
         throttled_writes: context.admission.recently_throttled(now),
+        writers: context.activity.writers.report(now),
         usage: Some(context.node_info.usage()),
     }
 }

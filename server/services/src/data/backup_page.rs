@@ -7,7 +7,9 @@ use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader_of_row, forwarded_request};
-use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, RowRange};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, RowRange, TableId};
 use tidemark_proto::v1;
 use tidemark_tablet::{BackupMark, BackupPage, BackupPageRequest, BackupPosition, BackupRecord, Tablet};
 
@@ -24,6 +26,7 @@ pub async fn read_backup_page(
         return Err(Error::invalid(Reason::RequestInvalid, "the range to read is empty").into());
     }
     let table = table_with_id(context, &request.table, request.table_id).await?;
+    let table_id = table.id;
     let (request, rows, permit) = (&request, &rows, &ScanPermit::default());
     let local = |replica: Tablet| async move {
         let as_of = request.as_of_micros.map(last_hlc_before);
@@ -39,7 +42,13 @@ pub async fn read_backup_page(
             previous: request.previous.as_ref().map(mark),
             inside: request.inside.as_ref().map(position),
         };
+        if let Some(position) = &read.inside {
+            context.backup_cuts.check(table_id, position.cut.hlc)?;
+        }
         let page = replica.read_backup_page(read, permit).await?;
+        if let Some(position) = page.inside.as_ref().filter(|_| request.inside.is_none()) {
+            context.backup_cuts.add(table_id, position.cut.hlc);
+        }
         Ok(wire_page(page, &replica.descriptor().range))
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| async move {
@@ -49,6 +58,33 @@ pub async fn read_backup_page(
     let policy = Forwarding::read(ReplicaChoice::Leader);
     let (response, _) = at_leader_of_row(context, call, (table, &rows.start[..]), policy, local, remote).await?;
     Ok(response)
+}
+
+/// The cuts at which this node has recently begun to read a large row. A position with any other cut would read the
+/// table as of a time that its caller has chosen, without the permission `history`.
+#[derive(Debug, Default)]
+pub struct BackupCuts(Mutex<VecDeque<(TableId, Hlc)>>);
+
+impl BackupCuts {
+    /// A backup reads at most one large row of each tablet at a time.
+    const CUTS_MAX: usize = 1_024;
+
+    fn add(&self, table: TableId, cut: Hlc) {
+        let mut cuts = self.0.lock();
+        if cuts.len() == Self::CUTS_MAX {
+            cuts.pop_front();
+        }
+        cuts.push_back((table, cut));
+    }
+
+    /// After this error, a backup reads the row again from its start.
+    fn check(&self, table: TableId, cut: Hlc) -> Result<(), Error> {
+        if self.0.lock().contains(&(table, cut)) {
+            return Ok(());
+        }
+        let message = "this node has not begun to read the large row at that position";
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::PinExpired, message))
+    }
 }
 
 /// Fails with `TABLE_NOT_FOUND` if the name now belongs to a table with another ID.

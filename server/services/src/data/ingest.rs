@@ -15,7 +15,6 @@ use tidemark_base::{
     BatchBuilder, Error, ErrorKind, FamilySettings, PackedBatch, Reason, Result, Value, ValueType, limits,
 };
 use tidemark_proto::v1;
-use tonic::metadata::MetadataMap;
 
 /// A batch is closed at this size: large enough to give each of 256 tablets a useful share.
 const BATCH_BYTES: usize = 2 << 20;
@@ -121,6 +120,7 @@ pub struct Written {
 /// Writes batches to one table. The caller has authorized that.
 pub struct Ingest {
     context: ServiceContext,
+    principal: Bytes,
     table: String,
     epoch: u32,
     /// What the peers must confirm, if the client waits for them.
@@ -134,9 +134,10 @@ type Receipts = BTreeMap<(u32, u64, u32, u64), BTreeSet<(Bytes, Option<Bytes>)>>
 
 impl Ingest {
     /// `epoch` is the latest ownership epoch that the client has seen, or 0.
-    pub fn new(context: ServiceContext, table: String, epoch: u32) -> Ingest {
+    pub fn new(context: ServiceContext, principal: Bytes, table: String, epoch: u32) -> Ingest {
         Ingest {
             context,
+            principal,
             table,
             epoch,
             receipts: None,
@@ -250,7 +251,7 @@ impl Ingest {
     }
 
     fn call(&self, timeout: Duration) -> Call {
-        Call::new(&self.context.clock, &MetadataMap::new(), timeout)
+        Call::of_principal(&self.context.clock, self.principal.clone(), timeout)
     }
 }
 

@@ -22,7 +22,7 @@ pub async fn load(
         return Err(Error::invalid(Reason::RequestInvalid, message).into());
     };
     let bytes = request.encoded_len();
-    let _budget = context.admission.write(bytes)?;
+    let _budget = context.admission.write(call, bytes)?;
     let table = table_with_id(context, &request.table, request.table_id).await?;
     let (request, permit) = (&request, &ScanPermit::default());
     let local = |replica: Tablet| async move {

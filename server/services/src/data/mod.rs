@@ -27,8 +27,9 @@ pub mod type_votes;
 pub mod write;
 pub mod write_order;
 pub mod write_stream;
+mod writers;
 
-use crate::access::{authorize, authorize_later};
+use crate::access::{Authorization, authorize, authorize_later};
 use crate::context::ServiceContext;
 use crate::rpc::call::{
     DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, check_cluster, full_scan_timeout, handle,
@@ -113,8 +114,9 @@ crate::service!(
             &self,
             request: Request<v1::RecordBackupRequest>,
         ) -> RpcResult<v1::RecordBackupResponse> {
+            let caller = Authorization::of(&request);
             let (metadata, message) = authorize(request).await?;
-            let work = |_| record_backup::record_backup(&self.context, message);
+            let work = |_| record_backup::record_backup(&self.context, &caller, message);
             handle(&self.context, "Data.RecordBackup", &metadata, DATA_TIMEOUT, work).await
         }
 

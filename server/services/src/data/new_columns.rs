@@ -1,28 +1,26 @@
 //! Automatic types: records the types that a column receives, before the values are written (ADRs 69 and 94).
 //!
-//! Clients need not know the outcome, because every stored value states its own type.
+//! Clients need not know the outcome, because every stored value states its own type. So a value is also stored if the
+//! catalog has no room for its column (INV-169).
 
 use crate::context::{ServiceContext, TableView, catalog_unavailable};
-use crate::data::partition::{Partitioned, SubBatch};
+use crate::data::partition::Partitioned;
 use crate::data::type_votes::{Senders, TypeVotes};
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::column_types::{AddedType, Room};
-use tidemark_base::value::column_name;
-use tidemark_base::{Error, FamilyId, FamilySettings, MutationRef, Reason, Result, RowRef, TableSchema, ValueType};
+use tidemark_base::column_types::{AddedType, Claim, Room};
+use tidemark_base::{FamilyId, FamilySettings, MutationRef, Result, RowRef, TableId, TableSchema, ValueType};
 use tidemark_catalog::Command;
 
 /// How long a request waits for others that add columns.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a request has that the schema does not know yet, or cannot hold.
+/// What a request has that the schema does not know yet.
 #[derive(Default)]
 pub(super) struct Findings {
     /// The types that the catalog lacks.
     new: BTreeMap<FamilyId, BTreeMap<Bytes, AddedType>>,
-    /// By request index.
-    rejected: BTreeMap<u32, Error>,
 }
 
 /// The columns of one family whose values may change the schema.
@@ -35,32 +33,19 @@ struct Unsettled<'a> {
 impl Findings {
     /// Looks at the puts to families with automatic types.
     pub(super) fn of(partitioned: &Partitioned, table: &TableView, votes: &TypeVotes) -> Findings {
-        let (schema, mut findings) = (&table.schema, Findings::default());
-        let automatic = schema.families.iter().filter(|family| family.types.is_automatic);
+        let mut findings = Findings::default();
+        let automatic = table.schema.families.iter().filter(|family| family.types.is_automatic);
         for family in automatic {
-            let mut unsettled = Unsettled::new(schema, family);
+            let mut unsettled = Unsettled::new(&table.schema, family);
             let parts = partitioned.tablets.values().flatten();
             for part in parts.filter(|part| part.batch.families().contains(&family.id)) {
-                for (row, index) in part.batch.rows().zip(part.request_rows()) {
-                    findings
-                        .rejected
-                        .extend(unsettled.add_row(row).err().map(|error| (index, error)));
+                for row in part.batch.rows() {
+                    unsettled.add_row(row);
                 }
             }
-            for (qualifier, senders) in unsettled.columns {
-                let column = family.types.column(&qualifier);
-                let elected = if column.is_open || column.is_inferred {
-                    let current = column.is_inferred.then_some(column.current);
-                    votes.elect((table.id, family.id, qualifier.clone()), current, &senders)
-                } else {
-                    column.current
-                };
-                let known = family.types.added.get(&qualifier);
-                let is_listed = |own| known.is_some_and(|it| it.others.with(it.value_type).contains(own));
-                if elected != column.current || !senders.types().all(is_listed) {
-                    let seen = AddedType::from(elected).also(senders.types());
-                    findings.new.entry(family.id).or_default().insert(qualifier, seen);
-                }
+            let new = unsettled.new_types(table.id, votes);
+            if !new.is_empty() {
+                findings.new.insert(family.id, new);
             }
         }
         findings
@@ -95,27 +80,6 @@ impl Findings {
         }
         Ok(())
     }
-
-    /// Turns the rejected rows into failures.
-    pub(super) fn reject(self, partitioned: &mut Partitioned) {
-        if self.rejected.is_empty() {
-            return;
-        }
-        let rejected: BTreeSet<u32> = self.rejected.keys().copied().collect();
-        let keep = |part: &SubBatch| {
-            Some(SubBatch {
-                batch: part
-                    .batch
-                    .subset(|row| !rejected.contains(&part.request_row(row as u32)))?,
-                indexes: Some(part.request_rows().filter(|row| !rejected.contains(row)).collect()),
-            })
-        };
-        partitioned.tablets.retain(|_, parts| {
-            *parts = parts.iter().filter_map(keep).collect();
-            !parts.is_empty()
-        });
-        partitioned.failures.extend(self.rejected);
-    }
 }
 
 impl<'a> Unsettled<'a> {
@@ -127,48 +91,73 @@ impl<'a> Unsettled<'a> {
         }
     }
 
-    fn add_row(&mut self, row: RowRef<'_>) -> Result<()> {
-        let RowRef::Mutation { row, mut mutations } = row else {
-            return Ok(());
+    fn add_row(&mut self, row: RowRef<'_>) {
+        let RowRef::Mutation { row, mutations } = row else {
+            return;
         };
-        mutations.try_for_each(|mutation| match mutation {
-            MutationRef::Put {
+        for mutation in mutations {
+            if let MutationRef::Put {
                 family,
                 qualifier,
                 value,
                 ..
-            } if family == self.family.id => self.add(row, qualifier, value),
-            _ => Ok(()),
-        })
+            } = mutation
+                && family == self.family.id
+            {
+                self.add(row, qualifier, value);
+            }
+        }
     }
 
-    fn add(&mut self, row: &[u8], qualifier: &[u8], stored: &[u8]) -> Result<()> {
-        let (column, mut buffer) = (self.family.types.column(qualifier), Vec::new());
+    fn add(&mut self, row: &[u8], qualifier: &[u8], stored: &[u8]) {
+        let column = self.family.types.column(qualifier);
+        let mut buffer = Vec::new();
         let (own, plain) = column.read(stored, &mut buffer);
         // Nothing outranks float64, so its senders need not be counted.
         let may_change = column.is_open || (column.is_inferred && column.current != ValueType::Float64);
         // The leader rejects a malformed value.
         if (own == column.current && !may_change) || !column.takes_any || !own.accepts(plain) {
-            return Ok(());
+            return;
         }
         if let Some(senders) = self.columns.get_mut(qualifier) {
             senders.add(own, row);
-            return Ok(());
-        }
-        if self.family.types.added.contains_key(qualifier) || self.room.take(qualifier, true) {
+        } else if self.family.types.added.contains_key(qualifier) || self.room.fits(qualifier, Claim::Fleet) {
             let senders = self.columns.entry(Bytes::copy_from_slice(qualifier));
             senders.or_default().add(own, row);
-            return Ok(());
         }
-        if own == column.current {
-            return Ok(());
+    }
+
+    /// The types that the catalog lacks, and has room for.
+    fn new_types(mut self, table: TableId, votes: &TypeVotes) -> BTreeMap<Bytes, AddedType> {
+        let types = &self.family.types;
+        let mut new = BTreeMap::new();
+        for (qualifier, senders) in self.columns {
+            let column = types.column(&qualifier);
+            let all = votes.add(table, self.family.id, &qualifier, &senders);
+            let mut elected = column.current;
+            if column.is_open || column.is_inferred {
+                elected = all.elect(column.is_inferred.then_some(column.current));
+            }
+            let seen = AddedType::from(elected).also(senders.types());
+            if let Some(known) = types.added.get(&qualifier) {
+                let listed = known.others.with(known.value_type);
+                if elected != column.current || !senders.types().all(|own| listed.contains(own)) {
+                    new.insert(qualifier, seen);
+                }
+                continue;
+            }
+            let claim = if all.are_several() {
+                Claim::Fleet
+            } else if all.types().all(|own| own == column.initial) {
+                Claim::OneRowWithFamilyType
+            } else {
+                Claim::OneRow
+            };
+            if self.room.take(&qualifier, claim) {
+                // Earlier values may have been stored while the column had no room.
+                new.insert(qualifier, seen.also(all.types()));
+            }
         }
-        let name = column_name(&self.family.name, qualifier);
-        let message = format!("the new column {name} cannot get the type {own}: its family has too many columns");
-        Err(Error::invalid(Reason::TypeMismatch, message)
-            .object(format!("column {name}"))
-            .action(format!(
-                "write it to a family of its own type: tidemark table alter TABLE --add-family NAME:type={own}"
-            )))
+        new
     }
 }

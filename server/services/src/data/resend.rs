@@ -74,7 +74,7 @@ pub(super) async fn resend(
     request: v1::ResendRequest,
 ) -> Result<v1::ResendResponse, Failure> {
     let bytes = request.encoded_len();
-    let _budget = context.admission.write(bytes)?;
+    let _budget = context.admission.write(call, bytes)?;
     let commit = request.commit.clone().unwrap_or_default();
     let mut table = context.with_table(&request.table, |table| Ok(table.clone())).await?;
     let mut verified = verify(&table, &commit);

@@ -40,7 +40,7 @@ pub async fn check_and_mutate(
         return Box::pin(mutate_if_unchanged(context, call, request)).await;
     }
     let bytes = request.encoded_len();
-    let budget = context.admission.write(bytes)?;
+    let budget = context.admission.write(call, bytes)?;
     // This node waits, not the one that the request is forwarded to.
     let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
@@ -116,7 +116,7 @@ async fn mutate_if_unchanged(
     mut request: v1::CheckAndMutateRequest,
 ) -> Result<v1::CheckAndMutateResponse, Failure> {
     let bytes = request.encoded_len();
-    let budget = context.admission.write(bytes)?;
+    let budget = context.admission.write(call, bytes)?;
     // This node waits, not the one that the request is forwarded to.
     let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
@@ -190,7 +190,7 @@ pub async fn read_modify_write(
     call: &Call,
     mut request: v1::ReadModifyWriteRequest,
 ) -> Result<v1::ReadModifyWriteResponse, Failure> {
-    let budget = context.admission.write(request.encoded_len())?;
+    let budget = context.admission.write(call, request.encoded_len())?;
     // This node waits, not the one that the request is forwarded to.
     let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;

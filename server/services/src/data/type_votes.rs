@@ -9,7 +9,6 @@
 //! ```
 //! The counts are in each node's memory. A node that has seen no value of the current type waits for two rows.
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -33,9 +32,7 @@ pub(super) struct Senders(BTreeMap<u8, (ValueType, Rows)>);
 
 impl Senders {
     pub(super) fn add(&mut self, value_type: ValueType, row: &[u8]) {
-        let mut hasher = DefaultHasher::new();
-        hasher.write(row);
-        self.include(value_type, Rows::One(hasher.finish()));
+        self.include(value_type, Rows::One(hash_of(row)));
     }
 
     fn include(&mut self, value_type: ValueType, rows: Rows) {
@@ -49,7 +46,12 @@ impl Senders {
         self.0.values().map(|(value_type, _)| *value_type)
     }
 
-    fn elect(&self, current: Option<ValueType>) -> ValueType {
+    /// True if several rows have sent the same type.
+    pub(super) fn are_several(&self) -> bool {
+        self.0.values().any(|(_, rows)| *rows == Rows::Several)
+    }
+
+    pub(super) fn elect(&self, current: Option<ValueType>) -> ValueType {
         let mut elected = current;
         for (candidate, rows) in self.0.values() {
             let outranks = elected.is_none_or(|elected| rank(*candidate) > rank(elected));
@@ -62,27 +64,28 @@ impl Senders {
     }
 }
 
-/// What a node has seen of the columns whose type may still change.
+fn hash_of(bytes: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(bytes);
+    hasher.finish()
+}
+
+/// What a node has seen of the columns whose type may still change, by the hash of their qualifier.
 #[derive(Debug, Default)]
-pub struct TypeVotes(Mutex<BTreeMap<(TableId, FamilyId, Bytes), Senders>>);
+pub struct TypeVotes(Mutex<BTreeMap<(TableId, FamilyId, u64), Senders>>);
 
 impl TypeVotes {
-    /// Adds the senders of a request, and returns the type that the column should have. A new one has no `current`.
-    pub(super) fn elect(
-        &self,
-        column: (TableId, FamilyId, Bytes),
-        current: Option<ValueType>,
-        new: &Senders,
-    ) -> ValueType {
+    /// Adds the senders of a request, and returns all senders that this node has seen.
+    pub(super) fn add(&self, table: TableId, family: FamilyId, qualifier: &[u8], new: &Senders) -> Senders {
         let mut all = self.0.lock();
         if all.len() >= COLUMNS_MAX {
             all.clear();
         }
-        let senders = all.entry(column).or_default();
+        let senders = all.entry((table, family, hash_of(qualifier))).or_default();
         for (value_type, rows) in new.0.values() {
             senders.include(*value_type, rows.clone());
         }
-        senders.elect(current)
+        senders.clone()
     }
 }
 
@@ -97,7 +100,7 @@ mod tests {
         let elect = |(value_type, row): &(ValueType, &str)| {
             let mut senders = Senders::default();
             senders.add(*value_type, row.as_bytes());
-            *current.insert(votes.elect((TableId(1), FamilyId(1), "q".into()), current, &senders))
+            *current.insert(votes.add(TableId(1), FamilyId(1), b"q", &senders).elect(current))
         };
         values.iter().map(elect).collect()
     }

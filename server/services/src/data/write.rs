@@ -88,7 +88,7 @@ async fn admit_and_write(
     request: v1::WriteRequest,
 ) -> Result<v1::WriteResponse, Failure> {
     let bytes = request.encoded_len();
-    let budget = context.admission.write(bytes)?;
+    let budget = context.admission.write(call, bytes)?;
     let mut plan = plan(context, &request).await?;
     let expansion = context.admission.write_expansion(bytes, plan.expanded_bytes)?;
     drop(request);
@@ -103,10 +103,9 @@ async fn admit_and_write(
 /// Validates a request and partitions it by tablet. Adds its new columns to families with automatic types.
 pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Result<Plan, Failure> {
     for _ in 0..NEW_COLUMN_ATTEMPTS {
-        let mut plan = partition(context, request).await?;
+        let plan = partition(context, request).await?;
         let findings = Findings::of(&plan.partitioned, &plan.table, &context.type_votes);
         if !findings.has_new_columns() {
-            findings.reject(&mut plan.partitioned);
             return Ok(plan);
         }
         // Boxed, because it is rare and every write would carry its state.
@@ -406,6 +405,11 @@ impl TabletWrite<'_> {
                 self.context.admission.check_disk()?;
                 tablet.throttle(WriteKind::Plain).await?;
                 let cost = Admission::write_cost(batch.bytes().len(), batch.expanded_bytes());
+                let _share = self
+                    .context
+                    .admission
+                    .tablet_share(self.call, self.tablet, cost)
+                    .await?;
                 self.context.admission.pace(&self.context.clock, cost).await?;
                 let admitted = self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
                 let outcome = submit(tablet.clone(), batch, self.options, signal).await?;
@@ -421,6 +425,9 @@ impl TabletWrite<'_> {
                 let rows = sub_batch.batch.rows_len().saturating_sub(failures.len()) as u64;
                 let (activity, now) = (&self.context.activity, self.context.clock.monotonic());
                 activity.written(self.table.id, rows, now);
+                activity
+                    .writers
+                    .count(self.table.id, &self.call.principal, &sub_batch.batch, now);
                 activity.written_to_tablet(self.tablet, rows, started_at, now);
                 Ok(failures
                     .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))

@@ -119,9 +119,10 @@ impl<'a> WriteStream<'a> {
     ) -> Result<(), Failure> {
         let mut running: FuturesUnordered<BoxFuture<'a, Completed>> = FuturesUnordered::new();
         let (mut open, mut end) = (true, Ok(()));
+        let caller = Call::new(&self.context.clock, &self.metadata, DATA_TIMEOUT);
         while open || !running.is_empty() {
             // Many streams that each filled their window would hold far more than the node's write budget.
-            let has_room = running.is_empty() || self.context.admission.has_write_room();
+            let has_room = running.is_empty() || self.context.admission.has_write_room(&caller);
             let window_open = has_room && self.bytes < WINDOW_BYTES && running.len() < WINDOW_REQUESTS;
             tokio::select! {
                 Some(completed) = running.next() => {
@@ -175,9 +176,12 @@ impl<'a> WriteStream<'a> {
                 let budget = plan.cost(bytes);
                 // The forwarding node holds its own budget meanwhile, so two full nodes would wait for each other.
                 let permit = if call.forwarded {
-                    context.admission.write(budget)?
+                    context.admission.write(&call, budget)?
                 } else {
-                    context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?
+                    context
+                        .admission
+                        .write_with_timeout(&call, budget, ADMISSION_TIMEOUT)
+                        .await?
                 };
                 let mut response = execute(context, (&call, outbox), plan, Some((&turn, slots))).await?;
                 // Later requests do not wait for the peers of this one.

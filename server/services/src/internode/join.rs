@@ -1,8 +1,10 @@
 //! Both sides of the `Join` RPC, by which a node registers through any node of a region.
 
 use crate::context::ServiceContext;
+use crate::rpc::call::{CLUSTER_ID, OTHER_CLUSTER};
 use crate::rpc::channel::{channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidemark_base::{ClusterVersion, VersionRange};
@@ -11,9 +13,12 @@ use tidemark_catalog::{CatalogView, Command, CommandOutput};
 use tidemark_proto::Dialer;
 use tidemark_proto::internal::internode_client::InternodeClient;
 pub use tidemark_proto::internal::{JoinRequest, JoinResponse};
+use tidemark_proto::v1::{self, cluster_client::ClusterClient};
 
 /// Timeout of one request. Longer than that of a catalog command, so that the catalog's error arrives.
 const TIMEOUT: Duration = Duration::from_secs(12);
+/// How long a starting node waits to learn which cluster its contacts belong to.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends one request to the node at `address`.
 pub async fn send(dialer: &Dialer, address: &str, request: JoinRequest) -> Result<JoinResponse> {
@@ -21,6 +26,36 @@ pub async fn send(dialer: &Dialer, address: &str, request: JoinRequest) -> Resul
     let response = tokio::time::timeout(TIMEOUT, client.join(request_with_timeout(request, TIMEOUT))).await;
     let response = response.map_err(|_| deadline_exceeded(TIMEOUT))?;
     Ok(response.map_err(|status| from_status(&status).error)?.into_inner())
+}
+
+/// Fails with `CATALOG_MISMATCH` if some of `addresses` respond, and all of those belong to another cluster than
+/// `cluster_id` (INV-171).
+pub async fn check_contacts(dialer: &Dialer, addresses: &[&String], cluster_id: &str) -> Result<()> {
+    let probe = |address: &String| {
+        let channel = channel(dialer, address);
+        async move {
+            let mut request = request_with_timeout(v1::ProbeRequest::default(), CONTACT_TIMEOUT);
+            request.metadata_mut().insert(CLUSTER_ID, cluster_id.parse().ok()?);
+            let mut client = ClusterClient::new(channel.ok()?);
+            tokio::time::timeout(CONTACT_TIMEOUT, client.probe(request)).await.ok()
+        }
+    };
+    let mut responses = FuturesUnordered::from_iter(addresses.iter().copied().map(probe));
+    let mut is_foreign = false;
+    while let Some(response) = responses.next().await {
+        match response {
+            Some(Ok(_)) => return Ok(()),
+            Some(Err(status)) => is_foreign |= from_status(&status).error.object_name() == OTHER_CLUSTER,
+            None => {}
+        }
+    }
+    if !is_foreign {
+        return Ok(());
+    }
+    let message = "the nodes at the addresses in node.join belong to another region than this data directory";
+    let action = "if this node has founded a region by mistake, export what was written to it, and start it with an \
+                  empty data directory; otherwise correct node.join";
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::CatalogMismatch, message).action(action))
 }
 
 /// Registers the sender in the catalog.

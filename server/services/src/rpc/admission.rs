@@ -4,14 +4,16 @@
 
 pub use crate::rpc::slots::Permit;
 
+use crate::rpc::call::Call;
 use crate::rpc::decoding::Decoding;
 use crate::rpc::registry::Registry;
 use crate::rpc::slots::Slots;
 use crate::rpc::throttle::Throttle;
+use crate::rpc::write_shares::{Held, Scope, WriteShares};
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_runtime::{ByteBudget, SharedClock};
 use tidemark_tablet::Tablet;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
@@ -23,6 +25,15 @@ const CHANGE_WAITS_MAX: usize = 1 << 14;
 pub(crate) const LARGE_MESSAGE_BYTES: usize = 3 << 19;
 /// The memory of such a slot: four copies of the largest cell. The read's slot for decoding covers two more.
 const LARGE_SLOT_BYTES: usize = 32 << 20;
+
+/// A principal that has a rival takes more of the node's write budget only while it holds less than this many times
+/// the free bytes. One flood thus leaves a quarter of the budget free, and two floods leave a seventh.
+const WRITE_FREE_FACTOR: usize = 3;
+/// What such a principal may have in one tablet's queue. With 10 ms for a commit, that allows 25 MB a second. A fleet
+/// of 2 million devices writes 4 MB a second to all its tablets.
+const TABLET_SHARE_BYTES: usize = 256 << 10;
+/// How long a write waits for that share.
+const TABLET_SHARE_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a point read waits for a permit.
 const READ_WAIT: Duration = Duration::from_millis(500);
@@ -92,6 +103,7 @@ pub struct Admission {
     pub(crate) change_waits: Semaphore,
     limits: Limits,
     write_bytes: ByteBudget,
+    write_shares: WriteShares,
     throttle: parking_lot::Mutex<Throttle>,
     scans: Slots,
     large_scans: Slots,
@@ -101,6 +113,15 @@ pub struct Admission {
     /// See [`super::off_thread`].
     pub(crate) turns: Arc<Semaphore>,
     pub(crate) running: Arc<Registry>,
+}
+
+/// A write's part of the node's budget, which is released on drop.
+#[must_use = "dropping the permit releases it"]
+#[derive(Debug)]
+pub struct WritePermit {
+    // The bytes are released first, so that the write which the share wakes finds them free.
+    _bytes: tidemark_runtime::Permit,
+    _share: Held,
 }
 
 /// The permit of one scan, aggregate, count or digest request, shared by the parts that are currently reading.
@@ -131,6 +152,7 @@ impl Admission {
         Admission {
             change_waits: Semaphore::new(CHANGE_WAITS_MAX),
             write_bytes: ByteBudget::new(limits.write_bytes),
+            write_shares: WriteShares::default(),
             throttle: parking_lot::Mutex::default(),
             scans: Slots::new(limits.scans),
             large_scans: Slots::new(limits.large_cell_bytes / LARGE_SLOT_BYTES),
@@ -144,20 +166,51 @@ impl Admission {
     }
 
     /// Reserves write budget for a request, or fails with `BUSY`.
-    pub fn write(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
+    pub fn write(&self, call: &Call, bytes: usize) -> Result<WritePermit> {
+        let share = self
+            .write_shares
+            .try_take(Scope::Node, call, bytes, self.share_bytes_max());
+        Ok(WritePermit {
+            _share: share.ok_or_else(|| share_exhausted("this node"))?,
+            _bytes: self.write_bytes(bytes)?,
+        })
+    }
+
+    /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe.
+    pub async fn write_with_timeout(&self, call: &Call, bytes: usize, timeout: Duration) -> Result<WritePermit> {
+        let acquiring = async {
+            let share = self
+                .write_shares
+                .take(Scope::Node, call, bytes, || self.share_bytes_max());
+            Some(WritePermit {
+                _share: share.await,
+                _bytes: self.write_bytes.acquire(self.write_charge(bytes)).await.ok()?,
+            })
+        };
+        match tokio::time::timeout(timeout, acquiring).await {
+            Ok(Some(permit)) => Ok(permit),
+            _ => self.write(call, bytes),
+        }
+    }
+
+    fn write_bytes(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
         self.write_bytes.try_acquire(self.write_charge(bytes)).ok_or_else(|| {
             let held = self.write_bytes.used();
             busy(format!("{held} bytes of writes are in flight on this node"))
         })
     }
 
-    /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe.
-    pub async fn write_with_timeout(&self, bytes: usize, timeout: Duration) -> Result<tidemark_runtime::Permit> {
-        let acquiring = self.write_bytes.acquire(self.write_charge(bytes));
-        match tokio::time::timeout(timeout, acquiring).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => self.write(bytes),
-        }
+    fn share_bytes_max(&self) -> usize {
+        WRITE_FREE_FACTOR * (self.write_bytes.capacity() - self.write_bytes.used())
+    }
+
+    /// Waits until the caller may add a write to the queue of a tablet that this node leads, or fails with `BUSY`.
+    pub(crate) async fn tablet_share(&self, call: &Call, tablet: TabletId, bytes: usize) -> Result<impl Sized + use<>> {
+        let share = self
+            .write_shares
+            .take(Scope::Tablet(tablet), call, bytes, || TABLET_SHARE_BYTES);
+        let share = tokio::time::timeout(TABLET_SHARE_WAIT, share).await;
+        share.map_err(|_| share_exhausted(&tablet.to_string()))
     }
 
     /// Raises a request's reservation from its encoded `bytes` to [`Admission::write_cost`], or fails with `BUSY`.
@@ -165,7 +218,9 @@ impl Admission {
         let more = self
             .write_charge(Admission::write_cost(bytes, expanded_bytes))
             .checked_sub(bytes);
-        more.filter(|more| *more > 0).map(|more| self.write(more)).transpose()
+        more.filter(|more| *more > 0)
+            .map(|more| self.write_bytes(more))
+            .transpose()
     }
 
     /// What a write counts as, in the budget and in the throttle. It exceeds the encoded size only for a batch that
@@ -179,9 +234,11 @@ impl Admission {
         bytes.min(self.write_bytes.capacity())
     }
 
-    /// False while the write budget is used up, which includes whenever a write is waiting for it.
-    pub fn has_write_room(&self) -> bool {
-        self.write_bytes.used() < self.write_bytes.capacity()
+    /// False while the write budget, or the caller's share of it, is used up. That includes whenever a write is waiting
+    /// for the budget.
+    pub fn has_write_room(&self, call: &Call) -> bool {
+        let bytes_max = self.share_bytes_max();
+        bytes_max > 0 && !self.write_shares.is_exhausted(Scope::Node, call, bytes_max)
     }
 
     /// Delays a write while storage is behind (INV-74), or fails with `BUSY` if many are waiting. Call it just before
@@ -346,6 +403,10 @@ impl ReadIndexWaiters {
     }
 }
 
+fn share_exhausted(place: &str) -> Error {
+    busy(format!("the caller has its share of the writes in flight on {place}"))
+}
+
 fn busy(message: String) -> Error {
     Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
         .action("retry after the delay, with fewer concurrent requests")
@@ -382,24 +443,30 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn a_request_over_the_limit_is_busy_with_a_retry_delay() {
         let admission = admission(100, false);
-        let held = admission.write(60).unwrap();
-        let error = admission.write(41).unwrap_err();
+        let clock = tidemark_runtime::ManualClock::new(0).shared();
+        let call = Call::of_principal(&clock, Bytes::new(), RETRY);
+        let held = admission.write(&call, 60).unwrap();
+        let error = admission.write(&call, 41).unwrap_err();
         assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::NodeBusy));
         assert!(error.delay().is_some());
         let short = Duration::from_millis(1);
         assert_eq!(
-            admission.write_with_timeout(41, short).await.unwrap_err().kind(),
+            admission.write_with_timeout(&call, 41, short).await.unwrap_err().kind(),
             ErrorKind::Busy
         );
         assert_eq!(
-            admission.write_with_timeout(101, short).await.unwrap_err().kind(),
+            admission
+                .write_with_timeout(&call, 101, short)
+                .await
+                .unwrap_err()
+                .kind(),
             ErrorKind::Busy
         );
         drop(held);
-        let alone = admission.write(101).unwrap();
-        assert!(admission.write(1).is_err() && !admission.has_write_room());
+        let alone = admission.write(&call, 101).unwrap();
+        assert!(admission.write(&call, 1).is_err() && !admission.has_write_room(&call));
         drop(alone);
-        assert!(admission.write_with_timeout(41, short).await.is_ok());
+        assert!(admission.write_with_timeout(&call, 41, short).await.is_ok());
         let scan = admission.scan(&ADA, false).await.unwrap();
         assert_eq!(
             admission.scan(&ADA, false).await.unwrap_err().reason(),

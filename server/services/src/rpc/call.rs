@@ -23,7 +23,7 @@ use tracing::Instrument;
 pub const FORWARDED: &str = "tidemark-forwarded";
 /// The value of [`FORWARDED`] that allows one more hop, because the sender cannot reach the leader.
 pub(crate) const RELAY: &str = "relay";
-/// Request header with the principal of a read. The node that the client contacts sets it.
+/// Request header with the principal of a request. The node that the client contacts sets it.
 pub(crate) const PRINCIPAL: &str = "tidemark-principal";
 /// Request header with the cluster ID that the catalog generated at bootstrap. The cluster name would not do, because
 /// all regions and any copy of the settings share it. Only forwarded requests carry this header.
@@ -64,7 +64,7 @@ pub struct Call {
     pub forwarded: bool,
     /// True if that node has asked for it to be passed on to the leader.
     pub(crate) is_relayed: bool,
-    /// Whose slots a read takes. Empty for the node's own.
+    /// Whose share of the node a read or a write takes. Empty for the node's own.
     pub principal: Bytes,
     clock: SharedClock,
     /// The deadline, on the monotonic clock.
@@ -98,6 +98,19 @@ impl Call {
             clock: clock.clone(),
             deadline: clock.monotonic().saturating_add(limit),
         }
+    }
+
+    /// Starts a call that has not arrived over gRPC.
+    pub fn of_principal(clock: &SharedClock, principal: Bytes, limit: Duration) -> Call {
+        Call {
+            principal,
+            ..Call::new(clock, &MetadataMap::new(), limit)
+        }
+    }
+
+    /// The time on the monotonic clock.
+    pub(crate) fn now(&self) -> Duration {
+        self.clock.monotonic()
     }
 
     /// The same call with a new deadline, for the next step of a stream. The client controls the duration of the

@@ -17,10 +17,11 @@ pub mod metrics;
 pub(crate) mod off_thread;
 pub(crate) mod registry;
 pub mod requests;
-pub(crate) mod running;
+pub mod running;
 mod service;
 pub(crate) mod slots;
 mod throttle;
+mod write_shares;
 
 /// The path prefix of the Arrow Flight service, which the `flight` crate implements. Its descriptors are not ours.
 const FLIGHT_PATH: &str = "/arrow.flight.protocol.FlightService/";

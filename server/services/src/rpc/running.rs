@@ -9,13 +9,16 @@ use crate::rpc::{FLIGHT_PATH, HttpService};
 use futures::future::Either;
 use http::{HeaderValue, Request, Response};
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use tidemark_access::Caller;
 use tidemark_base::{Error, ErrorKind, Reason};
-use tidemark_runtime::SharedClock;
 use tidemark_tls::ConnectionInfo;
 use tokio::sync::Notify;
 use tonic::body::Body;
 use tower::ServiceExt;
+
+const DATA_PATH: &str = "/tidemark.v1.Data/";
 
 /// The name of a method whose requests are registered. Single writes are not: they end within their deadline, and
 /// cancelling one would only leave its outcome unknown.
@@ -37,7 +40,7 @@ fn method(path: &str) -> Option<&'static str> {
         "FlightService.GetSchema",
         "FlightService.ListFlights",
     ];
-    let (names, name) = match path.strip_prefix("/tidemark.v1.Data/") {
+    let (names, name) = match path.strip_prefix(DATA_PATH) {
         Some(name) => (&DATA[..], name),
         None => (&FLIGHT[..], path.strip_prefix(FLIGHT_PATH)?),
     };
@@ -49,13 +52,31 @@ fn method(path: &str) -> Option<&'static str> {
 pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
     let (registry, clock) = (context.admission.running.clone(), context.clock.clone());
     HttpService::new(tower::service_fn(move |mut request: Request<Body>| {
-        let Some(method) = method(request.uri().path()).filter(|_| !request.headers().contains_key(FORWARDED)) else {
+        let path = request.uri().path();
+        let is_for_data = path.starts_with(DATA_PATH) || path.starts_with(FLIGHT_PATH);
+        if !is_for_data || request.headers().contains_key(FORWARDED) {
+            return Either::Left(inner.clone().oneshot(request));
+        }
+        let method = method(path);
+        let address = request
+            .extensions()
+            .get::<ConnectionInfo>()
+            .and_then(|info| info.remote);
+        let caller = request.extensions().get::<Authorization>().map(Authorization::caller);
+        let principal = principal_of(caller.as_ref(), address);
+        let header = HeaderValue::from_str(&principal).unwrap_or(HeaderValue::from_static("unknown"));
+        request.headers_mut().insert(PRINCIPAL, header);
+        let Some(method) = method else {
             return Either::Left(inner.clone().oneshot(request));
         };
-        let running = Arc::new(describe(method, &request, &clock));
-        let principal = HeaderValue::from_str(&running.principal);
-        let principal = principal.unwrap_or(HeaderValue::from_static("unknown"));
-        request.headers_mut().insert(PRINCIPAL, principal);
+        let running = Arc::new(Running {
+            method,
+            principal,
+            address,
+            started_at: clock.monotonic(),
+            table: OnceLock::new(),
+            cancelled: Notify::new(),
+        });
         let extensions = request.extensions_mut();
         let authorization: Authorization = extensions.remove().unwrap_or_default();
         extensions.insert(authorization.of_running(running.clone()));
@@ -64,24 +85,12 @@ pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService
     }))
 }
 
-fn describe(method: &'static str, request: &Request<Body>, clock: &SharedClock) -> Running {
-    let address = request
-        .extensions()
-        .get::<ConnectionInfo>()
-        .and_then(|info| info.remote);
-    let caller = request.extensions().get::<Authorization>().map(Authorization::caller);
-    let principal = match (caller, address) {
+/// The name by which a client shares the node. `caller` is `None` on a node without access control.
+pub fn principal_of(caller: Option<&Caller>, address: Option<SocketAddr>) -> String {
+    match (caller, address) {
         (Some(caller), _) => caller.to_string().escape_default().to_string(),
         (None, Some(address)) => format!("anonymous@{}", address.ip()),
         (None, None) => "anonymous".to_owned(),
-    };
-    Running {
-        method,
-        principal,
-        address,
-        started_at: clock.monotonic(),
-        table: OnceLock::new(),
-        cancelled: Notify::new(),
     }
 }
 

@@ -171,7 +171,7 @@ async fn a_write_that_expands_needs_more_of_the_budget() {
     let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
     let request = write("t", vec![row]);
     assert!(prost::Message::encoded_len(&request) < 1 << 20);
-    let _all_but_two_mib = context.admission.write(62 << 20).unwrap();
+    let _all_but_two_mib = context.admission.write(&call, 62 << 20).unwrap();
     let refused = tidemark_services::data::write::write(context, &call, request).await;
     assert_eq!(refused.unwrap_err().error.reason(), Reason::NodeBusy);
 }

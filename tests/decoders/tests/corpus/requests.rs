@@ -231,6 +231,7 @@ fn administration() {
         ..v1::Family::default()
     };
     let create = v1::CreateTableRequest {
+        rollup: None,
         name: "telemetry".into(),
         families: vec![family.clone()],
         split_at: vec!["k".into()],

@@ -82,7 +82,8 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
         // INV-104.
         ensure!(admin.drop_table(TABLE).await?.revoked == 2);
         cluster.create_empty(&[]).await?;
-        cli.rejected(&with("new", &get), 1, &["access grant read"]).await?;
+        cli.rejected(&with("new", &get), 1, &["access grant PERMISSION"])
+            .await?;
 
         let node = &cluster.world.regions[0].nodes[0];
         let audit = wait_for("the last denial's record", TIMEOUT, || async {

@@ -118,6 +118,12 @@ impl Export {
 }
 
 pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
+    // A plain name such as out.dat is clearly a file here.
+    if let Some(to) = export.to.as_deref().map(Path::to_string_lossy)
+        && to.contains(['/', '=', '@'])
+    {
+        tidemark_parquet::check_location(&to)?;
+    }
     if export.is_parquet()? {
         return parquet::run(export, context).await;
     }
@@ -305,13 +311,23 @@ async fn find_columns(table: &Table, selection: &Selection, scan: &WideScan) -> 
     };
     let request = scan.request().filter(filter.strip_values());
     let mut columns = WideColumns::default();
+    let mut widest_row = String::new();
+    let mut added_max = 0;
     for_each_chunk(table, request, &mut Progress::default(), |row| {
+        let before = columns.len();
         columns.add(&row.cells);
+        if columns.len() - before > added_max {
+            added_max = columns.len() - before;
+            widest_row = crate::syntax::bytes::escape(&row.key);
+        }
         if columns.len() <= WIDE_COLUMNS_MAX {
             return Ok(());
         }
         let name = table.name();
-        let message = format!("{name} has more than {WIDE_COLUMNS_MAX} columns, too many for a wide export");
+        let message = format!(
+            "{name} has more than {WIDE_COLUMNS_MAX} columns, too many for a wide export; the row with the most \
+             columns is {widest_row}"
+        );
         Err(Failure::usage(message).hint("select columns with --column, or omit --wide"))
     })
     .await?;

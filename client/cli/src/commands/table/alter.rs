@@ -9,7 +9,12 @@ use crate::syntax::family;
 use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, ValueEnum};
 use std::time::Duration;
-use tidemark_client::{Family, Precision, TableChange, TableInfo};
+use tidemark_client::{Family, Filter, Precision, ScanRequest, Table, TableChange, TableInfo, Timestamp};
+
+/// How long the command counts the cells that a change would delete.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The rows that it counts instead, if the table is too large for that time.
+const SAMPLE_ROWS: u64 = 200;
 
 /// Add, change or drop column families, or change the table's settings
 #[derive(Debug, Args)]
@@ -47,7 +52,7 @@ pub(crate) struct Alter {
     #[arg(long, value_name = "UNIT", value_parser = precision_arg)]
     precision: Option<Precision>,
     /// Keep deleted and overwritten cells for this long, for --as-of and undo: 1s to 30d, or none. Meanwhile the table
-    /// and its families cannot be dropped, and no ttl can be lowered
+    /// and its families cannot be dropped, and no ttl or max-versions can be lowered
     #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
     history: Option<Limit>,
     /// Keep a log of puts and deletes for this long, for tidemark changes and other readers: 1s to 7d, or none
@@ -98,14 +103,17 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
     change.history = alter.history.map(|length| length.0);
     change.changes = alter.changes.map(|length| length.0);
     change.end_restore = alter.end_restore;
-    let named = families(&alter.set_family)?;
+    let mut named = Vec::new();
+    for text in &alter.set_family {
+        named.push(family::name_of_change(text)?);
+    }
     if named.is_empty() && change == TableChange::default() {
         return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
     }
     let admin = context.live_admin(Need::Schema(&alter.table)).await?;
     let before = admin.get_table(&alter.table).await?;
     change.restored_table_id = before.id;
-    for (text, Family { name, .. }) in alter.set_family.iter().zip(&named) {
+    for (text, name) in alter.set_family.iter().zip(&named) {
         let current = find(&before, name)?;
         let set = family::parse_change(text, current)?;
         if set.auto_types == Some(true) && !current.types.is_automatic {
@@ -114,6 +122,10 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         change.set_families.push(set);
     }
     let mut losses = losses(&before, &change)?;
+    // A table with a history window refuses the change anyway.
+    if !losses.is_empty() && !alter.yes && before.history_window.is_none() {
+        losses.extend(estimate(&context.table(&alter.table).await?, &before, &change).await);
+    }
     if let Some(length) = change.history.filter(|length| *length < before.history_window) {
         let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
         losses.push(format!("deletes{} can no longer be undone", age.unwrap_or_default()));
@@ -160,7 +172,7 @@ fn losses(table: &TableInfo, change: &TableChange) -> Result<Vec<String>> {
     for set in &change.set_families {
         let (name, current) = (&set.name, find(table, &set.name)?);
         if let Some(ttl) = lowered(current.ttl, set.ttl) {
-            let ttl = format_duration(ttl);
+            let ttl = spelled_out(ttl);
             losses.push(format!("the cells of family {name} that are older than {ttl}"));
         }
         if let Some(max) = lowered(current.max_versions, set.max_versions) {
@@ -178,6 +190,73 @@ fn losses(table: &TableInfo, change: &TableChange) -> Result<Vec<String>> {
         .iter()
         .map(|loss| format!("permanently deletes {loss}{regions}"))
         .collect())
+}
+
+/// Says how many cells each family would lose.
+async fn estimate(table: &Table, info: &TableInfo, change: &TableChange) -> Vec<String> {
+    let mut lines = Vec::new();
+    for family in &info.families {
+        let name = &family.name;
+        let set = change.set_families.iter().find(|set| set.name == *name);
+        let ttl = set.and_then(|set| lowered(family.ttl, set.ttl));
+        let versions = set.and_then(|set| lowered(family.max_versions, set.max_versions));
+        let is_dropped = change.drop_families.contains(name);
+        if !is_dropped && ttl.is_none() && versions.is_none() {
+            continue;
+        }
+        let mut kept = Filter::new();
+        if let Some(ttl) = ttl {
+            kept = kept.timestamps(Timestamp::now() - ttl..);
+        }
+        if let Some(versions) = versions {
+            kept = kept.latest(versions);
+        }
+        let kept = (!is_dropped).then_some(kept);
+        let line = if let Some(loss) = count_loss(table, name, ScanRequest::all(), kept.clone()).await {
+            format!("family {name} would lose about {} of its {} cells", loss.lost, loss.all)
+        } else if let Some(loss) = count_loss(table, name, ScanRequest::all().limit(SAMPLE_ROWS), kept).await {
+            let percent = (100 * loss.lost).div_ceil(loss.all.max(1));
+            format!("family {name} would lose about {percent} % of its cells, judging by {SAMPLE_ROWS} rows")
+        } else {
+            format!("the cells of family {name} could not be counted")
+        };
+        lines.push(line);
+    }
+    lines
+}
+
+struct Loss {
+    lost: u64,
+    all: u64,
+}
+
+/// Counts the cells of a family that `kept` does not select. Returns `None` if that fails or takes too long.
+async fn count_loss(table: &Table, family: &str, rows: ScanRequest, kept: Option<Filter>) -> Option<Loss> {
+    let count = |filter: Filter| table.count(rows.clone().filter(filter.families([family])));
+    let counting = async {
+        let all = count(Filter::new()).await.ok()?.cells;
+        let mut lost = all;
+        if let Some(kept) = kept {
+            lost = all.saturating_sub(count(kept).await.ok()?.cells);
+        }
+        Some(Loss { lost, all })
+    };
+    tokio::time::timeout(ESTIMATE_TIMEOUT, counting).await.ok()?
+}
+
+/// Such as `6 minutes`, because `6m` is easily meant as six months.
+fn spelled_out(duration: Duration) -> String {
+    let units = [
+        ("day", 86_400_000),
+        ("hour", 3_600_000),
+        ("minute", 60_000),
+        ("second", 1_000),
+    ];
+    let millis = duration.as_millis();
+    let whole = units.into_iter().find(|(_, length)| millis.is_multiple_of(*length));
+    let (unit, length) = whole.unwrap_or(("millisecond", 1));
+    let count = millis / length;
+    format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The new limit, if it is stricter than the current one.
@@ -212,6 +291,7 @@ mod tests {
             history_window: None,
             changes_window: None,
             ttl_changes: Vec::new(),
+            rollups: Vec::new(),
             restore: None,
         };
         let loss = |text: &str| {
@@ -234,7 +314,7 @@ mod tests {
         }
         assert_eq!(
             loss("m:ttl=7d").unwrap(),
-            "permanently deletes the cells of family m that are older than 7d, in this region and in west, north"
+            "permanently deletes the cells of family m that are older than 7 days, in this region and in west, north"
         );
     }
 }

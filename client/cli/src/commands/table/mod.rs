@@ -262,6 +262,7 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("state", state.into()),
         ("restore", table.restore.as_ref().map(restore_state).into()),
         ("rollup", table.rollup.as_ref().map(ToString::to_string).into()),
+        ("rollups", table.rollups.clone().into()),
         ("changes", table.changes_window.map(format_duration).into()),
         ("history", table.history_window.map(format_duration).into()),
         ("history_id", table.history.as_str().into()),

@@ -117,6 +117,7 @@ impl Catalog {
     /// Finds every column of a selection, or of its first rows. Returns whether any is new.
     pub(super) async fn search(&mut self, source: &Source, selection: &Selection, rows: Option<usize>) -> Result<bool> {
         let mut found = BTreeSet::new();
+        let mut rare = None;
         for part in selection.parts() {
             if let Some(rows) = rows {
                 found.extend(
@@ -129,14 +130,18 @@ impl Catalog {
             let scan = part.scan().filter(part.filter(source).latest(1));
             let mut groups = source.table.aggregate(AggregateRequest::of(scan));
             while let Some(group) = groups.try_next().await?.filter(|_| found.len() <= COLUMNS_MAX) {
+                if group.stats.count + group.stats.nan + group.stats.non_numeric == 1 {
+                    rare = Some(group.qualifier.clone());
+                }
                 found.insert(group.qualifier);
             }
         }
         if found.len() > COLUMNS_MAX {
-            let error = Error::new(
-                code::TOO_MANY_COLUMNS,
-                format!("* would have more than {COLUMNS_MAX} columns"),
-            );
+            let mut message = format!("* would have more than {COLUMNS_MAX} columns");
+            if let Some(row) = row_with(source, rare).await {
+                message += &format!("; row \"{row}\" has columns that no other row has");
+            }
+            let error = Error::new(code::TOO_MANY_COLUMNS, message);
             return Err(error.hint(&format!("name the columns, or use {}_cells", source.family)));
         }
         Ok(self.add(source, found))
@@ -203,6 +208,14 @@ async fn readable(admin: &Admin) -> Result<Vec<TableInfo>> {
 
 fn key(source: &Source) -> (String, String) {
     (source.table.name().to_owned(), source.family.clone())
+}
+
+/// The key of the first row that has this column. It only improves an error, so a failure gives `None`.
+async fn row_with(source: &Source, qualifier: Option<Bytes>) -> Option<String> {
+    let filter = Filter::new().columns([(source.family.clone(), qualifier?)]).latest(1);
+    let mut rows = source.table.scan(ScanRequest::all().filter(filter).limit(1));
+    let row = rows.try_next().await.ok()??;
+    Some(tidemark_base::value::excerpt(&row.key))
 }
 
 /// Reads the first rows of a scan. It stops when they have too many qualifiers.

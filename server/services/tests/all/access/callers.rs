@@ -220,7 +220,7 @@ async fn a_read_as_of_a_time_needs_the_history_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollup_needs_the_right_to_read_its_source() {
+async fn a_rollup_needs_admin_on_its_source() {
     let security = Security::create();
     let world = World::start_secure(&security, "east", RegionId(1), 1).await;
     let node = &world.nodes[0];
@@ -228,6 +228,7 @@ async fn a_rollup_needs_the_right_to_read_its_source() {
         node.tables().create_table(create(name, &[])).await.unwrap();
     }
     grant(node, "cert:app", Permission::Admin, Some("mine")).await;
+    grant(node, "cert:app", Permission::Read, Some("payroll")).await;
     let app = Client::new(&security, node, Some("test/client/app"));
     let request = v1::AlterTableRequest {
         name: "mine".into(),
@@ -241,10 +242,10 @@ async fn a_rollup_needs_the_right_to_read_its_source() {
     };
     let denial = app.denial("Tables/AlterTable", request.clone()).await;
     assert!(
-        denial.next_action().ends_with("read --to cert:app --table payroll"),
+        denial.next_action().ends_with("admin --to cert:app --table payroll"),
         "{denial}"
     );
-    grant(node, "cert:app", Permission::Read, Some("payroll")).await;
+    grant(node, "cert:app", Permission::Admin, Some("payroll")).await;
     let refusal = app.denial("Tables/AlterTable", request).await;
     assert!(
         refusal.message().contains("a rollup is a table of its own"),

@@ -53,8 +53,11 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count DigestRanges ReadBackupPage", READERS),
-    ("Data", "RecordBackup", &[ADMINS, &[ClusterReader]]),
-    ("Data", "Load Undo ReadChanges ReadChangesPage", TABLE_ADMINS),
+    (
+        "Data",
+        "RecordBackup Load Undo ReadChanges ReadChangesPage",
+        TABLE_ADMINS,
+    ),
     (
         "Data",
         "CheckAndMutate ReadModifyWrite",

@@ -267,6 +267,7 @@ impl Node {
             inline_reads: InlineReads::default(),
             changing_catalog: Arc::default(),
             type_votes: Arc::default(),
+            backup_cuts: Arc::default(),
             activity: Arc::default(),
             calls: CallMetrics::new(&metrics),
             identity,

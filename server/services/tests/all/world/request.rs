@@ -15,6 +15,7 @@ pub fn family(name: &str) -> v1::Family {
 /// Creates a table with family `m` and the given split keys.
 pub fn create(name: &str, split_at: &[&str]) -> v1::CreateTableRequest {
     v1::CreateTableRequest {
+        rollup: None,
         name: name.into(),
         families: vec![family("m")],
         split_at: split_at.iter().map(|row| (*row).to_owned().into()).collect(),

@@ -31,7 +31,7 @@ async fn a_schema_change_follows_and_is_reported_until_it_has_arrived() {
         ensure!(cluster.table(WEST).get("r").await?.is_some());
 
         let asks = [
-            "older than 7d",
+            "older than 7 days",
             "in this region and in east",
             "--set-family n:ttl=7d --yes",
         ];
