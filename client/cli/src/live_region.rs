@@ -258,6 +258,7 @@ pub(crate) mod tests {
             history_window: None,
             changes_window: None,
             ttl_changes: Vec::new(),
+            rollups: Vec::new(),
             restore: None,
             rollup: None,
         }

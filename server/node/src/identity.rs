@@ -30,7 +30,7 @@ use tidemark_consensus::LogDisk;
 use tidemark_runtime::fs::{replace_file, temporary_path};
 use tidemark_runtime::{mutant, release};
 
-const IDENTITY_FILE: &str = "identity.json";
+pub(crate) const IDENTITY_FILE: &str = "identity.json";
 const REMOVED_FILE: &str = "REMOVED";
 
 /// The format of the data directories that this release reads and writes.

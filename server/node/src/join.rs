@@ -6,8 +6,8 @@
 //! otherwise                    -> the directory's; a setting that is given must agree with it
 //! ```
 
-use crate::identity::{DataDir, FORMAT, Identity};
-use crate::settings::{RawSettings, Settings};
+use crate::identity::{DataDir, FORMAT, IDENTITY_FILE, Identity};
+use crate::settings::{Purpose, RawSettings, Settings};
 use anyhow::{Result, bail, ensure};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, RegionId};
@@ -23,6 +23,19 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Rounds between two warnings.
 const WARN_ROUNDS: usize = 20;
+
+/// INV-171: a forgotten `--join` must not found a second region. A directory that exists needs neither setting.
+pub(crate) fn check_may_start(settings: &Settings) -> Result<()> {
+    let node = &settings.raw.node;
+    let is_told = settings.purpose != Purpose::Production || !settings.seeds.is_empty() || !node.join.is_empty();
+    ensure!(
+        is_told || node.data_dir.join(IDENTITY_FILE).exists(),
+        "the data directory {} belongs to no region yet; to add this node to a region, pass --join with the address of \
+         one of its nodes; to found a new region, list its first nodes as [[seeds]] in the settings",
+        node.data_dir.display()
+    );
+    Ok(())
+}
 
 /// The identity of a new data directory.
 pub(crate) fn new_identity(settings: &Settings, rng_source: &RngSource) -> Identity {
@@ -147,7 +160,7 @@ async fn join_region(settings: &Settings, identity: &Identity, dialer: &Dialer) 
     ensure!(
         !contacts.is_empty(),
         "this node has not joined a region yet: give --join the address of another node; to start a new region \
-         instead, omit --join and use an empty data directory"
+         instead, list its first nodes as [[seeds]], and use an empty data directory"
     );
     // A forgotten zone would count as one of its own, and let two replicas share a real one.
     ensure!(

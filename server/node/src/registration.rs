@@ -72,6 +72,11 @@ pub(crate) async fn register(
             debug!(%error, "cannot register yet");
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        let others = settings.raw.node.join.iter().filter(|it| **it != settings.advertise);
+        let cluster_id = catalog.view().cluster_id.clone().unwrap_or_default();
+        if let Err(error) = join::check_contacts(peers.dialer(), &Vec::from_iter(others), &cluster_id).await {
+            return peers.note_rejection(&error);
+        }
         status.set_registered();
         info!(node = settings.node.0, "registered in the catalog");
     };

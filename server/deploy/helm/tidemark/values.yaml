@@ -136,8 +136,7 @@ archive: {}
 jobs:
   # The URL of an object store. Its credentials come from extraEnvFrom or from the service account.
   location: ""
-  # A Secret whose key `token` holds an API token. It needs `monitor`, and `read` on the tables; for verify, `admin`
-  # on them.
+  # A Secret whose key `token` holds an API token. It needs `monitor`, and `admin` on the tables.
   tokenSecretName: ""
   backup:
     enabled: false

@@ -199,5 +199,10 @@ pub(crate) fn single_node(dir: &std::path::Path) -> Settings {
     raw.listen.grpc = "127.0.0.1:0".into();
     raw.listen.admin = "127.0.0.1:0".into();
     raw.listen.advertise = "unused.invalid:1".into();
+    raw.seeds = vec![crate::settings::SeedSection {
+        id: 1,
+        address: raw.listen.advertise.clone(),
+    }];
+    raw.node.id = 1;
     check(raw, BTreeMap::new()).expect("the test settings are valid")
 }
