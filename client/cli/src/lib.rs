@@ -43,10 +43,24 @@ mod wide;
 use clap::Parser;
 use std::process::ExitCode;
 
+fn has_secret_argument() -> bool {
+    // A connection string of Tidemark has a query, but no secret.
+    let may_hold_secret = |text: &str| !text.contains("tidemark://") && tidemark_parquet::may_hold_secret(text);
+    std::env::args_os().any(|argument| may_hold_secret(&argument.to_string_lossy()))
+}
+
 /// Parses the process's arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     // clap exits by itself after printing help (code 0) or a usage error (code 2).
-    let cli = args::Cli::parse();
+    let cli = match args::Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) if error.use_stderr() && has_secret_argument() => {
+            let message = "the arguments are invalid, and are not shown because one of them may contain a secret";
+            let hint = "put credentials into the environment, and see the command's --help";
+            return failure::Failure::usage(message).hint(hint).report();
+        }
+        Err(error) => error.exit(),
+    };
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

@@ -150,7 +150,9 @@ pub(crate) async fn run(mut import: Import, context: &Context) -> Result<()> {
     if !import.create && !import.types.is_empty() {
         return Err(Failure::usage("--type only applies to --create").hint("omit it; the table's types are used"));
     }
-    if import.create {
+    let has_stream = inputs.iter().any(|input| !input.is_repeatable());
+    if import.create && has_stream && !table_exists(&import, context).await? {
+        // The types are inferred from all records, so nothing can be written before the stream has ended.
         inputs.iter_mut().try_for_each(Input::make_repeatable)?;
     }
     // Open all inputs first, so that a question does not surface an hour into the import. Streams stay open.
@@ -200,6 +202,13 @@ fn check_matched(unmatched: &[String], totals: &Totals) -> Result<()> {
     let failure = Failure::usage(format!("no record has a reading of {}", unmatched.join(", ")))
         .hint("correct --columns and rerun the import; --dry-run without --columns shows the names");
     Err(if totals.cells > 0 { failure.partial() } else { failure })
+}
+
+async fn table_exists(import: &Import, context: &Context) -> Result<bool> {
+    match context.admin().await?.get_table(import.table()).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        found => Ok(found.map(|_| true)?),
+    }
 }
 
 /// Looks the table up, or creates it.

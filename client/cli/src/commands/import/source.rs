@@ -105,6 +105,11 @@ impl Source {
         }
     }
 
+    /// True if the next record may be long in coming.
+    pub(super) fn is_live(&self) -> bool {
+        matches!(&self.opened.format, Parser::Text(lines, _) if lines.is_live())
+    }
+
     pub(super) fn name(&self) -> &str {
         &self.name
     }

@@ -93,6 +93,8 @@ pub(crate) struct Parquet {
     /// The file's size, and the part of it that `bar` has counted.
     size: u64,
     counted: u64,
+    /// The fields name Tidemark's columns, as those of an export do.
+    is_export: bool,
     text: String,
     /// The values of the row key's fields.
     row: Vec<String>,
@@ -147,6 +149,7 @@ pub(in crate::commands::import) fn open(
         format: Parquet {
             row: vec![String::new(); columns.row_fields.len()],
             checks_unit: !options.mapping.force_time_unit && has_foreign_timestamp(&columns, &fields),
+            is_export: long.is_some() || fields.reader.fields().iter().any(|field| field.column.is_some()),
             fields,
             columns,
             long,
@@ -310,6 +313,7 @@ impl Parquet {
         self.fields.at += 1;
         self.count += 1;
         record.line = self.count;
+        record.is_exported = self.is_export;
         self.read_row(at, record)?;
         let (family, qualifier) = self.read_column(at)?;
         record.time = self.read_time(at, times, &[&record.row, family.as_bytes(), &qualifier])?;

@@ -1,16 +1,20 @@
 //! Splits text into lines and numbers them as an editor does: LF, CRLF and CR each end one line.
 
+use super::pipe::Pipe;
 use crate::commands::import::options::{ask, fatal, invalid};
 use crate::failure::{Failure, Result};
 use encoding_rs::{Encoding, UTF_8};
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
+use std::time::{Duration, Instant};
 
 /// Maximum length of a line or record: the largest value with every byte escaped, plus the other fields.
 pub(crate) const LINE_BYTES_MAX: usize = 48 << 20;
 /// Detection looks at this many lines, or at [`SAMPLE_BYTES`] if that is less.
 const SAMPLE_LINES: usize = 10_000;
 const SAMPLE_BYTES: usize = 4 << 20;
+/// Of a pipe, it looks only at the lines that have arrived this long after the first record.
+const SAMPLE_TIME: Duration = Duration::from_millis(500);
 
 /// One line of the input.
 #[derive(Clone, Debug)]
@@ -50,6 +54,10 @@ pub(crate) struct Lines {
     /// Lines that were read for the sample or put back.
     ahead: VecDeque<Line>,
     count: u64,
+    /// The stream below `reader`, if its lines may be long in coming.
+    pipe: Option<Pipe>,
+    /// When the sample of a pipe ends.
+    sample_deadline: Option<Instant>,
 }
 
 impl Lines {
@@ -60,7 +68,20 @@ impl Lines {
             encoding,
             ahead: VecDeque::new(),
             count: 0,
+            pipe: None,
+            sample_deadline: None,
         }
+    }
+
+    /// Keeps [`Lines::sample`] from waiting for long. `pipe` is the stream that these lines are read from.
+    pub(super) fn of_pipe(self, pipe: Pipe) -> Lines {
+        let pipe = Some(pipe);
+        Lines { pipe, ..self }
+    }
+
+    /// True for the lines of a pipe.
+    pub(crate) fn is_live(&self) -> bool {
+        self.pipe.is_some()
     }
 
     /// The next line. An error is fatal.
@@ -94,12 +115,28 @@ impl Lines {
         let mut bytes: usize = self.ahead.iter().map(|line| line.text.len()).sum();
         while self.ahead.len() < SAMPLE_LINES
             && bytes < SAMPLE_BYTES
+            && self.may_sample_more()
             && let Some(line) = self.read()?
         {
             bytes += line.text.len();
             self.ahead.push_back(line);
         }
         Ok(self.ahead.make_contiguous())
+    }
+
+    fn may_sample_more(&mut self) -> bool {
+        // Without a record, the sample would say nothing. A first line is a record only in JSON or line protocol.
+        if let Some(Line { text, .. }) = self.ahead.back()
+            && (self.ahead.len() > 1 || text.contains(['{', '=']))
+            && text.contains(|c: char| c.is_ascii_digit())
+            && !text.starts_with('#')
+        {
+            self.sample_deadline.get_or_insert_with(|| Instant::now() + SAMPLE_TIME);
+        }
+        let (Some(pipe), Some(deadline)) = (&self.pipe, self.sample_deadline) else {
+            return true;
+        };
+        self.reader.buffer().contains(&b'\n') || pipe.is_ready_by(deadline)
     }
 
     /// A stream of the sample alone.

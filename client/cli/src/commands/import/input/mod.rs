@@ -1,9 +1,11 @@
 //! Opens a file or standard input as numbered lines of text: decompresses it and decodes its characters.
 
 mod lines;
+mod pipe;
 
 pub(super) use self::lines::{LINE_BYTES_MAX, Line, Lines};
 
+use self::pipe::Pipe;
 use super::options::{FileFormat, fatal};
 use crate::failure::Result;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
@@ -47,6 +49,10 @@ impl Input {
             listed,
             is_parquet,
         };
+        // The error for a missing file repeats its name, so that name must not be a connection string.
+        if !path.exists() && path.to_string_lossy().contains(['=', '@']) {
+            tidemark_parquet::check_location(&path.to_string_lossy())?;
+        }
         let is_listed = match format {
             Some(FileFormat::Parquet) => true,
             _ => is_parquet(path) && (format.is_none() || !path.is_file()),
@@ -149,7 +155,16 @@ impl Input {
 
     /// Opens the input. Reading advances `bar` by the bytes consumed.
     pub(super) fn open(&self, encoding: Option<&'static Encoding>, bar: &ProgressBar) -> Result<Lines> {
-        open_text(Box::new(bar.wrap_read(self.bytes()?)), encoding)
+        if self.is_repeatable() || self.listed.is_some() {
+            return open_text(Box::new(bar.wrap_read(self.bytes()?)), encoding);
+        }
+        let pipe = if self.is_stdin() {
+            Pipe::new(io::stdin())
+        } else {
+            Pipe::new(File::open(&self.path)?)
+        };
+        let lines = open_text(Box::new(bar.wrap_read(pipe.clone())), encoding)?;
+        Ok(lines.of_pipe(pipe))
     }
 }
 

@@ -5,7 +5,7 @@ use super::progress::{Loss, Outcome};
 use crate::commands::import::source::Source;
 use tidemark_base::limits::{ROW_MUTATION_BYTES_MAX, ROW_MUTATIONS_MAX};
 use tidemark_client::{RowMutation, Timestamp};
-use tidemark_mapping::record::Record;
+use tidemark_mapping::record::{Notation, Record};
 use tidemark_mapping::schema::Schema;
 
 /// A record's mutations, and the fingerprints of their cells. It is reused from record to record.
@@ -25,7 +25,13 @@ impl Encoded {
         let seed = Fingerprint::seed(&record.row, record.time);
         let mut current: Option<(&str, RowMutation)> = None;
         for reading in record.readings() {
-            let cell = match schema.cell(&reading, source.numbers()) {
+            let is_exported = record.is_exported || matches!(reading.notation, Notation::Exported { .. });
+            let cell = if is_exported {
+                schema.exported_cell(&reading, source.numbers())
+            } else {
+                schema.cell(&reading, source.numbers())
+            };
+            let cell = match cell {
                 Ok(Some(cell)) => cell,
                 Ok(None) => {
                     outcome.missing += 1;
@@ -50,12 +56,15 @@ impl Encoded {
                 }
                 None => RowMutation::with_capacity(&record.row, record.readings().len(), record.size_hint()),
             };
-            let mutation = mutation.put(
+            let mut mutation = mutation.put(
                 cell.family,
                 cell.qualifier,
                 Timestamp::from_micros(record.time.micros),
                 cell.value,
             );
+            if is_exported {
+                mutation = mutation.allow_former_types();
+            }
             current = Some((cell.family, mutation));
         }
         self.mutations.extend(current.map(|(_, mutation)| mutation));

@@ -141,7 +141,7 @@ impl Loader {
                 self.drain(source).await;
                 self.print_notes(source);
                 self.save(checkpoint);
-            } else if count.is_multiple_of(POLL_INTERVAL_RECORDS) {
+            } else if count.is_multiple_of(POLL_INTERVAL_RECORDS) || source.is_live() {
                 self.settle(source, false).await;
             }
         }
