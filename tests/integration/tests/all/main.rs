@@ -19,6 +19,7 @@ mod full_tablet;
 mod health;
 mod joining;
 mod leaders;
+mod mistakes;
 mod production;
 mod quarantine;
 mod regions;

@@ -58,6 +58,9 @@ impl Reading {
         // The metadata has the `cells` layout, so GC has to remove its overwritten and expired cells.
         if rng.random_ratio(1, 10) {
             mutation = mutation.put(META, "state", self.timestamp, "running");
+            // A new firmware adds a field every minute, although the hostile device has invented many names.
+            let field = format!("flag-{}", self.timestamp.as_secs() / 60);
+            mutation = mutation.put(FAMILY, field, self.timestamp, true);
         }
         mutation
     }
@@ -73,8 +76,8 @@ pub(super) async fn create_table(rig: &Rig<'_>) -> Result<()> {
     let ttl = rig.schedule.ttl().as_secs();
     let block = rig.schedule.block.as_secs();
     let create = format!(
-        "table create {TABLE} --family {FAMILY}:type=float64,type.message=bytes,ttl={ttl}s,block={block}s \
-         --family {META}:type=string,max-versions=1,ttl={ttl}s --split-at site-2 --split-at site-4"
+        "table create {TABLE} --family {FAMILY}:type=float64,type.message=bytes,auto-types=true,ttl={ttl}s,\
+         block={block}s --family {META}:type=string,max-versions=1,ttl={ttl}s --split-at site-2 --split-at site-4"
     );
     rig.require(EAST, &create).await?;
     rig.require(EAST, &format!("table alter {TABLE} --changes {CHANGES}"))

@@ -3,6 +3,7 @@
 //! ```text
 //! schedule ─> faults    injects a fault every few minutes, and waits until health is green
 //!             fleet     writes readings ─> ledger: what each time window must hold
+//!             hostile   writes nonsense, as a faulty device does
 //!             counts    compares both regions with the ledger      changes, rollup, archive: the same for those
 //!             present   compares the latest values and the open time block with plain scans
 //!             jobs      backup, prune and verify                   caches: keeps each node's caches full
@@ -22,6 +23,7 @@ mod counts;
 mod faults;
 mod figures;
 mod fleet;
+mod hostile;
 mod jobs;
 mod ledger;
 mod level;
@@ -192,6 +194,7 @@ impl<'a> Rig<'a> {
         let monitor = self.monitor.clone().run(self.cluster.clone(), STATUS_INTERVAL);
         let workloads = [
             fleet::write(self).boxed_local(),
+            hostile::write(self).boxed_local(),
             counts::settle(self).boxed_local(),
             counts::compare(self).boxed_local(),
             present::compare(self).boxed_local(),
@@ -244,6 +247,7 @@ impl<'a> Rig<'a> {
         counts::require_coverage(self);
         present::require_coverage(self);
         changes::require_coverage(self);
+        hostile::require_coverage(self);
         jobs::require_coverage(self);
         budgets::require_reached(self);
         Ok(converged_after)
