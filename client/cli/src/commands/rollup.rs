@@ -164,6 +164,13 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             if let Some(hole) = status.hole() {
                 return Err(Failure::new(ExitStatus::Partial, hole.describe(&name)).hint(hole.action(&name)));
             }
+            if status.complete_from < status.readable_from {
+                eprintln!(
+                    "note: the buckets before {} were not compared with the source, because their readings have \
+                     begun to expire",
+                    time(status.readable_from)
+                );
+            }
             watched.advise(&status);
             Ok(())
         }
@@ -487,7 +494,7 @@ impl Watched {
         }
     }
 
-    fn fields(&self, status: &RollupStatus) -> [(&'static str, Value); 15] {
+    fn fields(&self, status: &RollupStatus) -> [(&'static str, Value); 16] {
         let text = |text: &str| Value::from((!text.is_empty()).then_some(text));
         let time = |micros: i64| Value::from((!status.shape.is_empty()).then(|| format_time(micros)));
         let window = Duration::from_micros(self.rollup.window_micros.unsigned_abs());
@@ -507,6 +514,7 @@ impl Watched {
             ("purged", status.purged.as_ref().map(format_span).into()),
             ("lost", status.lost.as_ref().map(format_span).into()),
             ("error", text(&status.error)),
+            ("readable_from", time(status.readable_from)),
         ]
     }
 
