@@ -106,7 +106,7 @@ pub(crate) fn types() -> [ActionType; 2] {
 /// A parsed action.
 pub(crate) enum Parsed {
     Status(String),
-    CreateTable(v1::CreateTableRequest),
+    CreateTable(Box<v1::CreateTableRequest>),
 }
 
 /// Fails for an unknown action and for a malformed body.
@@ -115,7 +115,7 @@ pub(crate) fn parse(action: &Action) -> Result<Parsed> {
         STATUS => Ok(Parsed::Status(parse_json::<Body>("action's body", &action.body)?.table)),
         CREATE_TABLE => {
             let new: NewTable = parse_json("action's body", &action.body)?;
-            Ok(Parsed::CreateTable(v1::CreateTableRequest {
+            Ok(Parsed::CreateTable(Box::new(v1::CreateTableRequest {
                 rollup: None,
                 name: new.table,
                 families: new
@@ -128,7 +128,7 @@ pub(crate) fn parse(action: &Action) -> Result<Parsed> {
                 is_restore: false,
                 precision: None,
                 if_not_exists: new.if_not_exists,
-            }))
+            })))
         }
         other => {
             let message = format!("there is no action \"{}\"", excerpt(other.as_bytes()));

@@ -108,7 +108,7 @@ tidemark_services::service!(
                     }
                     action::Parsed::CreateTable(request) => {
                         TablesService::new(context.clone())
-                            .create_for(&authorization, &call, request)
+                            .create_for(&authorization, &call, *request)
                             .await?;
                         arrow_flight::Result::new("{}")
                     }
