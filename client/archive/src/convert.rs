@@ -155,7 +155,7 @@ impl Copier<'_> {
 
 async fn commit(new: &Archive, base: &Version, files: &[PendingFile], progress: Progress) -> Result<Version> {
     match new.commit(base, files, progress).await? {
-        Outcome::Committed(version) => Ok(version),
+        Outcome::Committed(version) => Ok(*version),
         Outcome::Overtaken => Err(refused(
             "another process is converting this archive; wait for that process",
         )),

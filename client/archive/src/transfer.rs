@@ -209,7 +209,7 @@ impl Transfer<'_> {
                     "committed version {}",
                     version.number()
                 );
-                Ok(Some(version))
+                Ok(Some(*version))
             }
             Outcome::Overtaken => {
                 tracing::info!("another archiver has committed first; continuing from its token");

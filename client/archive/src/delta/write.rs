@@ -37,7 +37,7 @@ pub struct PendingFile {
 }
 
 pub enum Outcome {
-    Committed(Version),
+    Committed(Box<Version>),
     /// Another process has committed for the same job first. The files are in no commit.
     Overtaken,
 }
@@ -124,13 +124,13 @@ impl Archive {
                 .build(&*self.engine);
             snapshot = next.map_err(cannot("read the Delta log"))?;
             if self.transaction_id(&snapshot, job)? == Some(number) {
-                return Ok(Outcome::Committed(Version {
+                return Ok(Outcome::Committed(Box::new(Version {
                     snapshot: self.checkpoint_if_due(snapshot, job).await,
                     format: base.format,
                     job: job.clone(),
                     transaction: Some(number),
                     progress: Some(progress),
-                }));
+                })));
             }
         }
         Err(ArchiveError::Store {
