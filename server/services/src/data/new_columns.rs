@@ -7,7 +7,7 @@ use crate::context::{ServiceContext, TableView, catalog_unavailable};
 use crate::data::partition::Partitioned;
 use crate::data::type_votes::{Senders, TypeVotes};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::column_types::{AddedType, Claim, Room};
 use tidemark_base::{FamilyId, FamilySettings, MutationRef, Result, RowRef, TableId, TableSchema, ValueType};
@@ -21,6 +21,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Findings {
     /// The types that the catalog lacks.
     new: BTreeMap<FamilyId, BTreeMap<Bytes, AddedType>>,
+    /// The hashes of the rows that are the only sender of a new column.
+    lone_rows: BTreeSet<u64>,
 }
 
 /// The columns of one family whose values may change the schema.
@@ -43,7 +45,7 @@ impl Findings {
                     unsettled.add_row(row);
                 }
             }
-            let new = unsettled.new_types(table.id, votes);
+            let new = unsettled.new_types(table.id, votes, &mut findings.lone_rows);
             if !new.is_empty() {
                 findings.new.insert(family.id, new);
             }
@@ -77,6 +79,9 @@ impl Findings {
                 .execute(Command::AddColumns { table, family, columns })
                 .await;
             added.map_err(|error| catalog_unavailable(error.message()))?;
+        }
+        for row in self.lone_rows {
+            context.type_votes.count_change(table.id, row);
         }
         Ok(())
     }
@@ -127,8 +132,13 @@ impl<'a> Unsettled<'a> {
         }
     }
 
-    /// The types that the catalog lacks, and has room for.
-    fn new_types(mut self, table: TableId, votes: &TypeVotes) -> BTreeMap<Bytes, AddedType> {
+    /// The types that the catalog lacks, and has room for. Adds their only senders to `lone_rows`.
+    fn new_types(
+        mut self,
+        table: TableId,
+        votes: &TypeVotes,
+        lone_rows: &mut BTreeSet<u64>,
+    ) -> BTreeMap<Bytes, AddedType> {
         let types = &self.family.types;
         let mut new = BTreeMap::new();
         for (qualifier, senders) in self.columns {
@@ -148,6 +158,8 @@ impl<'a> Unsettled<'a> {
             }
             let claim = if all.are_several() {
                 Claim::Fleet
+            } else if senders.lone_rows().all(|row| votes.invents_names(table, row)) {
+                continue;
             } else if all.types().all(|own| own == column.initial) {
                 Claim::OneRowWithFamilyType
             } else {
@@ -156,6 +168,9 @@ impl<'a> Unsettled<'a> {
             if self.room.take(&qualifier, claim) {
                 // Earlier values may have been stored while the column had no room.
                 new.insert(qualifier, seen.also(all.types()));
+                if claim != Claim::Fleet {
+                    lone_rows.extend(senders.lone_rows());
+                }
             }
         }
         new

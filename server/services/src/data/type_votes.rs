@@ -17,6 +17,9 @@ use tidemark_base::{FamilyId, TableId, ValueType};
 
 /// Beyond this many columns the counts start again, which also forgets dropped tables.
 const COLUMNS_MAX: usize = 16_384;
+/// How often a node changes a table's schema for columns that only one row sends. Without this limit, a device that
+/// invents names would change the schema with each message, so that the regions would never agree on it.
+const CHANGES_PER_ROW_MAX: u32 = 128;
 
 /// The rows that have sent one type.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +49,14 @@ impl Senders {
         self.0.values().map(|(value_type, _)| *value_type)
     }
 
+    /// The hashes of the rows that are the only sender of a type.
+    pub(super) fn lone_rows(&self) -> impl Iterator<Item = u64> {
+        self.0.values().filter_map(|(_, rows)| match rows {
+            Rows::One(row) => Some(*row),
+            Rows::Several => None,
+        })
+    }
+
     /// True if several rows have sent the same type.
     pub(super) fn are_several(&self) -> bool {
         self.0.values().any(|(_, rows)| *rows == Rows::Several)
@@ -70,14 +81,19 @@ fn hash_of(bytes: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// What a node has seen of the columns whose type may still change, by the hash of their qualifier.
+/// What a node has seen of the columns whose type may still change.
 #[derive(Debug, Default)]
-pub struct TypeVotes(Mutex<BTreeMap<(TableId, FamilyId, u64), Senders>>);
+pub struct TypeVotes {
+    /// By the hash of the qualifier.
+    senders: Mutex<BTreeMap<(TableId, FamilyId, u64), Senders>>,
+    /// How often the schema has changed for one row alone, by the hash of the row's key.
+    changes: Mutex<BTreeMap<(TableId, u64), u32>>,
+}
 
 impl TypeVotes {
     /// Adds the senders of a request, and returns all senders that this node has seen.
     pub(super) fn add(&self, table: TableId, family: FamilyId, qualifier: &[u8], new: &Senders) -> Senders {
-        let mut all = self.0.lock();
+        let mut all = self.senders.lock();
         if all.len() >= COLUMNS_MAX {
             all.clear();
         }
@@ -86,6 +102,21 @@ impl TypeVotes {
             senders.include(*value_type, rows.clone());
         }
         senders.clone()
+    }
+
+    /// Counts a change of the schema for columns that only this row has sent.
+    pub(super) fn count_change(&self, table: TableId, row_hash: u64) {
+        let mut all = self.changes.lock();
+        if all.len() >= COLUMNS_MAX {
+            all.clear();
+        }
+        *all.entry((table, row_hash)).or_default() += 1;
+    }
+
+    /// True if the columns that only this row sends get no more types.
+    pub(super) fn invents_names(&self, table: TableId, row_hash: u64) -> bool {
+        let changes = self.changes.lock().get(&(table, row_hash)).copied();
+        changes.is_some_and(|changes| changes >= CHANGES_PER_ROW_MAX)
     }
 }
 

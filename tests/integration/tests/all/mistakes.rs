@@ -81,6 +81,30 @@ async fn invented_names_fail_no_write_and_give_their_place_back_in_both_regions(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_device_that_invents_a_name_for_each_message_stops_changing_the_schema() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        run(
+            &cluster,
+            0,
+            "table create fleet --family m:type=float64,auto-types=true",
+        )
+        .await?;
+        let table = cluster.clients[0].table("fleet");
+        for number in 0..140 {
+            let name = format!("junk-{number}");
+            table.put("faulty", "m", name, Timestamp::now(), true).await?;
+        }
+        table.put("healthy", "m", "door", Timestamp::now(), true).await?;
+        let listed = typed_columns(&cluster, 0).await?;
+        ensure!(listed.contains("m:door"), "{listed}");
+        ensure!(listed.matches("m:junk-").count() == 128, "{listed}");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_load_names_the_busiest_principal_and_row() {
     run_test(async {
         let cluster = TestCluster::one(1, "").await?;
