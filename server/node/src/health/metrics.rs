@@ -77,7 +77,7 @@ const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 10] = [
         |stats| stats.sealing_backlog_bytes,
     ),
     (
-        "tidemark_series_summary_bytes",
+        "tidemark_series_summaries_bytes",
         "Memory of the newest points of each row and of the statistics of the open time blocks",
         |stats| stats.summary_bytes,
     ),
