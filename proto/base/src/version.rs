@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | The change log: a table setting, a state record, a command, and records in `changes` |
-//! | 3 | 0.3.0 | Fields in marks and tokens of changes, copies without a gap, more rollup columns, removed types |
+//! | 3 | 0.3.0 | Bounded heals of changes, more rollup columns, removed types, the record of the oldest cells |
 //!
 //! docs/internals/formats/README.md says how to add one.
 
@@ -26,6 +26,8 @@ impl ClusterVersion {
     pub const FORGOTTEN_TYPES: ClusterVersion = ClusterVersion(3);
     /// The first version in which a rollup keeps the first and the last value of each bucket.
     pub const FIRST_AND_LAST: ClusterVersion = ClusterVersion(3);
+    /// The first version in which a tablet records how old the cells are that it receives.
+    pub const OLDEST_CELLS: ClusterVersion = ClusterVersion(3);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {

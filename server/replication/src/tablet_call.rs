@@ -5,7 +5,8 @@ use crate::copy::target;
 use crate::dr::catch_up;
 use crate::link::round::member;
 use crate::{peer_wait, review, verify};
-use tidemark_base::Result;
+use tidemark_base::{FamilyId, Hlc, Result};
+use tidemark_proto::replication::{OldestCell, OldestCellRequest};
 use tidemark_tablet::Tablet;
 
 /// Runs `call` on the local replica. Fails with `NOT_LEADER` unless it leads.
@@ -25,5 +26,14 @@ pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
         TabletCall::CatchUp(request) => catch_up::serve(tablet, request).await.map(CaughtUp),
         TabletCall::Verify(task) => verify::tablet::serve(tablet, task).await,
         TabletCall::Repair(repair) => verify::tablet::repair(tablet, repair).await.map(Done),
+        TabletCall::OldestCell(request) => oldest_cell(tablet, request).await.map(TabletReply::OldestCell),
     }
+}
+
+async fn oldest_cell(tablet: &Tablet, request: OldestCellRequest) -> Result<OldestCell> {
+    let is_closed = tablet.close_through(Hlc::from_ms(request.close_ms)).await?;
+    let timestamp = tablet
+        .oldest_cell_since(FamilyId(request.family), request.since_ms)
+        .await?;
+    Ok(OldestCell { timestamp, is_closed })
 }

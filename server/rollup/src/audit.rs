@@ -8,8 +8,8 @@
 //! | more readings, but a group would be lowered; or corrected readings | `outdated` | An operator decides. |
 //! | only fewer readings | `purged` | Nothing: operators delete old readings because they are rolled up. |
 //!
-//! Totals cannot show every reading that a purged or an expiring bucket gains. Such a bucket's cells only become fewer,
-//! though, so the audit also reports any increase between two passes.
+//! Totals cannot show every reading that a purged bucket gains. The cells of a purged bucket only become fewer, though,
+//! so the audit also reports any increase between two passes.
 //!
 //! INV-167: a bucket that is still `gained` or `outdated` when its readings expire moves to `lost`, and stays there.
 
@@ -36,8 +36,6 @@ pub(crate) struct Audit {
     refused: BTreeMap<i64, u64>,
     /// The fewest cells that the source has had in each purged bucket.
     fewest_cells: BTreeMap<i64, u64>,
-    /// The last comparison of the bucket that is expiring.
-    expiring: Option<Compared>,
 }
 
 /// Some gained buckets, and the cells that computing them reads.
@@ -76,20 +74,6 @@ impl Audit {
         self.fewest_cells = self.fewest_cells.split_off(&from);
     }
 
-    pub(crate) fn is_between_passes(&self) -> bool {
-        self.began_at.is_none()
-    }
-
-    /// Records a comparison of the bucket before `readable_from`, whose last readings have not expired yet.
-    pub(crate) fn compared_expiring(&mut self, status: &mut Status, bucket: Compared) {
-        let earlier = self.expiring.take().filter(|earlier| earlier.times == bucket.times);
-        let has_grown = earlier.is_some_and(|earlier| bucket.cells > earlier.cells);
-        if bucket.has_gained || has_grown {
-            widen(&mut status.lost, &bucket.times);
-        }
-        self.expiring = Some(bucket);
-    }
-
     /// True if a purged bucket has more cells than at some earlier comparison.
     fn has_grown(&mut self, bucket: &Compared) -> bool {
         let start = bucket.times.start;
@@ -120,13 +104,6 @@ impl Audit {
                 continue;
             }
             let has_grown = bucket.is_purged && self.has_grown(bucket);
-            // A backlog that reaches the oldest readable bucket has probably reached the expiring bucket too.
-            if bucket.has_gained
-                && let Some(expiring) = &self.expiring
-                && expiring.times.end == bucket.times.start
-            {
-                widen(&mut status.lost, &expiring.times);
-            }
             let was_refused = self.refused.get(&bucket.times.start) == Some(&bucket.cells);
             if bucket.is_purged {
                 widen(&mut self.purged, &bucket.times);

@@ -8,8 +8,9 @@ use std::time::Duration;
 use tidemark_base::aggregate::{Buckets, GroupKey, Stats, unpack_groups};
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::rollup::{Rollup, STATUS_FAMILY, STATUS_ROW, Status};
-use tidemark_base::{CopyState, CopyUse, Error, ErrorKind, Reason, Result, TabletId};
+use tidemark_base::{ClusterVersion, CopyState, CopyUse, Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_catalog::{CatalogView, EXPIRY_MARGIN_MICROS, RollupTables, TableRecord};
+use tidemark_proto::replication::OldestCellRequest;
 use tidemark_proto::v1::{self, mutation::Mutation};
 use tidemark_replication::Receipt;
 use tidemark_services::rpc::call::{Call, DATA_TIMEOUT, QUERY_TIMEOUT};
@@ -57,6 +58,17 @@ pub(crate) struct Retention {
     pub(crate) raised_from: i64,
     /// In the rollup.
     pub(crate) kept_from: i64,
+}
+
+/// What the source has received since some time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Received {
+    /// When the tablets had replied.
+    pub(crate) at: i64,
+    /// By then, the source had every write that any region committed before this time; 0 if that is unknown.
+    pub(crate) complete_until: i64,
+    /// No reading that was committed since the given time belongs to an earlier bucket.
+    pub(crate) oldest_bucket: Option<i64>,
 }
 
 impl Job {
@@ -155,6 +167,42 @@ impl Job {
             return Ok(0);
         }
         Ok(self.watermark(&view, tables.source).await?.min(now))
+    }
+
+    /// Asks the source's tablets what was committed at `since` or later. Returns `None` if the tablets keep no record
+    /// of that, because the region has yet to finalize its upgrade.
+    pub(crate) async fn received_since(&self, since: i64) -> Result<Option<Received>> {
+        let view = self.context.catalog.view();
+        let (_, tables) = self.tables(&view)?;
+        if view.version < ClusterVersion::OLDEST_CELLS {
+            return Ok(None);
+        }
+        let watermark = self.watermark(&view, tables.source).await?;
+        let family = &tables.source_family.settings;
+        let request = OldestCellRequest {
+            family: family.id.0,
+            since_ms: since.unsigned_abs() / 1_000,
+            close_ms: self.context.clock.now_ms(),
+        };
+        let reply = self
+            .context
+            .replicator
+            .oldest_cell(&tables.source.name, request)
+            .await?;
+        let closed_until = if reply.is_closed {
+            request.close_ms as i64 * 1_000
+        } else {
+            0
+        };
+        // The reply may be too old, but a tablet accepts no reading that has already expired.
+        let oldest_accepted = family.ttl_micros.map_or(0, |ttl| since - ttl).max(0);
+        Ok(Some(Received {
+            at: self.now(),
+            complete_until: watermark.min(closed_until),
+            oldest_bucket: reply
+                .timestamp
+                .map(|oldest| self.bucket_start(oldest.clamp(oldest_accepted, self.now().max(oldest_accepted)))),
+        }))
     }
 
     async fn watermark(&self, view: &CatalogView, table: &TableRecord) -> Result<i64> {

@@ -1,7 +1,7 @@
 //! [`Progress`]: decides which buckets are due, and what the status may claim. It does no I/O.
 
 use crate::audit::{Audit, Repair, cut_before, widen};
-use crate::job::Retention;
+use crate::job::{Received, Retention};
 use crate::survey::Compared;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +31,8 @@ pub(crate) struct Progress {
     compared_at: i64,
     groups_hash: u64,
     audit: Audit,
+    /// The oldest reply of the source that no comparison has followed yet.
+    received: Option<Received>,
 }
 
 impl Progress {
@@ -69,6 +71,7 @@ impl Progress {
     pub(crate) fn replace_source(&mut self, source_id: String, suspect_until: i64) {
         self.status.expired_until = self.status.expired_until.max(suspect_until);
         self.status.source_id = source_id;
+        self.status.accounted_until = 0;
     }
 
     pub(crate) fn status(&self) -> &Status {
@@ -224,16 +227,26 @@ impl Progress {
         self.audit.finish(&mut self.status)
     }
 
-    /// The end of the bucket that is expiring, if a pass of the audit is about to begin and the rollup has that bucket.
-    pub(crate) fn expiring_until(&self) -> Option<i64> {
-        let status = &self.status;
-        let is_stored = status.complete_from < status.readable_from && status.readable_from <= status.replicated_until;
-        (is_stored && self.audit.is_between_passes()).then_some(status.readable_from)
-    }
-
-    /// Records a comparison of that bucket.
-    pub(crate) fn audited_expiring(&mut self, bucket: Compared) {
-        self.audit.compared_expiring(&mut self.status, bucket);
+    /// Records what the source has received since [`Status::accounted_until`] (INV-172).
+    pub(crate) fn account_for(&mut self, received: Received) {
+        let status = &mut self.status;
+        if let Some(oldest) = received.oldest_bucket
+            && status.accounted_until > 0
+        {
+            let expired = oldest.max(status.complete_from)..status.readable_from;
+            if !expired.is_empty() {
+                widen(&mut status.lost, &expired);
+            }
+        }
+        if status.accounted_until == 0 {
+            // The tablets have no record of earlier writes.
+            status.accounted_until = received.at;
+        }
+        // A comparison that began after the earlier question has seen all that had arrived by then.
+        if let Some(earlier) = self.received.take_if(|earlier| earlier.at <= status.compared_at()) {
+            status.accounted_until = status.accounted_until.max(earlier.complete_until);
+        }
+        self.received.get_or_insert(received);
     }
 
     /// The final buckets to compute again, because they have gained readings.

@@ -194,6 +194,14 @@ impl<'a> Worker<'a> {
 
     /// Writes the status if it has changed, together with the cell of a refresh.
     async fn save_with(&mut self, refresh: Option<(String, Option<String>)>) -> Result<()> {
+        // INV-172: a status must not claim a later comparison until it lists the readings that expired unseen.
+        let status = self.progress.status();
+        if (status.accounted_until == 0 || status.compared_at() != self.saved.compared_at())
+            && let Some(received) = self.job.received_since(status.accounted_until).await?
+        {
+            self.progress.expire(self.job.retention()?);
+            self.progress.account_for(received);
+        }
         let status = self.progress.status();
         if *status != self.saved || refresh.is_some() {
             // All cells each time, so that the statuses of two regions never mix.
@@ -315,14 +323,6 @@ impl<'a> Worker<'a> {
             return Ok(());
         }
         let at = self.job.now();
-        let mut expiring_cells = 0;
-        if let Some(end) = self.progress.expiring_until() {
-            let (buckets, _) = compare(self.job, &(self.job.bucket_start(end - 1)..end)).await?;
-            for bucket in buckets {
-                expiring_cells = bucket.cells;
-                self.progress.audited_expiring(bucket);
-            }
-        }
         let times = self.progress.to_audit();
         let (buckets, until) = if times.is_empty() {
             (Vec::new(), times.end)
@@ -331,7 +331,7 @@ impl<'a> Worker<'a> {
         };
         self.progress.expire(self.job.retention()?);
         let is_done = self.progress.audited(at, &buckets, until);
-        let cost = self.survey_cost(expiring_cells + buckets.iter().map(|bucket| bucket.cells).sum::<u64>())?;
+        let cost = self.survey_cost(buckets.iter().map(|bucket| bucket.cells).sum())?;
         let least = if is_done { AUDIT_INTERVAL } else { Duration::ZERO };
         self.next_audit = self.monotonic() + pause(cost).max(least);
         Ok(())

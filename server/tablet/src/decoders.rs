@@ -3,6 +3,7 @@
 
 use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
+use crate::apply::oldest_cells::OldestCells;
 use crate::apply::state::{Ack, ApplyState};
 use crate::changes::log::ChangeLog;
 use crate::changes::record::Record;
@@ -36,6 +37,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "ingest", |b| command(b, ingest::KIND)),
     ("tablet-command", "resend", |b| command(b, resend::KIND)),
     ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
+    ("tablet-state", "oldest cells", |b| OldestCells::decode(b).is_ok()),
     ("tablet-state", "retirement", |b| Retirement::decode(b).is_ok()),
     ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),
     ("tablet-state", "sync state", |b| SyncState::decode(b).is_ok()),

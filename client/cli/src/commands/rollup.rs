@@ -107,7 +107,7 @@ pub(crate) struct Create {
     /// The character that ends each part of a key
     #[arg(long, value_name = "CHAR", requires = "by_prefix", allow_hyphen_values = true)]
     separator: Option<String>,
-    /// How long after its end a bucket takes in late writes and deletes [default: 1d, or less with a short TTL]
+    /// How long after its end a bucket takes in late readings and deletes [default: 1d, or less with a short TTL]
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     window: Option<Duration>,
     /// How long buckets are kept [default: for ever]
@@ -164,10 +164,10 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             if let Some(hole) = status.hole() {
                 return Err(Failure::new(ExitStatus::Partial, hole.describe(&name)).hint(hole.action(&name)));
             }
-            if status.complete_from < status.readable_from {
+            if status.accounted_until == 0 && status.complete_from < status.readable_from {
                 eprintln!(
-                    "note: the buckets before {} were not compared with the source, because their readings have \
-                     begun to expire",
+                    "note: the buckets before {} may lack late readings; the nodes check that only after: tidemark \
+                     cluster finalize",
                     time(status.readable_from)
                 );
             }
@@ -424,11 +424,7 @@ impl Watched {
             if !is_new && !status.refreshes.is_empty() {
                 return Some("refreshing".to_owned());
             }
-            // A node of 0.2.0 does not say when it has last compared the final buckets.
-            let as_of = match status.audited_at {
-                0 => status.updated_at,
-                audited_at => status.updated_at.min(audited_at),
-            };
+            let as_of = status.compared_at();
             (!is_new && as_of < started).then(|| format!("up to date as of {}", time(as_of)))
         };
         self.wait(context, remaining).await

@@ -49,6 +49,9 @@ pub struct Status {
     /// The final buckets had at least the readings that the source had at this time, apart from the spans below. It is
     /// 0 if a node of release 0.2.0 computes the rollup.
     pub audited_at: i64,
+    /// Every reading that any region committed before this time is in the rollup or in one of the spans below, even if
+    /// the reading has expired since. It is 0 until the region has run `cluster finalize`.
+    pub accounted_until: i64,
     /// The span of the final buckets that have gained readings, and that the nodes have yet to compute again.
     pub gained: Option<Range<i64>>,
     /// The span of the buckets that were wrong or missing when their readings expired. Nothing can repair them.
@@ -115,6 +118,15 @@ impl Refresh {
 }
 
 impl Status {
+    /// The time up to which all buckets from `readable_from` on have been compared with the source.
+    pub fn compared_at(&self) -> i64 {
+        // A node of 0.2.0 does not say when it has last compared the final buckets.
+        match self.audited_at {
+            0 => self.updated_at,
+            audited_at => self.updated_at.min(audited_at),
+        }
+    }
+
     /// The hole that an operator should see first, because it can still be repaired, or else the lost buckets that no
     /// operator has accepted.
     pub fn hole(&self) -> Option<Hole> {
@@ -136,7 +148,7 @@ impl Status {
     }
 
     /// The qualifiers and values, without the cells that clients write.
-    pub fn cells(&self) -> [(&'static str, String); 20] {
+    pub fn cells(&self) -> [(&'static str, String); 21] {
         [
             ("shape", self.shape.clone()),
             ("region", self.region.clone()),
@@ -154,6 +166,7 @@ impl Status {
             ("gained", self.gained.as_ref().map(format_range).unwrap_or_default()),
             ("lost", self.lost.as_ref().map(format_range).unwrap_or_default()),
             ("audited_at", format_time(self.audited_at)),
+            ("accounted_until", format_time(self.accounted_until)),
             ("expired_until", format_time(self.expired_until)),
             ("source_id", self.source_id.clone()),
             ("groups_hash", self.groups_hash.to_string()),
@@ -191,6 +204,7 @@ impl Status {
             lost: parse_range(text("lost")),
             accepted: parse_range(text(ACCEPTED_COLUMN)),
             audited_at: time("audited_at"),
+            accounted_until: time("accounted_until"),
             expired_until: time("expired_until"),
             source_id: text("source_id").to_owned(),
             groups_hash: text("groups_hash").parse().unwrap_or(0),

@@ -255,6 +255,21 @@ impl EntryBatch {
         })
     }
 
+    /// Visits the family, timestamp and commit timestamp of all cells, but only once for a point. Decodes no value of
+    /// a block.
+    pub fn visit_times(&self, mut each: impl FnMut(FamilyId, i64, CommitTs)) -> Result<(), Malformed> {
+        let mut reader = BlockReader::default();
+        self.try_records(|record| match record.kind {
+            Kind::Cells => record.plain_cells(|cell| each(record.family, cell.timestamp, cell.commit_ts)),
+            Kind::Block => reader
+                .for_each_point(record.body, |point| {
+                    each(record.family, point.timestamp, point.commit_ts)
+                })
+                .map(drop),
+            _ => Ok(()),
+        })
+    }
+
     /// The least range with the timestamps of all cells and of the clients' deletes; `None` if there are none. Decodes
     /// no value of a block.
     pub fn timestamps(&self) -> Result<Option<TimestampRange>, Malformed> {

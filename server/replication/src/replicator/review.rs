@@ -1,4 +1,5 @@
-//! The entry points of [`Replicator`] that read and clear a table's late writes and its salvage list.
+//! The entry points of [`Replicator`] that ask all tablets of a table about what has arrived late: the list of late
+//! writes, the salvage list, and the oldest cell.
 
 use super::Replicator;
 use crate::call::{FromReply, TabletCall, TabletReply, across_splits, call_tablet};
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_catalog::{CatalogView, LinkChange};
-use tidemark_proto::replication::{ListPosition, TabletTotals};
+use tidemark_proto::replication::{ListPosition, OldestCell, OldestCellRequest, TabletTotals};
 use tidemark_tablet::LateTotals;
 
 /// Tablets that are called at a time.
@@ -121,17 +122,36 @@ impl Replicator {
         across_splits(&self.inner.catalog, attempt).await
     }
 
+    /// Asks all tablets of the table how old the cells are that they have received, and combines their replies.
+    pub async fn oldest_cell(&self, table: &str, request: OldestCellRequest) -> Result<OldestCell> {
+        let attempt = |view: Arc<CatalogView>| async move {
+            let tablets = tablet_ids(&view, table)?;
+            let replies: Vec<OldestCell> = self.call_leaders(&tablets, TabletCall::OldestCell(request)).await?;
+            Ok(OldestCell {
+                timestamp: replies.iter().filter_map(|reply| reply.timestamp).min(),
+                is_closed: replies.iter().all(|reply| reply.is_closed),
+            })
+        };
+        across_splits(&self.inner.catalog, attempt).await
+    }
+
     /// The sizes of each tablet's lists, in key order.
     async fn tablet_totals(&self, view: &CatalogView, table: &str) -> Result<Vec<(TabletId, TabletTotals)>> {
-        let (ids, mut totals) = (tablet_ids(view, table)?, Vec::new());
-        for group in ids.chunks(TABLET_CALLS_MAX) {
+        let tablets = tablet_ids(view, table)?;
+        let totals = self.call_leaders(&tablets, TabletCall::ListTotals(())).await?;
+        Ok(tablets.into_iter().zip(totals).collect())
+    }
+
+    async fn call_leaders<R: FromReply<TabletReply>>(&self, tablets: &[TabletId], call: TabletCall) -> Result<Vec<R>> {
+        let mut replies = Vec::new();
+        for group in tablets.chunks(TABLET_CALLS_MAX) {
             let mut calls = Vec::new();
             for tablet in group {
-                calls.push(self.call_leader::<TabletTotals>(*tablet, TabletCall::ListTotals(())));
+                calls.push(self.call_leader::<R>(*tablet, call.clone()));
             }
-            totals.extend(try_join_all(calls).await?);
+            replies.extend(try_join_all(calls).await?);
         }
-        Ok(ids.into_iter().zip(totals).collect())
+        Ok(replies)
     }
 
     async fn call_leader<R: FromReply<TabletReply>>(&self, tablet: TabletId, call: TabletCall) -> Result<R> {

@@ -143,7 +143,7 @@ fn gained(start: i64, cells: u64) -> Compared {
 
 /// INV-167
 #[test]
-fn a_reading_that_a_purged_or_an_expiring_bucket_gains_is_reported() {
+fn a_reading_that_a_purged_bucket_gains_is_reported() {
     let mut progress = backfilled();
     let start = progress.status().readable_from + 10;
     let purged = |cells| Compared {
@@ -158,12 +158,32 @@ fn a_reading_that_a_purged_or_an_expiring_bucket_gains_is_reported() {
         progress.audited(1, &[purged(8)], i64::MAX);
         assert_eq!(progress.status().outdated, Some(start..start + 10));
     }
-    for cells in [9, 7, 7] {
-        progress.audited_expiring(bucket(0, cells, 1));
-        assert_eq!(progress.status().lost, None);
-    }
-    progress.audited_expiring(bucket(0, 8, 1));
-    assert_eq!(progress.status().lost, Some(0..10));
+}
+
+/// Compares all buckets at the time `at`, and then asks the source.
+fn compare_and_account(progress: &mut Progress, at: i64, complete_until: i64, oldest_bucket: Option<i64>) {
+    progress.compared(at, 0, &[]);
+    assert!(progress.audited(at, &[], 170));
+    progress.account_for(Received {
+        at: at + 1,
+        complete_until,
+        oldest_bucket,
+    });
+}
+
+/// INV-172
+#[test]
+fn a_reading_is_lost_if_its_bucket_expires_before_a_comparison_has_seen_it() {
+    let mut progress = backfilled();
+    compare_and_account(&mut progress, 1_000, 1_000, Some(0));
+    compare_and_account(&mut progress, 2_000, 1_500, Some(100));
+    assert_eq!(progress.status().lost, None);
+    compare_and_account(&mut progress, 3_000, 3_000, Some(100));
+    assert_eq!(progress.status().accounted_until, 1_500, "a peer lags");
+    progress.expire(retention(120, 0));
+    compare_and_account(&mut progress, 4_000, 4_000, Some(110));
+    assert_eq!(progress.status().lost, Some(110..120));
+    assert_eq!(progress.status().accounted_until, 3_000);
 }
 
 #[test]

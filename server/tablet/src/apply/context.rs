@@ -13,6 +13,7 @@ use crate::apply::batch_request_ids::{self, KeyInterval, Origin, WrittenInterval
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
 use crate::apply::machine::durable_index;
+use crate::apply::oldest_cells::{Mark, OldestCells};
 use crate::apply::state::{TabletState, fault};
 use crate::changes::log::PendingChanges;
 use crate::peer::cursor::StreamId;
@@ -22,7 +23,9 @@ use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_PURGED, KEY_SCHEMA, KEY_SYNC, PREFIX_EVICTED};
+use crate::state_keys::{
+    KEY_APPLIED, KEY_APPLY_STATE, KEY_OLDEST_CELLS, KEY_PURGED, KEY_SCHEMA, KEY_SYNC, PREFIX_EVICTED,
+};
 use crate::sync::deletes::Part;
 use crate::sync::state::SyncState;
 use crate::{clock_lead, error, mutants};
@@ -68,6 +71,8 @@ pub(crate) struct ApplyContext<'a> {
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
+    /// True if the next commit must also store the record of the oldest cells.
+    oldest_cells_changed: bool,
     /// A commit failed because the disk is full. None of its batch was written.
     no_space: bool,
 }
@@ -85,6 +90,7 @@ impl<'a> ApplyContext<'a> {
             replica: Replica::default(),
             batch,
             dirty: false,
+            oldest_cells_changed: false,
             no_space: false,
         }
     }
@@ -117,6 +123,10 @@ impl<'a> ApplyContext<'a> {
         }
         self.batch.put_state(KEY_APPLY_STATE, &self.state.apply_state.encode());
         self.batch.put_state(KEY_APPLIED, &self.state.applied.encode());
+        if std::mem::take(&mut self.oldest_cells_changed) {
+            self.batch
+                .put_state(KEY_OLDEST_CELLS, &self.state.oldest_cells.encode());
+        }
         let full = std::mem::replace(&mut self.batch, self.engine.write_batch());
         full.commit().map_err(|error| {
             self.no_space = matches!(error, EngineError::NoSpace(_));
@@ -521,6 +531,12 @@ impl<'a> ApplyContext<'a> {
                 if let Some(point) = mutations.as_point().filter(|_| !is_late)
                     && (dropped.is_empty() || !point.columns().any(is_dropped))
                 {
+                    let mut previous_family = None;
+                    for (family, _) in point.columns() {
+                        if previous_family.replace(family) != Some(family) {
+                            self.note_timestamp(family, commit_ts.ms(), point.timestamp);
+                        }
+                    }
                     return self.batch.put_point(row, commit_ts, point);
                 }
                 for mutation in mutations.clone() {
@@ -571,7 +587,46 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
+    fn note_timestamp(&mut self, family: FamilyId, commit_ms: u64, timestamp: i64) {
+        if let Some(schema) = &self.state.schema {
+            let mark = Mark { commit_ms, timestamp };
+            self.oldest_cells_changed |= self.state.oldest_cells.add(schema, family, mark);
+        }
+    }
+
+    /// Accounts for cells that a copy has brought.
+    ///
+    /// A rollup cannot have waited for the cells that a peer committed while the regions had no link, so those cells
+    /// count as committed now. In an empty tablet they keep their times, because no rollup has read that tablet.
+    pub(crate) fn note_copied_cells(&mut self, copied: &OldestCells) {
+        let peers = self.state.schema.as_ref().map_or(&[][..], |schema| &schema.peers);
+        let had_rows = self.state.sync.round.as_ref().is_some_and(|round| round.had_rows);
+        let common_ms = self.state.sync.synced_with_all(peers).ms();
+        let now_ms = self.state.apply_state.hlc_max.ms();
+        for (family, mark) in copied.marks() {
+            let is_new = had_rows && mark.commit_ms >= common_ms;
+            let commit_ms = if is_new { now_ms } else { mark.commit_ms };
+            self.note_timestamp(family, commit_ms, mark.timestamp);
+        }
+    }
+
+    /// Accounts for cells that a repair has brought. This region lacked them, so they count as committed now.
+    pub(crate) fn note_repaired_cells(&mut self, repaired: &OldestCells) {
+        for (family, mark) in repaired.marks() {
+            self.note_timestamp(family, self.state.apply_state.hlc_max.ms(), mark.timestamp);
+        }
+    }
+
+    /// Summarizes the cells of an entry batch for the two methods above.
+    pub(crate) fn oldest_cells_of(&self, entry_batch: &EntryBatch) -> Result<OldestCells, StateMachineFault> {
+        match &self.state.schema {
+            Some(schema) => OldestCells::of_entry_batch(schema, entry_batch).map_err(fault),
+            None => Ok(OldestCells::default()),
+        }
+    }
+
     fn put_cell(&mut self, is_late: bool, cell: CellRef<'_>) {
+        self.note_timestamp(cell.family, cell.commit_ts.ms(), cell.timestamp);
         if is_late {
             self.late.add_cell(&mut self.state.late, cell);
         }

@@ -10,6 +10,7 @@ pub(crate) mod idempotency;
 pub(crate) mod inherit;
 pub(crate) mod log_clock;
 pub(crate) mod machine;
+pub(crate) mod oldest_cells;
 pub(crate) mod since_backup;
 pub(crate) mod state;
 pub(crate) mod window;

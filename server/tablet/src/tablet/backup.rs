@@ -12,6 +12,7 @@
 
 use super::Tablet;
 use super::files::Prepared;
+use crate::apply::oldest_cells::OldestCells;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::{ApplyState, for_each};
 use crate::command::operation::ingest::Source;
@@ -215,7 +216,8 @@ impl Tablet {
         for cells in prepared.inline {
             self.propose_load(cells).await?;
         }
-        self.propose_files(Source::Backup, prepared.files).await?;
+        self.propose_files(Source::Backup, prepared.files, &OldestCells::default())
+            .await?;
         Ok(count)
     }
 

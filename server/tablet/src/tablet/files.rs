@@ -1,6 +1,7 @@
 //! The leader's side of moving series blocks as files, for a restore and for a copy (ADR 90).
 
 use super::Tablet;
+use crate::apply::oldest_cells::OldestCells;
 use crate::command::operation::ingest::{self, Ingest, Source};
 use crate::propose::proposal::{Foreign, Proposal};
 use tidemark_base::Result;
@@ -55,7 +56,12 @@ impl Drop for Offer<'_> {
 
 impl Tablet {
     /// Commits the files, one entry after the other.
-    pub(super) async fn propose_files(&self, source: Source, files: Vec<(BlockFiles, Vec<Attachment>)>) -> Result<()> {
+    pub(super) async fn propose_files(
+        &self,
+        source: Source,
+        files: Vec<(BlockFiles, Vec<Attachment>)>,
+        oldest_cells: &OldestCells,
+    ) -> Result<()> {
         for (built, attachments) in files {
             let offer = Offer {
                 log: &**self.inner.host.log(),
@@ -69,13 +75,16 @@ impl Tablet {
                 greatest_hlc: built.origins.greatest_hlc(),
                 expanded_bytes: 0,
             };
-            let (families, bounds) = (built.families.clone(), built.origins.bounds().collect());
+            let families = built.families.clone();
+            let bounds = built.origins.bounds().collect();
+            let oldest_cells = oldest_cells.clone();
             let encode = Box::new(move |commit_ts| {
                 ingest::encode(&Ingest {
                     commit_ts,
                     source,
                     families,
                     bounds,
+                    oldest_cells,
                 })
             });
             let proposal = |responder| Proposal::Timed(foreign, encode, attachments, responder);

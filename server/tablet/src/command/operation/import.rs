@@ -106,6 +106,11 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         return Ok(response::failed(&error));
     }
     ctx.import(&command.entries)?;
+    let oldest_cells = ctx.oldest_cells_of(&command.entries)?;
+    match command.source {
+        Source::Copy(_) | Source::Rejection(_) => ctx.note_copied_cells(&oldest_cells),
+        Source::Repair { .. } => ctx.note_repaired_cells(&oldest_cells),
+    }
     let at = (command.commit_ts.region, command.commit_ts.hlc);
     match command.source {
         Source::Copy(copied) | Source::Rejection(copied) if copied.is_known => {}

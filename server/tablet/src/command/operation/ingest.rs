@@ -1,15 +1,17 @@
 //! The ingest command: adds the files of series blocks that are attached to its entry (ADR 90).
 //!
 //! ```text
-//! ingest := 0x16 | commit_ts(14) | source | n varint, n x family u32 | n varint, n x commit_ts(14)
+//! ingest := 0x16 | commit_ts(14) | source | n varint, n x family u32 | n varint, n x commit_ts(14) | [oldest]
 //! source := 0x00                 loaded from a backup
 //!         | 0x01 round u64       copied from a peer
 //!         | 0x02 round u64       the same, for blocks that the tablet has had
+//! oldest := slice                an `OldestCells` record, unless it is empty; since cluster version 3
 //! ```
 //! It has the effect of a load or an import of the same blocks. Apply does not read them, so the command lists their
-//! families, and the least and the greatest commit timestamp of each epoch and region.
+//! families, the least and the greatest commit timestamp of each epoch and region, and the age of their cells.
 
 use crate::apply::context::ApplyContext;
+use crate::apply::oldest_cells::OldestCells;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::operation::import::Copied;
 use crate::command::operation::load;
@@ -17,7 +19,7 @@ use crate::command::response;
 use crate::error;
 use crate::peer::late;
 use bytes::Bytes;
-use tidemark_base::codec::{Malformed, Reader, put_varint};
+use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, Error, FamilyId, TimestampRange, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_consensus::attachments::Attachment;
@@ -39,6 +41,7 @@ pub(crate) struct Ingest {
     pub(crate) source: Source,
     pub(crate) families: Vec<FamilyId>,
     pub(crate) bounds: Vec<CommitTs>,
+    pub(crate) oldest_cells: OldestCells,
 }
 
 pub(crate) fn encode(command: &Ingest) -> Bytes {
@@ -57,6 +60,9 @@ pub(crate) fn encode(command: &Ingest) -> Bytes {
     for bound in &command.bounds {
         put_commit_ts(&mut out, *bound);
     }
+    if !command.oldest_cells.is_empty() {
+        put_slice(&mut out, &command.oldest_cells.encode());
+    }
     out.into()
 }
 
@@ -70,11 +76,20 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Ingest, Malformed> {
     let families = (0..r.length(limits::FAMILIES_MAX, "too many families")?).map(|_| r.u32().map(FamilyId));
     let families = families.collect::<Result<_, _>>()?;
     let bounds = (0..r.length(r.remaining(), "too many bounds")?).map(|_| get_commit_ts(r));
+    let bounds = bounds.collect::<Result<_, _>>()?;
+    let mut oldest_cells = OldestCells::default();
+    if !r.is_empty() {
+        oldest_cells = OldestCells::decode(r.slice(r.remaining(), "the oldest cells are too long")?)?;
+        if oldest_cells.is_empty() {
+            return Err(Malformed("the record of the oldest cells is empty"));
+        }
+    }
     Ok(Ingest {
         commit_ts,
         source,
         families,
-        bounds: bounds.collect::<Result<_, _>>()?,
+        bounds,
+        oldest_cells,
     })
 }
 
@@ -101,6 +116,7 @@ pub(crate) fn apply(
         });
     }
     ctx.state.apply_state.rows_applied += 1;
+    ctx.note_copied_cells(&command.oldest_cells);
     let at = (command.commit_ts.region, command.commit_ts.hlc);
     match command.source {
         Source::Backup => ctx.log_gap(Cause::Restore, at, TimestampRange::ALL),

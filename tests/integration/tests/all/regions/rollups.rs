@@ -261,6 +261,38 @@ async fn a_hole_stays_in_health_after_its_readings_have_expired() {
     .await;
 }
 
+/// INV-172
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_late_reading_for_the_expiring_bucket_is_a_hole() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        run(&cluster, EAST, CREATE_SOURCE).await?;
+        let [source, rollup] = ["fleet", "sites"].map(|name| cluster.clients[EAST].table(name));
+        let bucket = hours_ago(50);
+        write(&source, [bucket].into_iter()).await?;
+        let written_at = Timestamp::now().as_micros();
+        run(&cluster, EAST, "rollup create sites --from fleet --every 1h").await?;
+        wait_status(&rollup, "the writes", |it| it.accounted_until > written_at + SECOND).await?;
+
+        // The first readings expire, so the bucket's count stays below the rollup's when a further reading arrives.
+        let minutes = (Timestamp::now().as_micros() - bucket) / (60 * SECOND) - 10;
+        let alter = format!("table alter fleet --set-family m:ttl={minutes}m --yes");
+        run(&cluster, EAST, &alter).await?;
+        let state = run(&cluster, EAST, "rollup wait sites").await?;
+        ensure!(state.contains("\"complete\""), "{state}");
+
+        let late = Timestamp::from_micros(bucket + HOUR - SECOND);
+        source.put(device(0), "m", "heat", late, 0.0).await?;
+        let cli = cluster.cli(EAST)?;
+        cli.rejected(&["rollup", "wait", "sites"], 5, &["rollup accept"])
+            .await?;
+        let status = rollup.rollup_status().await?;
+        ensure!(status.lost == Some(bucket..bucket + HOUR), "{status:?}");
+        Ok(())
+    })
+    .await;
+}
+
 /// INV-135
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_lowers_no_bucket_even_if_the_ttl_is_raised_or_the_source_replaced() {
