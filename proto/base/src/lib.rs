@@ -11,6 +11,7 @@
 //! | [`ids`] | node, group, tablet, table, region and family IDs |
 //! | [`limits`] | the size limits of the data model |
 //! | [`error`], [`reason`] | the error type, its kinds and its machine-readable reasons |
+//! | [`backoff`] | the delays between retries |
 //! | [`names`] | validation of table, family, region and peer names |
 //! | [`version`] | cluster versions, which gate changes of formats |
 //! | [`hlc`] | a value of the hybrid logical clock |
@@ -36,6 +37,7 @@
 //! client. When you change an error kind or reason, regenerate docs/reference/errors.md with `./x docs`.
 
 pub mod aggregate;
+pub mod backoff;
 pub mod batch;
 pub mod blocks;
 pub mod cells;
@@ -61,6 +63,7 @@ pub mod selector;
 pub mod value;
 pub mod version;
 
+pub use backoff::Backoff;
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, PointRef, PointShape, RowRef};
 pub use cells_hash::CellsHash;
 pub use commit_ts::CommitTs;

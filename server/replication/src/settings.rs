@@ -2,7 +2,7 @@
 
 use crate::batch::BODY_BYTES_MAX;
 use std::time::Duration;
-use tidemark_base::limits;
+use tidemark_base::{Backoff, limits};
 
 /// Maximum records in a ship batch. A record takes some twenty bytes or more, so the byte limit normally applies first;
 /// this one bounds the cost of a malformed count.
@@ -162,10 +162,9 @@ impl ReplicationSettings {
 
     /// The delay before the `failures`-th retry (from 1), before jitter.
     pub(crate) fn retry_delay(&self, failures: u32) -> Duration {
-        let doubled = self
-            .retry_delay_ms
-            .saturating_mul(1 << failures.saturating_sub(1).min(20));
-        Duration::from_millis(doubled.min(self.retry_delay_max_ms))
+        let initial = Duration::from_millis(self.retry_delay_ms);
+        let max = Duration::from_millis(self.retry_delay_max_ms);
+        Backoff::new(initial, max).full_delay(failures)
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 use tidemark_base::rollup::{OPEN_BUCKETS_MAX, Refresh, Status};
-use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
+use tidemark_base::{Backoff, Error, ErrorKind, FamilyId, Reason, Result};
 use tokio::sync::Semaphore;
 
 /// How soon a new bucket or a refresh is noticed.
@@ -23,7 +23,7 @@ const WATERMARK_INTERVAL: Duration = Duration::from_secs(2);
 /// A shorter pause after a step of the audit is not worth a round's sleep.
 const REPAIR_PAUSE_IGNORED: Duration = Duration::from_millis(10);
 /// The delay after a failure doubles within these bounds.
-const BACKOFF: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(15);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// Looking for changes, and taking them in, reads this many cells a second on average: a seventh of one core.
 const CELLS_PER_SECOND: u64 = 1_000_000;
 /// A cell counts this much less if summaries answer for it, and a row of metadata counts as this many cells.
@@ -65,7 +65,8 @@ pub(crate) struct Worker<'a> {
 impl<'a> Worker<'a> {
     /// Never returns.
     pub(crate) async fn run(job: &'a Job, turns: &Semaphore) {
-        let (mut worker, mut backoff) = (None::<Worker>, BACKOFF.start);
+        let mut worker: Option<Worker> = None;
+        let mut backoff = BACKOFF;
         loop {
             let outcome = match &mut worker {
                 None => Worker::start(job)
@@ -78,7 +79,7 @@ impl<'a> Worker<'a> {
             };
             match outcome {
                 Ok(has_more) => {
-                    backoff = BACKOFF.start;
+                    backoff.reset();
                     if !has_more {
                         tokio::time::sleep(IDLE_INTERVAL).await;
                     }
@@ -94,8 +95,7 @@ impl<'a> Worker<'a> {
                         worker.saved.error.clone_from(&text);
                         worker.progress.set_error(text);
                     }
-                    tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(BACKOFF.end);
+                    tokio::time::sleep(backoff.next_delay(job.context.rng_source.fraction())).await;
                 }
             }
         }

@@ -63,6 +63,12 @@ impl RngSource {
         range.start + ((u128::from(self.next_u64()) * u128::from(width)) >> 64) as u64
     }
 
+    /// Returns a uniformly distributed number in `0.0..1.0`, such as the random number that a backoff needs.
+    pub fn fraction(&self) -> f64 {
+        // An `f64` holds 53 bits exactly.
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
+    }
+
     /// A uniformly distributed duration between 0.5 and 1.5 times `around`, to desynchronise timeouts and retries.
     pub fn jitter(&self, around: Duration) -> Duration {
         let nanos = u64::try_from(around.as_nanos()).unwrap_or(u64::MAX).min(u64::MAX / 2);
@@ -120,6 +126,14 @@ mod tests {
         assert!((10..14).all(|n| drawn.contains(&n)));
         assert_eq!(rng.range(5..5), 5);
         assert!(rng.range(0..u64::MAX) < u64::MAX);
+    }
+
+    #[test]
+    fn fractions_cover_the_unit_interval() {
+        let rng = RngSource::from_seed(6);
+        let drawn: Vec<f64> = (0..1_000).map(|_| rng.fraction()).collect();
+        assert!(drawn.iter().all(|n| (0.0..1.0).contains(n)));
+        assert!(drawn.iter().any(|n| *n < 0.1) && drawn.iter().any(|n| *n > 0.9));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The bounds of the gateway.
 
 use std::time::Duration;
+use tidemark_base::Backoff;
 
 // Connections
 
@@ -213,10 +214,8 @@ pub(crate) const MIGRATION_PARALLEL_DEFAULT: u8 = 4;
 pub(crate) const MIGRATION_PARALLEL_MAX: u8 = 64;
 /// How long failures are retried without progress. It covers HBase's recovery of a dead region server.
 pub(crate) const MIGRATION_RETRY_DEADLINE: Duration = Duration::from_secs(300);
-/// The first pause between two attempts. It doubles.
-pub(crate) const MIGRATION_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest pause.
-pub(crate) const MIGRATION_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The pause between two attempts doubles within these bounds.
+pub(crate) const MIGRATION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// How long connecting to one of HBase's servers may take, and reading a znode.
 pub(crate) const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a call to HBase. A region server sends a heartbeat after half of it.

@@ -16,14 +16,14 @@ use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidemark_base::Backoff;
 use tidemark_client::{Client, ClientOptions, ColumnTypes, ValueType};
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 /// The pause after a run has ended. It doubles while runs keep ending, because each one makes the group rebalance.
-pub(crate) const BACKOFF: Duration = Duration::from_millis(250);
-pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(30);
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// A run that lasts this long resets the pause. It exceeds the time that a write or a dead letter takes to fail.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// How often a corrupt batch is read again, since its broker may have been repaired.
@@ -173,21 +173,21 @@ impl Service {
             let has_paused_more = self.update_corrupt(&failure);
             let is_change = matches!(failure, Failure::Changed(_) | Failure::FamiliesChanged);
             if started.elapsed() >= STABLE_AFTER || is_change || has_paused_more {
-                backoff = BACKOFF;
+                backoff.reset();
             }
             let cause = match failure {
                 Failure::Fatal(cause) => bail!(cause),
                 Failure::Setup(cause) if !self.has_started => bail!(cause),
                 other => other.into_error(),
             };
-            tracing::warn!("starting again from the last commit in {backoff:?}: {cause}");
+            let delay = backoff.next_delay(rand::random());
+            tracing::warn!("starting again from the last commit in {delay:?}: {cause}");
             if self
-                .unless_stopped(async move { tokio::time::sleep(backoff).await })
+                .unless_stopped(async move { tokio::time::sleep(delay).await })
                 .is_none()
             {
                 return Ok(());
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 

@@ -17,6 +17,7 @@ use crate::rpc::retry::jitter;
 use crate::rpc::shared::Shared;
 use std::sync::Weak;
 use std::time::Duration;
+use tidemark_base::backoff::with_jitter;
 use tidemark_proto::v1::{self, LinkStatus};
 use tokio::time::Instant;
 
@@ -49,7 +50,7 @@ pub(crate) async fn run(client: Weak<Shared>) {
             warned_at = Some(Instant::now());
             tracing::warn!("a preferred region is healthy again, but failback is delayed: {blocker}");
         }
-        tokio::time::sleep(interval.mul_f64(1.0 - jitter() / 2.0)).await;
+        tokio::time::sleep(with_jitter(interval, jitter())).await;
         interval = next;
     }
 }

@@ -4,7 +4,8 @@ use crate::error::{ClientError, Delivery, Failure, leaves_outcome_unknown};
 use crate::options::RetryPolicy;
 use rand::Rng;
 use std::time::Duration;
-use tidemark_base::{ErrorKind, Reason};
+use tidemark_base::backoff::with_jitter;
+use tidemark_base::{Backoff, ErrorKind, Reason};
 
 /// Upper bound on a backoff that a server requests through its retry hint.
 const RETRY_HINT_MAX: Duration = Duration::from_secs(5);
@@ -78,10 +79,8 @@ pub(crate) fn decide_retry(
 /// Exponential backoff after `failed` failed attempts (at least 1). `jitter` (`0.0..1.0`) shortens it by up to half, so
 /// that clients do not retry in lockstep. The server's hint is a lower bound.
 pub(crate) fn backoff_after(failed: u32, policy: &RetryPolicy, hint: Option<Duration>, jitter: f64) -> Duration {
-    let growth = policy.multiplier.powi(failed.saturating_sub(1).min(64) as i32);
-    let max_seconds = policy.max.as_secs_f64();
-    let full = (policy.initial.as_secs_f64() * growth).min(max_seconds);
-    let pause = Duration::from_secs_f64(full * (1.0 - jitter / 2.0));
+    let backoff = Backoff::new(policy.initial, policy.max).with_multiplier(policy.multiplier);
+    let pause = with_jitter(backoff.full_delay(failed), jitter);
     pause.max(hint.unwrap_or_default().min(RETRY_HINT_MAX))
 }
 
@@ -89,7 +88,7 @@ pub(crate) fn backoff_after(failed: u32, policy: &RetryPolicy, hint: Option<Dura
 /// those during a change of owner do not.
 pub(crate) fn pause_after(error: &ClientError, backoffs: &mut u32, policy: &RetryPolicy, jitter: f64) -> Duration {
     if is_owner_change(error) {
-        return OWNER_CHANGE_PAUSE.mul_f64(1.0 - jitter / 2.0);
+        return with_jitter(OWNER_CHANGE_PAUSE, jitter);
     }
     *backoffs += 1;
     backoff_after(*backoffs, policy, error.retry_after(), jitter)

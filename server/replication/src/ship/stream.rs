@@ -21,6 +21,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::backoff::with_jitter;
 use tidemark_base::{Hlc, RegionId, Result, TableId};
 use tidemark_catalog::{Catalog, RolledBack, TableRecord};
 use tidemark_runtime::{CancellationToken, ClockAnchor, Permit, RngSource, SharedClock};
@@ -424,7 +425,7 @@ fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, re
         }
         Err((cause, delay)) => {
             let earlier = core.cause();
-            core.on_send_failed(first_seq, cause, now + deps.rng_source.jitter(delay));
+            core.on_send_failed(first_seq, cause, now + with_jitter(delay, deps.rng_source.fraction()));
             if let Some(cause) = core.cause()
                 && Some(&cause) != earlier.as_ref()
             {

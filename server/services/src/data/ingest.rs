@@ -12,7 +12,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{
-    BatchBuilder, Error, ErrorKind, FamilySettings, PackedBatch, Reason, Result, Value, ValueType, limits,
+    Backoff, BatchBuilder, Error, ErrorKind, FamilySettings, PackedBatch, Reason, Result, Value, ValueType, limits,
 };
 use tidemark_proto::v1;
 
@@ -159,7 +159,9 @@ impl Ingest {
         let mut request_id = vec![0; limits::REQUEST_ID_BYTES];
         self.context.rng_source.fill(&mut request_id);
         let request_id = Bytes::from(request_id);
-        let (mut pending, mut written, mut backoff) = (numbered, Written::default(), BACKOFF_MIN);
+        let mut pending = numbered;
+        let mut written = Written::default();
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let error = match self.attempt(&call, &pending.batch, &request_id).await {
                 Ok(failures) => match settle(&pending, failures, &mut written) {
@@ -171,13 +173,12 @@ impl Ingest {
                 },
                 Err(error) => error,
             };
-            let jittered = self.context.rng_source.jitter(backoff);
+            let jittered = backoff.next_delay(self.context.rng_source.fraction());
             let delay = jittered.max(error.delay().unwrap_or_default());
             if !is_transient(&error) || delay >= call.remaining() {
                 return Err(error);
             }
             tokio::time::sleep(delay).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
         written.rejected.sort_by_key(|(number, _)| *number);
         Ok(written)

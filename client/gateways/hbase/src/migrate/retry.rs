@@ -1,9 +1,9 @@
 //! Bounded retries. A failure counts as transient unless it says otherwise.
 
 use crate::exception::Exception;
-use crate::limits::{MIGRATION_BACKOFF_MAX, MIGRATION_BACKOFF_MIN, MIGRATION_RETRY_DEADLINE};
+use crate::limits::{MIGRATION_BACKOFF, MIGRATION_RETRY_DEADLINE};
 use anyhow::{Error, Result, bail};
-use std::time::Duration;
+use tidemark_base::Backoff;
 use tokio::time::Instant;
 
 /// A failure that no retry can cure.
@@ -12,10 +12,19 @@ use tokio::time::Instant;
 pub(crate) struct Permanent(pub(crate) String);
 
 /// The failures since the last progress.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Retry {
     since: Option<Instant>,
-    pause: Duration,
+    backoff: Backoff,
+}
+
+impl Default for Retry {
+    fn default() -> Retry {
+        Retry {
+            since: None,
+            backoff: MIGRATION_BACKOFF,
+        }
+    }
 }
 
 impl Retry {
@@ -31,12 +40,12 @@ impl Retry {
                 humantime::format_duration(MIGRATION_RETRY_DEADLINE)
             );
         }
-        self.pause = (self.pause * 2).clamp(MIGRATION_BACKOFF_MIN, MIGRATION_BACKOFF_MAX);
+        let delay = self.backoff.next_delay(rand::random());
         // A region that moves causes a few failures, which are not worth a message.
-        if self.pause == MIGRATION_BACKOFF_MAX {
+        if self.backoff.is_at_max() {
             eprintln!("retrying: {error:#}");
         }
-        tokio::time::sleep(self.pause).await;
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ mod producer;
 pub use arguments::PublishArguments;
 
 use crate::failure::Failure;
-use crate::service::{BACKOFF, BACKOFF_MAX, STABLE_AFTER, stop_on_signal};
+use crate::service::{BACKOFF, STABLE_AFTER, stop_on_signal};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use checkpoints::CheckpointRow;
@@ -103,12 +103,12 @@ impl Publisher {
                 other => other.into_error(),
             };
             if started.elapsed() >= STABLE_AFTER {
-                backoff = BACKOFF;
+                backoff.reset();
             }
             self.metrics.rewinds.inc();
-            tracing::warn!("starting again from the last checkpoint in {backoff:?}: {cause}");
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let delay = backoff.next_delay(rand::random());
+            tracing::warn!("starting again from the last checkpoint in {delay:?}: {cause}");
+            tokio::time::sleep(delay).await;
         }
     }
 
