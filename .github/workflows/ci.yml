@@ -23,7 +23,7 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/tidemark
-          key: ${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'x') }}
+          key: ${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'x', 'tests/tools/install.sh') }}
       - name: The checks of every commit, and one group of the longer checks
         run: |
           git config --global --add safe.directory "$PWD"

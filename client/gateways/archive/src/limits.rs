@@ -1,6 +1,7 @@
 //! The bounds of memory, files, retries and waits.
 
 use std::time::Duration;
+use tidemark_base::Backoff;
 
 /// The records in one Arrow batch.
 pub const BATCH_RECORDS_MAX: usize = 32_768;
@@ -17,8 +18,7 @@ pub const CHECKPOINT_COMMITS: usize = 10;
 /// A progress object is kept for this many versions, for readers that have just opened an older version.
 pub const PROGRESS_VERSIONS_KEPT: u64 = 100;
 /// The pause after a failure. It doubles while attempts keep failing.
-pub const BACKOFF: Duration = Duration::from_millis(500);
-pub const BACKOFF_MAX: Duration = Duration::from_secs(30);
+pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// An attempt that lasts this long resets the pause. A commit does not, because a failing attempt can end with one.
 pub const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// The stream has a checkpoint every second, so it is opened again after this long without a page.

@@ -7,9 +7,7 @@
 use crate::arguments::Backfill;
 use crate::delta::{Archive, Job, Progress};
 use crate::error::{ArchiveError, Result};
-use crate::limits::{
-    BACKFILL_FAILURES_MAX, BACKFILL_STEPS_MAX, BACKFILL_STEPS_MIN, BACKOFF, BACKOFF_MAX, PROGRESS_INTERVAL,
-};
+use crate::limits::{BACKFILL_FAILURES_MAX, BACKFILL_STEPS_MAX, BACKFILL_STEPS_MIN, BACKOFF, PROGRESS_INTERVAL};
 use crate::metrics::Metrics;
 use crate::record::DAY_MICROS;
 use crate::transfer::{Goal, Transfer};
@@ -160,16 +158,16 @@ impl Work<'_> {
             };
             if self.metrics.received.get() > received {
                 failures = 0;
-                backoff = BACKOFF;
+                backoff.reset();
             }
             failures += 1;
             if !error.is_transient() || failures == BACKFILL_FAILURES_MAX {
                 tracing::warn!("the backfill is incomplete; run the same command to continue");
                 return Err(error);
             }
-            tracing::warn!("starting again from the last commit in {backoff:?}: {error}");
-            self.stop.run_until_cancelled(tokio::time::sleep(backoff)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let delay = backoff.next_delay(rand::random());
+            tracing::warn!("starting again from the last commit in {delay:?}: {error}");
+            self.stop.run_until_cancelled(tokio::time::sleep(delay)).await;
         }
         Ok(())
     }

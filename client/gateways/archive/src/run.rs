@@ -3,7 +3,7 @@
 use crate::arguments::Run;
 use crate::delta::{Archive, Format, Job, Origin, Version};
 use crate::error::{ArchiveError, Result};
-use crate::limits::{BACKOFF, BACKOFF_MAX, STABLE_AFTER};
+use crate::limits::{BACKOFF, STABLE_AFTER};
 use crate::metrics::Metrics;
 use crate::transfer::{Goal, Transfer};
 use std::sync::Arc;
@@ -35,22 +35,22 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
         let started = Instant::now();
         let result = archiver.attempt().await;
         if result.is_ok() || started.elapsed() >= STABLE_AFTER {
-            backoff = BACKOFF;
+            backoff.reset();
         }
         let Err(error) = result else { continue };
         archiver.metrics.failures.inc();
         // A client refuses a region that has been rebuilt since it connected. The table's history ID protects the
         // archive from a wrong region, so a new client is safe.
         archiver.connection = None;
+        let delay = backoff.next_delay(rand::random());
         if error.is_transient() {
-            tracing::warn!("starting again from the last commit in {backoff:?}: {error}");
+            tracing::warn!("starting again from the last commit in {delay:?}: {error}");
         } else if archiver.has_started() && !matches!(error, ArchiveError::Refused(_)) {
-            tracing::error!("starting again from the last commit in {backoff:?}: {error}");
+            tracing::error!("starting again from the last commit in {delay:?}: {error}");
         } else {
             return Err(error);
         }
-        stop.run_until_cancelled(tokio::time::sleep(backoff)).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        stop.run_until_cancelled(tokio::time::sleep(delay)).await;
     }
     Ok(())
 }
