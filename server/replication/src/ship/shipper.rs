@@ -155,7 +155,7 @@ impl Shipper {
                         number: link.link,
                         linked_at_ms: link.linked_at_ms,
                     };
-                    idle.push(self.initial_view(&tablet, term, (&table.name[..], &peer[..]), start));
+                    idle.push(self.initial_view(&tablet, term, &table.name, peer, start));
                 }
             }
         }
@@ -276,11 +276,10 @@ impl Shipper {
     }
 
     /// The status of a link before its stream has run.
-    fn initial_view(&self, tablet: &Tablet, term: u64, (table, peer): (&str, &str), link: LinkStart) -> StreamView {
+    fn initial_view(&self, tablet: &Tablet, term: u64, table: &str, peer: &str, link: LinkStart) -> StreamView {
         let now = self.deps.clock.monotonic();
         let first = stream::initial_core(tablet, link, self.deps.settings.clone(), now);
-        let names = (table.to_owned(), peer.to_owned());
-        StreamView::new(names, &first, tablet.descriptor().tablet.0, term, now)
+        StreamView::new(table, peer, &first, tablet.descriptor().tablet.0, term, now)
     }
 
     fn start(&self, view: &CatalogView, desired: DesiredStream) -> RunningStream {
@@ -297,10 +296,11 @@ impl Shipper {
             number: identity.link,
             linked_at_ms: identity.linked_at_ms,
         };
-        let names = (&identity.table[..], &identity.peer.name[..]);
-        let stream_view = Arc::new(Mutex::new(self.initial_view(&tablet, identity.term, names, link)));
+        let initial = self.initial_view(&tablet, identity.term, &identity.table, &identity.peer.name, link);
+        let stream_view = Arc::new(Mutex::new(initial));
         let name = format!("stream {} to {}", tablet.descriptor().tablet, identity.peer.name);
-        let (feed, ended) = (tablet.watch_replication(), Arc::new(AtomicBool::new(false)));
+        let feed = tablet.watch_replication();
+        let ended = Arc::new(AtomicBool::new(false));
         let memory = self.memory_for(&identity.peer.name, tablet.descriptor().table);
         let stream = stream::run(StreamDeps {
             tablet: tablet.clone(),

@@ -46,16 +46,10 @@ pub struct StreamView {
 
 impl StreamView {
     /// The view of a stream that has not run yet.
-    pub fn new(
-        (table, peer): (String, String),
-        first: &StreamCore,
-        tablet: u64,
-        term: u64,
-        now: Duration,
-    ) -> StreamView {
+    pub fn new(table: &str, peer: &str, first: &StreamCore, tablet: u64, term: u64, now: Duration) -> StreamView {
         StreamView {
-            table,
-            peer,
+            table: table.to_owned(),
+            peer: peer.to_owned(),
             tablet,
             term,
             paused: false,

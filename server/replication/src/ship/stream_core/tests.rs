@@ -38,7 +38,7 @@ fn started(settings: ReplicationSettings, start: StreamStart) -> StreamCore {
     let mut core = StreamCore::new(Arc::new(settings), start, Duration::ZERO);
     core.set_schema_known(true);
     // Most tests concern a stream that has heard from the peer.
-    core.matched = true;
+    core.peer.probe = Probe::Matched;
     // The stream first observes an empty feed.
     feed(&mut core, start.acked_seq.unwrap_or(0), 0, Duration::ZERO);
     core
@@ -161,7 +161,7 @@ fn a_stream_ships_and_persists_the_acknowledged_position() {
 #[test]
 fn expedited_records_wait_for_neither_the_linger_nor_the_acknowledgement_interval() {
     let (mut core, now) = (core(Some(10)), Duration::ZERO);
-    core.linger_until = secs(60);
+    core.reader.linger_until = secs(60);
     feed(&mut core, 12, 12, now);
     assert!(waits(&mut core, now));
     core.set_expedited(12);
@@ -460,7 +460,7 @@ fn a_peer_that_applied_unpublished_records_is_not_ahead() {
 #[test]
 fn a_new_stream_resends_one_message_at_a_time_until_it_has_passed_the_peer() {
     let mut core = core(Some(5));
-    core.matched = false;
+    core.peer.probe = Probe::Probing;
     feed(&mut core, 30, 0, secs(0));
     for (first_seq, last_seq) in [(6, 8), (9, 20)] {
         assert_eq!(read(&mut core, last_seq, 0, secs(0)).first_seq, first_seq);
@@ -725,7 +725,7 @@ fn a_leader_change_at_the_peer_keeps_the_backoff_short() {
 #[test]
 fn an_election_at_the_peer_blocks_the_stream_only_if_it_lasts() {
     let state = |core: &StreamCore| {
-        let mut view = StreamView::new(("t".to_owned(), "west".to_owned()), core, 1, 1, secs(0));
+        let mut view = StreamView::new("t", "west", core, 1, 1, secs(0));
         view.has_response = true;
         let report = view.report(NOW_MS, secs(0), Duration::ZERO, 10_000);
         assert!(!report.action.contains("resync"), "{report:?}");
@@ -810,7 +810,7 @@ fn a_backlog_that_predates_a_clock_correction_keeps_its_age() {
 #[test]
 fn the_unacknowledged_lag_omits_the_quarantine() {
     let mut core = core(Some(5));
-    core.quarantine = quarantine(1, 0);
+    core.quarantine.held = quarantine(1, 0);
     feed(&mut core, 6, 0, secs(0));
     let ship = read(&mut core, 6, 0, secs(0));
     assert_eq!((ship.lag_ms, ship.unacked_lag_ms), (600_001, 0));
