@@ -257,8 +257,8 @@ impl TableRecord {
         matches!(self.phase(), Phase::Yielding | Phase::Yielded)
     }
 
-    /// What in this record rules out automatic failover. `here` is its region.
-    pub fn failover_obstacle(&self, (id, here): (RegionId, &str)) -> Option<String> {
+    /// Returns what rules out automatic failover in this record. `id` and `here` identify the record's region.
+    pub fn failover_obstacle(&self, id: RegionId, here: &str) -> Option<String> {
         if self.protection.retiring.is_some() {
             return Some("neither the former witness nor the standby has confirmed the change of witness".to_owned());
         }
@@ -286,12 +286,13 @@ impl TableRecord {
     /// `Ok` if the table would fail over by itself as far as the region `here` knows, and otherwise why not. `None` if
     /// it has no witness, or if `here` is neither its owner nor one of the witness's regions.
     pub fn check_protected(&self, here: (RegionId, &str)) -> Option<std::result::Result<(), String>> {
-        let (ours, witness) = (self.owner()?, self.witness_in_force()?);
+        let ours = self.owner()?;
+        let witness = self.witness_in_force()?;
         if ours.owner != here.0 && witness.partner(here.1).is_none() {
             return None;
         }
         let cause = self.protection_now().cause;
-        Some(match self.failover_obstacle(here) {
+        Some(match self.failover_obstacle(here.0, here.1) {
             Some(obstacle) => Err(obstacle),
             None if cause.is_empty() => Ok(()),
             None => Err(cause),

@@ -54,7 +54,7 @@ fn change_table(table: &mut TableRecord, here: Here<'_>, change: &ProtectionChan
             table.protection.phase = *phase;
             table.protection.cause = shortened(cause);
         }
-        ProtectionChange::Promote(serial, report) => return promote(table, here, (*serial, report), now),
+        ProtectionChange::Promote(serial, report) => return promote(table, here, *serial, report, now),
         ProtectionChange::Retire(version) if *version == table.protection.witness_version => {
             table.protection.retiring = None;
         }
@@ -86,18 +86,13 @@ fn force(table: &mut TableRecord, here: Here<'_>, now: Stamp) -> Result<()> {
     Ok(())
 }
 
-fn promote(
-    table: &mut TableRecord,
-    here: Here<'_>,
-    (serial, report): (u64, &FailoverReport),
-    now: Stamp,
-) -> Result<bool> {
+fn promote(table: &mut TableRecord, here: Here<'_>, serial: u64, report: &FailoverReport, now: Stamp) -> Result<bool> {
     let (Phase::Claiming { manual }, Some(from)) = (table.protection.phase, table.ownership.clone()) else {
         return Ok(false);
     };
     let is_automatic_failover = !manual && from.owner != here.0;
     let is_withdrawn = serial != table.protection.serial && !mutant!(PromotionIgnoresWithdrawal);
-    if is_withdrawn || (is_automatic_failover && table.failover_obstacle(here).is_some()) {
+    if is_withdrawn || (is_automatic_failover && table.failover_obstacle(here.0, here.1).is_some()) {
         return Ok(false);
     }
     if manual || (is_automatic_failover && !report.drill) {

@@ -86,7 +86,7 @@ pub(super) struct Local<'a> {
 impl Local<'_> {
     /// What rules out automatic failover in this region.
     fn obstacle(&self) -> Option<String> {
-        let of_record = self.table.failover_obstacle((self.view.region, &self.view.region_name));
+        let of_record = self.table.failover_obstacle(self.view.region, &self.view.region_name);
         // A slow standby is better than a lost owner. `gives_way` keeps it from replacing an owner that is only slow.
         let impairment = self
             .impairment
@@ -437,7 +437,7 @@ impl Tracked {
                 renewed_in_silence: seen.renewed_in_silence,
             }),
             witness_error: witness_error.map(String::as_str),
-            readable_for: self.unreadable_at.map_or(Duration::MAX, since),
+            readable_for: self.unreadable_at.map(since),
             has_kept_writes: self.has_kept_writes,
             is_mark_due: local.now >= self.mark_due,
         }

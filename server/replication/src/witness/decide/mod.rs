@@ -133,8 +133,8 @@ pub(super) struct Inputs<'a> {
     pub(super) sighting: Option<Sighting<'a>>,
     /// Why the latest reads or writes of the witness have failed.
     pub(super) witness_error: Option<&'a str>,
-    /// The time since the end of the witness's last outage.
-    pub(super) readable_for: Duration,
+    /// The time since the end of the witness's last outage; `None` if this node has seen no outage.
+    pub(super) readable_for: Option<Duration>,
     /// In a standby: whether it still has the writes that it had before its last start. `None` until that is known.
     pub(super) has_kept_writes: Option<bool>,
     /// In a standby: [`Step::Mark`] is due.

@@ -8,6 +8,26 @@
 //! end     Unprotect ──> Unbounded
 //!         the standby stores a later witness version than the record has ──> Unbounded
 //! ```
+//!
+//! The catalog's leader takes the step of the first row that applies. The record is *installed* if it names this owner
+//! and has no claim. The owner *can get a lease* if the record is installed or the standby is ready.
+//!
+//! | State | Condition | Step |
+//! |---|---|---|
+//! | `Reclaiming` | always | store the claim, wait for the leases to end, and promote |
+//! | any other | a former witness is retiring, and the owner can get a lease | retire that witness |
+//! | `Forced` | the owner can get a lease | enter `Unbounded` |
+//! | `Yielding`, `Yielded` | the standby has not taken over within `YIELD_MAX` | enter `Bounded` |
+//! | any | the witness has not been read yet | none |
+//! | any | the record is not installed | install it, or enter `Reclaiming` if an abandoned claim is in the way |
+//! | not `Forced` | the protection must end | write `Unprotect`, and then enter `Unbounded` |
+//! | not `Yielded` | a renewal is due, and the owner does not give way | write `Renew` |
+//! | `Yielding` | always | enter `Yielded` once the standby has every write |
+//! | `Unbounded` | the table may become protected | enter `Bounded` once the lag is low |
+//! | `Bounded` | the table may become protected | write `Protect` once the lag is low |
+//!
+//! The owner's other nodes only end the protection (`unprotect`). In `Bounded`, two more steps can run beside the step
+//! of the table: `release` leads to `Unbounded` without the witness, and `hand_over` leads to `Yielding`.
 
 use super::{Inputs, PeerState, SILENCE_MAX, Sighting, State, Step, Wait, gives_way, unheard};
 use crate::witness::DOUBT_AFTER;
@@ -32,32 +52,37 @@ const CATCHING_UP: &str = "the standby is catching up";
 const YIELDING: &str = "the owner is handing the table over";
 
 impl Inputs<'_> {
-    /// The next step of the catalog's leader.
+    /// Returns the next step of the catalog's leader, in the order of the module's table.
     pub(super) fn owner_step(&self) -> Option<Step> {
-        let state = self.state();
-        if state == State::Reclaiming {
+        let can_get_lease = self.installed_record().is_some() || self.is_standby_ready();
+        match self.state() {
             // The claim is never withdrawn: it may have replaced the claim of a standby that was promoted since.
-            return self.take_over();
+            State::Reclaiming => self.take_over(),
+            _ if self.protection.retiring.is_some() && can_get_lease => {
+                Some(Step::Commit(ProtectionChange::Retire(self.ownership.witness_version)))
+            }
+            State::Forced if can_get_lease => Some(self.enter(State::Unbounded, CATCHING_UP)),
+            State::Yielding | State::Yielded if self.phase_age >= YIELD_MAX => {
+                Some(self.enter(State::Bounded, "the standby has not taken over"))
+            }
+            _ => self.maintain_record(),
         }
-        let installed = self.installed_record();
-        let can_get_lease = installed.is_some() || self.is_standby_ready();
-        if self.protection.retiring.is_some() && can_get_lease {
-            return Some(Step::Commit(ProtectionChange::Retire(self.ownership.witness_version)));
-        }
-        if state == State::Forced && can_get_lease {
-            return Some(self.enter(State::Unbounded, CATCHING_UP));
-        }
-        if state.is_yielding() && self.phase_age >= YIELD_MAX {
-            return Some(self.enter(State::Bounded, "the standby has not taken over"));
-        }
+    }
+
+    /// Returns the step that the record needs. Ending the protection comes first, because the tablets may be about to
+    /// stop. A renewal precedes the steps of `protect`, because those can wait for a long time.
+    fn maintain_record(&self) -> Option<Step> {
         let seen = self.sighting?;
-        match installed {
-            Some(record) => self
-                .unprotect()
-                .or_else(|| self.renew(seen, record))
-                .or_else(|| self.protect(record)),
-            None => self.install(seen),
+        let Some(record) = self.installed_record() else {
+            return self.install(seen);
+        };
+        if let Some(step) = self.unprotect() {
+            return Some(step);
         }
+        if let Some(step) = self.renew(seen, record) {
+            return Some(step);
+        }
+        self.protect(record)
     }
 
     /// The record, if it names this owner and has no claim.

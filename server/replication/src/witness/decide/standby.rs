@@ -49,7 +49,7 @@ impl Inputs<'_> {
         };
         self.silence >= SILENCE_MAX
             && seen.renewal_age >= renewal_age_min
-            && self.readable_for >= READABLE_MIN
+            && self.readable_for.is_none_or(|time| time >= READABLE_MIN)
             && self.has_kept_writes == Some(true)
             && self.standby_problem().is_none()
             && self.may_replace_claim(seen)

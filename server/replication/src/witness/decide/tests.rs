@@ -70,7 +70,7 @@ impl Table {
                 renewed_in_silence: false,
             }),
             witness_error: None,
-            readable_for: LONG_AGO,
+            readable_for: Some(LONG_AGO),
             has_kept_writes: Some(true),
             is_mark_due: false,
         }
@@ -147,7 +147,7 @@ fn a_standby_claims_only_what_it_may_take_over() {
     assert!(claims(&|_| ()), "there is no deadline for a takeover");
     assert!(!claims(&|inputs| inputs.has_kept_writes = Some(false)));
     assert!(!claims(&|inputs| inputs.has_kept_writes = None));
-    assert!(!claims(&|inputs| inputs.readable_for = Duration::ZERO));
+    assert!(!claims(&|inputs| inputs.readable_for = Some(Duration::ZERO)));
     assert!(!claims(&|inputs| inputs.obstacle = Some("incomplete".into())));
     assert!(!claims(&|inputs| inputs.witness_error = Some("timed out")));
     assert_eq!(next_phase(&table.seen_in(WEST, Duration::ZERO, LONG_AGO)), None);
