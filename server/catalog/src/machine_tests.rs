@@ -171,7 +171,8 @@ fn command() -> impl Strategy<Value = Command> {
         })),
         1 => peer().prop_map(|name| Command::RemovePeer { name }),
         4 => (table(), peer(), change).prop_map(|(table, peer, change)| Command::SetLink { table, peer, change }),
-        4 => (table(), peer(), 1u16..4, "[xy]", 1u64..5).prop_map(join),
+        4 => (table(), peer(), 1u16..4, "[xy]", 1u64..5)
+            .prop_map(|(table, peer, region, cluster_id, round)| join(table, peer, region, cluster_id, round)),
         3 => (1u64..3, 1u64..5, step).prop_map(|(table, round, step)| Command::AdvanceRound {
             table: TableId(table),
             round,
@@ -225,7 +226,7 @@ fn topology_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-fn join((table, peer, region, cluster_id, round): (String, String, u16, String, u64)) -> Command {
+fn join(table: String, peer: String, region: u16, cluster_id: String, round: u64) -> Command {
     let member = |name, region, cluster_id| RoundMember {
         name,
         region: RegionId(region),
@@ -239,7 +240,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
     let plan = RoundPlan {
         history: "h".into(),
         signing_key: None,
-        resync: round % 2 == 0,
+        resync: round.is_multiple_of(2),
         keeps_history: false,
         request: None,
         ownership: crate::Ownership::default()

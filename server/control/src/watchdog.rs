@@ -37,9 +37,25 @@ const STALLED_EXIT: (Duration, Duration) = (Duration::from_secs(15), Duration::f
 /// A disk operation that is pending for this long is late. A leader waits no longer for a follower's sync by default.
 const LATE: Duration = Duration::from_secs(1);
 /// A [`Window`] is in doubt, fails and recovers at these amounts of bad time within these periods.
-const DOUBT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
-const FAILURE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(15));
-const RECOVERY: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+const DOUBT: Threshold = Threshold {
+    bad: Duration::from_secs(5),
+    period: Duration::from_secs(15),
+};
+const FAILURE: Threshold = Threshold {
+    bad: Duration::from_secs(10),
+    period: Duration::from_secs(15),
+};
+const RECOVERY: Threshold = Threshold {
+    bad: Duration::from_secs(3),
+    period: Duration::from_secs(30),
+};
+
+/// A [`Window`] reaches a threshold if at least `bad` of the latest `period` was bad.
+#[derive(Clone, Copy)]
+struct Threshold {
+    bad: Duration,
+    period: Duration,
+}
 
 /// Something that must make progress while it has work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,8 +169,8 @@ impl Window {
         self.has_failed |= self.reaches(FAILURE);
     }
 
-    fn reaches(&self, (bad, period): (Duration, Duration)) -> bool {
-        INTERVAL * (self.rounds & Window::mask(period)).count_ones() >= bad
+    fn reaches(&self, threshold: Threshold) -> bool {
+        INTERVAL * (self.rounds & Window::mask(threshold.period)).count_ones() >= threshold.bad
     }
 
     /// The bits of the rounds within `time`, which is at most 63 rounds.

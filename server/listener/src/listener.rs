@@ -178,7 +178,11 @@ impl Table {
     async fn make_room(&mut self) {
         let cap = self.cap();
         while self.entries.len() >= cap.min(ANONYMOUS_MAX) {
-            let open: Vec<Candidate> = self.entries.iter().filter_map(candidate).collect();
+            let open: Vec<Candidate> = self
+                .entries
+                .iter()
+                .filter_map(|(id, entry)| candidate(*id, entry))
+                .collect();
             match eviction::make_room(&open, cap) {
                 None => break,
                 Some(Eviction::Drain(id)) => self.entries[&id].connection.close(CloseReason::Evicted),
@@ -234,7 +238,7 @@ impl Table {
 }
 
 /// `None` for a connection that is already being aborted.
-fn candidate((id, entry): (&u64, &Entry)) -> Option<Candidate> {
+fn candidate(id: u64, entry: &Entry) -> Option<Candidate> {
     let connection = &entry.connection;
     let standing = if !connection.is_trusted() {
         Standing::Anonymous
@@ -249,7 +253,7 @@ fn candidate((id, entry): (&u64, &Entry)) -> Option<Candidate> {
     };
     let is_aborted = connection.reason.get().is_some() && connection.aborted.is_cancelled();
     (!is_aborted).then(|| Candidate {
-        id: *id,
+        id,
         address: connection.remote.map(|remote| remote.ip()),
         standing,
     })

@@ -215,8 +215,13 @@ impl Node {
             settings.raw.storage.disk_reserve.as_u64(),
         );
         let disk = Arc::new(DiskGauge::new(dir, reserve, shared.storage.clone()));
-        let clocks = (shared.clock.clone(), shared.clock_verdict.clone());
-        let status = Arc::new(NodeStatus::new(settings.clone(), &layers, disk, clocks));
+        let status = Arc::new(NodeStatus::new(
+            settings.clone(),
+            &layers,
+            disk,
+            shared.clock.clone(),
+            shared.clock_verdict.clone(),
+        ));
         let collector = NodeMetrics::register(&shared.metrics, status.clone(), &layers);
         spawn_tasks(&settings, &shared, &layers, &status, sockets, listeners);
         Ok(Node {

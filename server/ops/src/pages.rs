@@ -169,7 +169,7 @@ fn not_found() -> Response {
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
-async fn api(State(state): State<HandlerState>, request: Parts) -> Response {
+async fn api(state: State<HandlerState>, request: Parts) -> Response {
     let name = request.uri.path().trim_start_matches("/api/");
     let query = match Query::parse(name, request.uri.query().unwrap_or_default()) {
         Ok(Some(query)) => query,
@@ -189,7 +189,7 @@ async fn api(State(state): State<HandlerState>, request: Parts) -> Response {
     }
 }
 
-async fn metrics(State(state): State<HandlerState>, request: Parts) -> Response {
+async fn metrics(state: State<HandlerState>, request: Parts) -> Response {
     if let Err(error) = state.admit(&request, None).await {
         return error_response(&error);
     }
@@ -201,14 +201,14 @@ async fn metrics(State(state): State<HandlerState>, request: Parts) -> Response 
 }
 
 /// A stuck or overloaded component is not a reason to restart the process, so this does not use `call`.
-async fn healthz(State(state): State<HandlerState>) -> Response {
+async fn healthz(state: State<HandlerState>) -> Response {
     match state.ops.readiness.fatal_error() {
         Some(reason) => unavailable(&format!("restart this process: {reason}")),
         None => "ok\n".into_response(),
     }
 }
 
-async fn readyz(State(state): State<HandlerState>, request: Parts) -> Response {
+async fn readyz(state: State<HandlerState>, request: Parts) -> Response {
     let must_catch_up = match request.uri.query() {
         None | Some("") => false,
         Some("caught-up") => true,
@@ -226,14 +226,15 @@ async fn readyz(State(state): State<HandlerState>, request: Parts) -> Response {
 }
 
 /// The health check of a load balancer that follows a table's owner. Like `/readyz`, it needs no credentials.
-async fn writable(State(state): State<HandlerState>, request: Parts) -> Response {
+async fn writable(state: State<HandlerState>, request: Parts) -> Response {
     let kind = match request.uri.query() {
         None | Some("" | "writes=all") => WriteKind::Conditional,
         Some("writes=plain") => WriteKind::Plain,
         Some(_) => return (StatusCode::BAD_REQUEST, "expected writes=all or writes=plain\n").into_response(),
     };
     let table = request.uri.path().split('/').nth(2).unwrap_or_default().to_owned();
-    let (readiness, backend) = (state.ops.readiness.clone(), state.ops.backend.clone());
+    let readiness = state.ops.readiness.clone();
+    let backend = state.ops.backend.clone();
     // Readiness comes first, because a node that is not ready may have an old view of the table.
     let check = move || readiness.ready().map(|()| backend.check_writable(&table, kind));
     match state.call(check).await {
@@ -249,7 +250,7 @@ async fn writable(State(state): State<HandlerState>, request: Parts) -> Response
     }
 }
 
-async fn status(State(state): State<HandlerState>, request: Parts) -> Response {
+async fn status(state: State<HandlerState>, request: Parts) -> Response {
     if let Err(error) = state.admit(&request, None).await {
         return error_response(&error);
     }

@@ -49,7 +49,7 @@ pub struct BatchRecord {
     pub unreadable: Option<String>,
 }
 
-/// Encodes a ship batch. `records` must be non-empty, with strictly increasing sequence numbers.
+/// Encodes a ship batch. [`decode_batch`] rejects it if it is empty, or unless its sequence numbers strictly increase.
 pub fn encode_batch(records: &[BatchRecord]) -> Vec<u8> {
     let bytes: usize = records.iter().map(|record| record.body.len() + 32).sum();
     let mut out = Vec::with_capacity(bytes + 8);

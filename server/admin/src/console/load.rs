@@ -138,7 +138,7 @@ fn tablets(tablets: &[v1::TabletStatus], reports: &[&ActivityResponse]) -> Vec<v
 mod tests {
     use super::*;
 
-    fn report(seconds: u64, (bucket, writes): (u32, u64), rows: &[(u64, u64)]) -> ActivityResponse {
+    fn report(seconds: u64, bucket: u32, writes: u64, rows: &[(u64, u64)]) -> ActivityResponse {
         let part = |(tablet, rows_written): &(u64, u64)| {
             let part = wire::TabletActivity {
                 rows_written: *rows_written,
@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn histograms_and_tablets_are_merged_over_the_nodes() {
         // About 1 ms and 1 s.
-        let fast = report(60, (80, 5_880), &[(1, 600), (2, 900), (9, 9_000)]);
-        let slow = report(10, (160, 120), &[(1, 100)]);
+        let fast = report(60, 80, 5_880, &[(1, 600), (2, 900), (9, 9_000)]);
+        let slow = report(10, 160, 120, &[(1, 100)]);
         let writes = latencies(&[&fast, &slow]).writes.unwrap();
         assert_eq!(writes.per_second, 98.0 + 12.0);
         assert_eq!(

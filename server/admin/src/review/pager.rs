@@ -24,7 +24,7 @@ struct Position {
 }
 
 impl Position {
-    fn start_of(&(kind, tablet): &(ReviewKind, TabletId)) -> Position {
+    fn start_of(kind: ReviewKind, tablet: TabletId) -> Position {
         let in_tablet = ListPosition {
             tablet: tablet.0,
             ..ListPosition::default()
@@ -78,7 +78,7 @@ async fn page(
             response.late_totals = is_requested(request, ReviewKind::Late).then(|| entries::wire_totals(late));
             response.salvaged = is_requested(request, ReviewKind::Salvage).then_some(salvaged);
         }
-        parts.first().map(Position::start_of)
+        parts.first().map(|&(kind, tablet)| Position::start_of(kind, tablet))
     } else {
         Some(Position::of_token(&request.page_token).ok_or_else(foreign_token)?)
     };
@@ -87,9 +87,16 @@ async fn page(
             break;
         };
         let part = (position.kind, TabletId(position.in_tablet.tablet));
-        let index = parts.iter().position(|it| *it == part).ok_or_else(foreign_token)?;
+        let index = parts
+            .iter()
+            .position(|other| *other == part)
+            .ok_or_else(foreign_token)?;
         let in_same_part = read(context, view, request, position, &mut response).await?;
-        next = in_same_part.or_else(|| parts.get(index + 1).map(Position::start_of));
+        next = in_same_part.or_else(|| {
+            parts
+                .get(index + 1)
+                .map(|&(kind, tablet)| Position::start_of(kind, tablet))
+        });
     }
     response.next_page_token = next.map(|position| position.token()).unwrap_or_default();
     Ok(response)
@@ -148,8 +155,9 @@ mod tests {
 
     #[test]
     fn a_position_survives_as_a_token() {
-        let mut position = Position::start_of(&(ReviewKind::Salvage, TabletId(7)));
-        (position.in_tablet.from, position.in_tablet.skip) = (Bytes::from_static(b"s1"), 3);
+        let mut position = Position::start_of(ReviewKind::Salvage, TabletId(7));
+        position.in_tablet.from = Bytes::from_static(b"s1");
+        position.in_tablet.skip = 3;
         assert_eq!(Position::of_token(&position.token()), Some(position));
         assert_eq!(Position::of_token(b"\x09"), None, "an unknown kind");
         assert_eq!(Position::of_token(b"\x01\xff"), None, "a truncated position");

@@ -61,24 +61,24 @@ impl TableFamilies {
         }
         merged.merge_dropped_typed(theirs);
         let ours = &mut merged.families;
-        let given = (theirs.max_future_micros, theirs.max_future_stamp);
-        if assign((&mut ours.max_future_micros, &mut ours.max_future_stamp), given).is_some() {
+        let given = stamped(theirs.max_future_micros, theirs.max_future_stamp);
+        if assign(&mut ours.max_future_micros, &mut ours.max_future_stamp, given).is_some() {
             merged.changes.push(SchemaChange::MaxFuture(theirs.max_future_micros));
         }
-        let given = (theirs.max_rpo, theirs.max_rpo_stamp);
-        if assign((&mut ours.max_rpo, &mut ours.max_rpo_stamp), given).is_some() {
+        let given = stamped(theirs.max_rpo, theirs.max_rpo_stamp);
+        if assign(&mut ours.max_rpo, &mut ours.max_rpo_stamp, given).is_some() {
             merged.changes.push(SchemaChange::MaxRpo(theirs.max_rpo));
         }
-        let given = (theirs.precision, theirs.precision_stamp);
-        if assign((&mut ours.precision, &mut ours.precision_stamp), given).is_some() {
+        let given = stamped(theirs.precision, theirs.precision_stamp);
+        if assign(&mut ours.precision, &mut ours.precision_stamp, given).is_some() {
             merged.changes.push(SchemaChange::Precision(theirs.precision));
         }
-        let given = (theirs.history_micros, theirs.history_stamp);
-        if assign((&mut ours.history_micros, &mut ours.history_stamp), given).is_some() {
+        let given = stamped(theirs.history_micros, theirs.history_stamp);
+        if assign(&mut ours.history_micros, &mut ours.history_stamp, given).is_some() {
             merged.changes.push(SchemaChange::History(theirs.history_micros));
         }
-        let given = (theirs.changes_micros, theirs.changes_stamp);
-        if assign((&mut ours.changes_micros, &mut ours.changes_stamp), given).is_some() {
+        let given = stamped(theirs.changes_micros, theirs.changes_stamp);
+        if assign(&mut ours.changes_micros, &mut ours.changes_stamp, given).is_some() {
             merged.changes.push(SchemaChange::Changes(theirs.changes_micros));
         }
         if (theirs.rollup_stamp, &theirs.rollup) > (ours.rollup_stamp, &ours.rollup) {
@@ -96,7 +96,8 @@ impl TableFamilies {
     pub fn follow(&self, theirs: &TableFamilies, scope: &RetentionScope, now: Stamp) -> Merged {
         let mut offered = theirs.clone();
         for ours in &self.live {
-            let (kept, name) = (&ours.settings, &ours.settings.name);
+            let kept = &ours.settings;
+            let name = &kept.name;
             if theirs.has_dropped(ours) && !scope.drop.contains(name) {
                 offered.live.retain(|family| family.settings.name != *name);
                 offered.live.push(ours.clone());
@@ -104,12 +105,12 @@ impl TableFamilies {
             }
             let mut live = offered.live.iter_mut();
             if let Some(FamilyRecord { settings, stamps, .. }) = live.find(|family| family.settings.id == kept.id) {
-                let given = (&mut settings.ttl_micros, &mut stamps.ttl);
                 let wins = scope.ttl.contains(name).then_some(now);
-                settle(given, (kept.ttl_micros, ours.stamps.ttl), wins);
-                let given = (&mut settings.max_versions, &mut stamps.max_versions);
+                let current = stamped(kept.ttl_micros, ours.stamps.ttl);
+                settle(&mut settings.ttl_micros, &mut stamps.ttl, current, wins);
                 let wins = scope.max_versions.contains(name).then_some(now);
-                settle(given, (kept.max_versions, ours.stamps.max_versions), wins);
+                let current = stamped(kept.max_versions, ours.stamps.max_versions);
+                settle(&mut settings.max_versions, &mut stamps.max_versions, current, wins);
             }
         }
         self.merge(&offered)
@@ -129,27 +130,29 @@ impl TableFamilies {
             let Some(rival) = other.live.iter().find(|rival| rival.settings.id == settings.id) else {
                 continue;
             };
-            let (values, at) = (&rival.settings, rival.stamps);
-            outrank((settings.ttl_micros, &mut stamps.ttl), (values.ttl_micros, at.ttl), now);
-            let rival = (values.max_versions, at.max_versions);
-            outrank((settings.max_versions, &mut stamps.max_versions), rival, now);
-            let rival = (values.compression, at.compression);
-            outrank((settings.compression, &mut stamps.compression), rival, now);
-            let rival = (values.types.is_automatic, at.auto_types);
-            outrank((settings.types.is_automatic, &mut stamps.auto_types), rival, now);
-            let rival = (values.types.is_default_family, at.is_default);
-            outrank((settings.types.is_default_family, &mut stamps.is_default), rival, now);
+            let values = &rival.settings;
+            let at = rival.stamps;
+            let rival = stamped(values.ttl_micros, at.ttl);
+            outrank(settings.ttl_micros, &mut stamps.ttl, rival, now);
+            let rival = stamped(values.max_versions, at.max_versions);
+            outrank(settings.max_versions, &mut stamps.max_versions, rival, now);
+            let rival = stamped(values.compression, at.compression);
+            outrank(settings.compression, &mut stamps.compression, rival, now);
+            let rival = stamped(values.types.is_automatic, at.auto_types);
+            outrank(settings.types.is_automatic, &mut stamps.auto_types, rival, now);
+            let rival = stamped(values.types.is_default_family, at.is_default);
+            outrank(settings.types.is_default_family, &mut stamps.is_default, rival, now);
         }
-        let rival = (other.max_future_micros, other.max_future_stamp);
-        outrank((all.max_future_micros, &mut all.max_future_stamp), rival, now);
-        let rival = (other.max_rpo, other.max_rpo_stamp);
-        outrank((all.max_rpo, &mut all.max_rpo_stamp), rival, now);
-        let rival = (other.precision, other.precision_stamp);
-        outrank((all.precision, &mut all.precision_stamp), rival, now);
-        let rival = (other.history_micros, other.history_stamp);
-        outrank((all.history_micros, &mut all.history_stamp), rival, now);
-        let rival = (other.changes_micros, other.changes_stamp);
-        outrank((all.changes_micros, &mut all.changes_stamp), rival, now);
+        let rival = stamped(other.max_future_micros, other.max_future_stamp);
+        outrank(all.max_future_micros, &mut all.max_future_stamp, rival, now);
+        let rival = stamped(other.max_rpo, other.max_rpo_stamp);
+        outrank(all.max_rpo, &mut all.max_rpo_stamp, rival, now);
+        let rival = stamped(other.precision, other.precision_stamp);
+        outrank(all.precision, &mut all.precision_stamp, rival, now);
+        let rival = stamped(other.history_micros, other.history_stamp);
+        outrank(all.history_micros, &mut all.history_stamp, rival, now);
+        let rival = stamped(other.changes_micros, other.changes_stamp);
+        outrank(all.changes_micros, &mut all.changes_stamp, rival, now);
         if all.rollup != other.rollup && (other.rollup_stamp, &other.rollup) > (all.rollup_stamp, &all.rollup) {
             all.rollup_stamp = now.above(other.rollup_stamp);
         }
@@ -180,7 +183,8 @@ impl Merged {
         if self.families.has_dropped(theirs) {
             return Ok(());
         }
-        let (given, name) = (&theirs.settings, || theirs.settings.name.clone());
+        let given = &theirs.settings;
+        let name = || given.name.clone();
         let room = ADDED_TYPES_BYTES_MAX.saturating_sub(self.families.added_bytes());
         let mut live = self.families.live.iter_mut();
         let Some(FamilyRecord { settings, stamps, .. }) = live.find(|ours| ours.settings.name == given.name) else {
@@ -199,20 +203,23 @@ impl Merged {
         }
         stamps.expired_until_ms = stamps.expired_until_ms.max(theirs.stamps.expired_until_ms);
         let to = given.ttl_micros;
-        if let Some(from) = assign((&mut settings.ttl_micros, &mut stamps.ttl), (to, theirs.stamps.ttl)) {
+        let offered = stamped(to, theirs.stamps.ttl);
+        if let Some(from) = assign(&mut settings.ttl_micros, &mut stamps.ttl, offered) {
             let family = name();
             self.changes.push(SchemaChange::Ttl { family, from, to });
         }
-        let (to, stamp) = (given.max_versions, theirs.stamps.max_versions);
-        if let Some(from) = assign((&mut settings.max_versions, &mut stamps.max_versions), (to, stamp)) {
+        let to = given.max_versions;
+        let offered = stamped(to, theirs.stamps.max_versions);
+        if let Some(from) = assign(&mut settings.max_versions, &mut stamps.max_versions, offered) {
             let family = name();
             self.changes.push(SchemaChange::MaxVersions { family, from, to });
         }
-        let (to, stamp) = (given.compression, theirs.stamps.compression);
-        if assign((&mut settings.compression, &mut stamps.compression), (to, stamp)).is_some() {
+        let to = given.compression;
+        let offered = stamped(to, theirs.stamps.compression);
+        if assign(&mut settings.compression, &mut stamps.compression, offered).is_some() {
             self.changes.push(SchemaChange::Compression(name(), to));
         }
-        let settings = merge_types((&mut settings.types, stamps), theirs, room);
+        let settings = merge_types(&mut settings.types, stamps, theirs, room);
         if !settings.is_empty() {
             self.changes.push(SchemaChange::Columns(name(), settings.join(",")));
         }
@@ -235,15 +242,16 @@ impl Merged {
 
 /// Merges the mutable part of a family's types, and returns the first changes as settings of the command line. A
 /// column for which there is no `room`, in bytes, keeps its initial type; its values remain readable.
-fn merge_types((ours, stamps): (&mut ColumnTypes, &mut Stamps), theirs: &FamilyRecord, mut room: usize) -> Vec<String> {
-    let (given, mut changes) = (&theirs.settings.types, Vec::new());
-    let to = (given.is_automatic, theirs.stamps.auto_types);
-    if assign((&mut ours.is_automatic, &mut stamps.auto_types), to).is_some() {
-        changes.push(format!("auto-types={}", to.0));
+fn merge_types(ours: &mut ColumnTypes, stamps: &mut Stamps, theirs: &FamilyRecord, mut room: usize) -> Vec<String> {
+    let given = &theirs.settings.types;
+    let mut changes = Vec::new();
+    let to = stamped(given.is_automatic, theirs.stamps.auto_types);
+    if assign(&mut ours.is_automatic, &mut stamps.auto_types, to).is_some() {
+        changes.push(format!("auto-types={}", to.value));
     }
-    let to = (given.is_default_family, theirs.stamps.is_default);
-    if assign((&mut ours.is_default_family, &mut stamps.is_default), to).is_some() {
-        changes.push(format!("default={}", to.0));
+    let to = stamped(given.is_default_family, theirs.stamps.is_default);
+    if assign(&mut ours.is_default_family, &mut stamps.is_default, to).is_some() {
+        changes.push(format!("default={}", to.value));
     }
     // The region with the later removal decides which columns have an automatic type.
     let is_outdated = theirs.stamps.forgot_types < stamps.forgot_types;
@@ -314,28 +322,43 @@ impl Setting for Precision {
     }
 }
 
+/// A setting's value, with the stamp of its last change.
+#[derive(Clone, Copy)]
+struct Stamped<T> {
+    value: T,
+    stamp: Stamp,
+}
+
+fn stamped<T>(value: T, stamp: Stamp) -> Stamped<T> {
+    Stamped { value, stamp }
+}
+
 /// Stores `given` if it wins. Returns the old value if the value changed.
-fn assign<T: Setting>((value, stamp): (&mut T, &mut Stamp), given: (T, Stamp)) -> Option<T> {
+fn assign<T: Setting>(value: &mut T, stamp: &mut Stamp, given: Stamped<T>) -> Option<T> {
     let old = *value;
-    if (given.1, given.0.rank()) > (*stamp, old.rank()) {
-        (*value, *stamp) = given;
+    if (given.stamp, given.value.rank()) > (*stamp, old.rank()) {
+        *value = given.value;
+        *stamp = given.stamp;
     }
     (*value != old).then_some(old)
 }
 
 /// Makes an offered setting win a merge with `ours` at the time `wins`. Without a time, it cannot change the value.
-fn settle<T: Setting>((value, stamp): (&mut T, &mut Stamp), ours: (T, Stamp), wins: Option<Stamp>) {
+fn settle<T: Setting>(value: &mut T, stamp: &mut Stamp, ours: Stamped<T>, wins: Option<Stamp>) {
     match wins {
-        Some(now) => outrank((*value, stamp), ours, now),
-        None if *value != ours.0 => (*value, *stamp) = ours,
+        Some(now) => outrank(*value, stamp, ours, now),
+        None if *value != ours.value => {
+            *value = ours.value;
+            *stamp = ours.stamp;
+        }
         None => {}
     }
 }
 
 /// Advances `stamp` if `rival` would change `value`.
-fn outrank<T: Setting>((mut value, stamp): (T, &mut Stamp), rival: (T, Stamp), now: Stamp) {
+fn outrank<T: Setting>(mut value: T, stamp: &mut Stamp, rival: Stamped<T>, now: Stamp) {
     let mut merged = *stamp;
-    if assign((&mut value, &mut merged), rival).is_some() {
+    if assign(&mut value, &mut merged, rival).is_some() {
         *stamp = now.above(merged);
     }
 }

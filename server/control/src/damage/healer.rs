@@ -149,9 +149,7 @@ pub(super) fn is_granted(record: &TabletRecord, node: NodeId, observed: &Observa
         return false;
     };
     match record.operation {
-        Some(Operation::Reseed { node: granted }) => {
-            granted == node && may_reseed(observed, record, (leader, led), node)
-        }
+        Some(Operation::Reseed { node: granted }) => granted == node && may_reseed(observed, record, leader, led, node),
         // The move would wait for this learner for ever, and no quorum depends on it.
         Some(Operation::Move { .. }) => !led.voters.contains(&node) && observed.is_intact(leader, record.id),
         _ => false,

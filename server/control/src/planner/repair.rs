@@ -60,7 +60,8 @@ pub(super) fn repaired<K: Ord>(
 pub(crate) fn may_reseed(
     observed: &Observations,
     tablet: &TabletRecord,
-    (leader, led): (NodeId, &LeadingGroup),
+    leader: NodeId,
+    led: &LeadingGroup,
     node: NodeId,
 ) -> bool {
     let votes = |other: &&NodeId| {
@@ -117,16 +118,17 @@ impl Round<'_> {
 
     /// The first damaged replica that may be discarded.
     fn reseed(&self, tablet: &TabletRecord) -> Option<TabletChange> {
-        let leader = *self.leaders.get(&tablet.id)?;
+        let (leader, led) = *self.leaders.get(&tablet.id)?;
         let may_go = |node: &NodeId| {
-            self.observed.is_damaged(*node, tablet.id) && may_reseed(self.observed, tablet, leader, *node)
+            self.observed.is_damaged(*node, tablet.id) && may_reseed(self.observed, tablet, leader, led, *node)
         };
         tablet.replicas.iter().copied().find(may_go).map(TabletChange::Reseed)
     }
 
     /// True if the node cannot use its grant, which would then block the repair that it waits for.
     pub(super) fn is_reseed_stuck(&self, tablet: &TabletRecord, node: NodeId) -> bool {
-        let is_denied = |leader: &(NodeId, &LeadingGroup)| !may_reseed(self.observed, tablet, *leader, node);
+        let is_denied =
+            |&(leader, led): &(NodeId, &LeadingGroup)| !may_reseed(self.observed, tablet, leader, led, node);
         self.observed.is_damaged(node, tablet.id) && self.leaders.get(&tablet.id).is_some_and(is_denied)
     }
 

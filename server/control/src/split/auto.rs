@@ -62,7 +62,7 @@ impl Splitter {
                     continue;
                 }
                 if change.is_none() {
-                    change = self.by_size((&view, record), &tablet, state).await;
+                    change = self.by_size(&view, record, &tablet, state).await;
                 }
                 request = change.map(|change| (record, change));
             }
@@ -104,7 +104,8 @@ impl Splitter {
 
     async fn by_size(
         &self,
-        (view, record): (&CatalogView, &TabletRecord),
+        view: &CatalogView,
+        record: &TabletRecord,
         tablet: &Tablet,
         state: &mut Watched,
     ) -> Option<TabletChange> {
@@ -114,7 +115,7 @@ impl Splitter {
             return None;
         }
         let tablets_per_node = view.tablets_of(record.table).count() / active_nodes(view).max(1);
-        if !is_oversized((bytes, tablet.cell_bytes()), tablets_per_node, size) {
+        if !is_oversized(bytes, tablet.cell_bytes(), tablets_per_node, size) {
             return None;
         }
         let at = tablet.split_key(size).await.ok()?;
@@ -143,7 +144,7 @@ impl Splitter {
 }
 
 /// True if a tablet is due for a split by size, given the number of its table's tablets.
-fn is_oversized((bytes, cell_bytes): (u64, u64), tablets_per_node: usize, split_size: u64) -> bool {
+fn is_oversized(bytes: u64, cell_bytes: u64, tablets_per_node: usize, split_size: u64) -> bool {
     if tablets_per_node < SMALL_TABLETS_PER_NODE {
         return bytes >= split_size;
     }
@@ -191,7 +192,7 @@ mod tests {
             tablets.iter_mut().for_each(|bytes| *bytes += *bytes / 1_000);
             for at in 0..tablets.len() {
                 let bytes = tablets[at];
-                if is_oversized((bytes, bytes / 100 * cell_percent), tablets.len() / nodes, 16 * GIB) {
+                if is_oversized(bytes, bytes / 100 * cell_percent, tablets.len() / nodes, 16 * GIB) {
                     tablets[at] /= 2;
                     tablets.push(bytes / 2);
                 }

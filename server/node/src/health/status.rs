@@ -80,7 +80,8 @@ impl NodeStatus {
         settings: Settings,
         layers: &Layers,
         disk: Arc<DiskGauge>,
-        (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
+        clock: SharedClock,
+        clock_verdict: Arc<ClockVerdict>,
     ) -> NodeStatus {
         NodeStatus {
             usage: Mutex::new(Usage::new(&settings.raw.node.data_dir)),

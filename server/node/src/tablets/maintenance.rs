@@ -85,8 +85,10 @@ pub(crate) async fn maintain_tablets(
 
 /// Runs `job` for every tablet, for `at_once` at a time, and again after `interval`, until shutdown.
 async fn for_each_tablet<F: Future<Output = ()>>(
-    (registry, shutdown): (Arc<TabletRegistry>, CancellationToken),
-    (interval, at_once): (Duration, usize),
+    registry: Arc<TabletRegistry>,
+    shutdown: CancellationToken,
+    interval: Duration,
+    at_once: usize,
     job: impl Fn(Tablet) -> F,
 ) {
     loop {
@@ -104,37 +106,37 @@ async fn for_each_tablet<F: Future<Output = ()>>(
 /// Seals the series heads that are due. All of a table's are due at the end of a time block.
 pub(crate) async fn seal_heads(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.seal_head_if_due().await };
-    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, cores().div_ceil(4)), job).await;
+    for_each_tablet(registry, shutdown, TABLET_INTERVAL, cores().div_ceil(4), job).await;
 }
 
 /// Updates the summaries of the heads. The seals of a node take minutes, so this does not wait for them.
 pub(crate) async fn summarize_heads(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.summarize_head_if_due().await };
-    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, cores().div_ceil(4)), job).await;
+    for_each_tablet(registry, shutdown, TABLET_INTERVAL, cores().div_ceil(4), job).await;
 }
 
 /// Merges the small files that restores, copies and frequent flushes leave.
 pub(crate) async fn merge_small_files(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.merge_small_files().await };
-    for_each_tablet((registry, shutdown), (MERGE_INTERVAL, cores().div_ceil(4)), job).await;
+    for_each_tablet(registry, shutdown, MERGE_INTERVAL, cores().div_ceil(4), job).await;
 }
 
 /// Returns the disk space of trimmed feeds.
 pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.compact_feed_if_due().await };
-    for_each_tablet((registry, shutdown), (FEED_INTERVAL, 1), job).await;
+    for_each_tablet(registry, shutdown, FEED_INTERVAL, 1, job).await;
 }
 
 /// Drops expired partitions.
 pub(crate) async fn drop_expired(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.drop_expired().await };
-    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, 1), job).await;
+    for_each_tablet(registry, shutdown, TABLET_INTERVAL, 1, job).await;
 }
 
 /// Runs due garbage collections, one tablet at a time because each one keeps the disk busy.
 pub(crate) async fn collect_garbage(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
     let job = |tablet: Tablet| async move { tablet.collect_garbage_if_due().await };
-    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, 1), job).await;
+    for_each_tablet(registry, shutdown, TABLET_INTERVAL, 1, job).await;
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ impl LinkAdmin {
             epoch: epoch_of(table),
             ..RetentionRequest::default()
         };
-        self.check_regions(&view, table, (set, drop), &check).await?;
+        self.check_regions(&view, table, set, drop, &check).await?;
         let output = self.catalog.execute(command).await?;
         let apply = RetentionRequest {
             drop: scope.drop.clone(),
@@ -82,7 +82,8 @@ impl LinkAdmin {
         &self,
         view: &CatalogView,
         table: &TableRecord,
-        (set, drop): (&[FamilyChange], &[String]),
+        set: &[FamilyChange],
+        drop: &[String],
         request: &RetentionRequest,
     ) -> Result<()> {
         let name = &table.name;

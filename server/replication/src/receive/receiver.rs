@@ -66,9 +66,24 @@ struct ReportedLag {
     complete: Watermark,
 }
 
-/// Local table, peer name and link ID. Lag reported over an earlier link, or for an earlier table of the same name,
-/// does not apply to the current one.
-type LinkKey = (TableId, String, u64);
+/// Identifies a link. Lag reported over an earlier link, or for an earlier table of the same name, does not apply to
+/// the current link.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LinkKey {
+    table: TableId,
+    peer: String,
+    number: u64,
+}
+
+impl LinkKey {
+    fn new(table: &TableRecord, peer: &str, link: &LinkRecord) -> LinkKey {
+        LinkKey {
+            table: table.id,
+            peer: peer.to_owned(),
+            number: link.link,
+        }
+    }
+}
 
 /// Applies batches from all peers, and tracks the lag that each stream reports.
 pub(crate) struct Receiver {
@@ -111,7 +126,7 @@ impl Receiver {
 
     async fn deliver(&self, view: Arc<CatalogView>, ship: &Ship) -> Result<Shipped> {
         let (link, tablets) = validate(&view, ship)?;
-        let link_number = link.2;
+        let link_number = link.number;
         self.record_lag(link.clone(), ship);
         let shipped = unpack(ship, link_number).await?;
         mutant!(QueueStuckOnBadRecord => crate::mutants::reject_unreadable(&shipped)?);
@@ -247,7 +262,7 @@ impl Receiver {
                 .get(&from.name)
                 .filter(|_| grants.allow(&from.name, &table.name))?;
             let is_open = matches!(link.state(), LinkState::Enabled | LinkState::Paused);
-            let streams = all.get_mut(&(table.id, from.name.clone(), link.link))?;
+            let streams = all.get_mut(&LinkKey::new(table, &from.name, link))?;
             let stream = streams.get_mut(&idle.tablet)?;
             // INV-43: the sender's word that this region has the records does not count. It may have lost them.
             if !is_open || link.token != idle.token || stream.complete.seq < idle.last_seq {
@@ -270,7 +285,8 @@ impl Receiver {
 
     /// Returns the current RPO of every stream, and drops the entries of links that no longer exist.
     pub(crate) fn rpo_reports(&self) -> Vec<RpoReport> {
-        let (view, now) = (self.catalog.view(), self.clock.monotonic());
+        let view = self.catalog.view();
+        let now = self.clock.monotonic();
         let mut all = self.reported.lock();
         all.retain(|key, _| linked_table(&view, key).is_some());
         let reports = all.iter().flat_map(|(key, streams)| {
@@ -279,7 +295,7 @@ impl Receiver {
                 .unwrap_or_default();
             streams.iter().map(move |(tablet, reported)| RpoReport {
                 table: table.clone(),
-                peer: key.1.clone(),
+                peer: key.peer.clone(),
                 tablet: *tablet,
                 start: reported.range.start.clone(),
                 end: reported.range.end.clone(),
@@ -296,10 +312,10 @@ impl Receiver {
 }
 
 /// The link's table, if the link still exists.
-fn linked_table<'a>(view: &'a CatalogView, (table, peer, number): &LinkKey) -> Option<&'a TableRecord> {
-    let table = view.table_by_id(*table)?;
-    let link = table.links.get(peer)?;
-    (link.link == *number).then_some(table)
+fn linked_table<'a>(view: &'a CatalogView, key: &LinkKey) -> Option<&'a TableRecord> {
+    let table = view.table_by_id(key.table)?;
+    let link = table.links.get(&key.peer)?;
+    (link.link == key.number).then_some(table)
 }
 
 /// Validates the sender, link and header. Returns the link and the overlapping tablets in key order.
@@ -347,7 +363,7 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
     if tablets.is_empty() {
         Err(Error::internal("a table's tablets do not cover every row"))
     } else {
-        Ok(((table.id, ship.from.name.clone(), link.link), tablets))
+        Ok((LinkKey::new(table, &ship.from.name, link), tablets))
     }
 }
 

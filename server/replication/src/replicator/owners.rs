@@ -36,7 +36,8 @@ impl Replicator {
     /// WITNESS_UNUSABLE.
     pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
         self.check_address()?;
-        let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
+        let owners = &self.inner.owners;
+        let catalog = &self.inner.catalog;
         let before = catalog.view();
         let (record, assessed) = owned(&before, table)?;
         let consulted = async { Ok(self.inner.protector.consult_again(record).await) };
@@ -54,7 +55,7 @@ impl Replicator {
         let mut risks = objections(&view, record, ours, &assessment);
         risks.extend(doubt);
         if let Some(verdict) = &verdict {
-            risks.extend(witness_objection(&view, record, (&assessment, &responded), verdict)?);
+            risks.extend(witness_objection(&view, record, &assessment, &responded, verdict)?);
         }
         let mut notes = Vec::new();
         for (risk, advice) in risks {
@@ -69,7 +70,7 @@ impl Replicator {
             notes.extend(side_effects(&view, record, ours, verdict.as_ref()));
         }
         if is_needed && !dry_run {
-            self.promote(&view, (record, ours), verdict.as_ref(), &assessment.candidate)
+            self.promote(&view, record, ours, verdict.as_ref(), &assessment.candidate)
                 .await?;
         }
         if !dry_run && let Err(error) = owners.push(record.id).await {
@@ -90,7 +91,8 @@ impl Replicator {
     async fn promote(
         &self,
         view: &CatalogView,
-        (table, ours): (&TableRecord, &Ownership),
+        table: &TableRecord,
+        ours: &Ownership,
         verdict: Option<&Verdict>,
         candidate: &Candidate,
     ) -> Result<()> {
@@ -305,10 +307,12 @@ fn is_third(view: &CatalogView, table: &TableRecord) -> bool {
 fn witness_objection(
     view: &CatalogView,
     table: &TableRecord,
-    (assessment, responded): (&Assessment, &BTreeSet<String>),
+    assessment: &Assessment,
+    responded: &BTreeSet<String>,
     verdict: &Verdict,
 ) -> Result<Option<(String, String)>> {
-    let (name, (_, ours)) = (&table.name, owned(view, &table.name)?);
+    let name = &table.name;
+    let (_, ours) = owned(view, name)?;
     let owner = &ours.owner_name;
     if ours.owner == view.region {
         return Ok(None);

@@ -112,6 +112,7 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
         }
     }
     let last_seq = records.last().map_or(from_seq, |record| record.seq);
+    debug_assert!(!records.is_empty() && records.is_sorted_by(|earlier, later| earlier.seq < later.seq));
     let batch = encode_batch(&records);
     let records_bytes = batch.len() as u64;
     let (codec, records) = compress(batch);

@@ -21,13 +21,13 @@ pub(crate) fn annotate(view: &CatalogView, link: &mut LinkStatus) {
     let incoming_ms = if writes(record.peer) { link.rpo_ms } else { 0 };
     let throttles =
         limit.throttle && writes(view.region) && !record.state().is_expired() && !record.is_bootstrapping(table);
-    if let Some(warning) = warning(limit, &link.peer, (link.lag_ms, incoming_ms), throttles) {
+    if let Some(warning) = warning(limit, &link.peer, link.lag_ms, incoming_ms, throttles) {
         link.rpo_exceeded = true;
         link.warn(&warning);
     }
 }
 
-fn warning(limit: MaxRpo, peer: &str, (outgoing_ms, incoming_ms): (u64, u64), throttles: bool) -> Option<String> {
+fn warning(limit: MaxRpo, peer: &str, outgoing_ms: u64, incoming_ms: u64, throttles: bool) -> Option<String> {
     let exceeded = format!("max-rpo of {} s is exceeded", limit.ms as f64 / 1e3);
     if outgoing_ms > limit.ms {
         let effect = if throttles { ", so writes are rejected" } else { "" };
@@ -51,13 +51,15 @@ mod tests {
             ms: 30_000,
             throttle: true,
         };
-        let warn = |lags, throttles| warning(limit, "west", lags, throttles).unwrap_or_default();
-        assert_eq!(warn((30_000, 31_500), true), "");
+        let warn = |outgoing_ms, incoming_ms, throttles| {
+            warning(limit, "west", outgoing_ms, incoming_ms, throttles).unwrap_or_default()
+        };
+        assert_eq!(warn(30_000, 31_500, true), "");
         assert_eq!(
-            warn((30_001, 0), true),
+            warn(30_001, 0, true),
             "max-rpo of 30 s is exceeded, so writes are rejected: west lacks up to 31 s of this region's writes"
         );
-        assert!(!warn((30_001, 0), false).contains("rejected"));
-        assert!(warn((0, 40_000), true).ends_with("exceeded: this region lacks up to 40 s of the writes of west"));
+        assert!(!warn(30_001, 0, false).contains("rejected"));
+        assert!(warn(0, 40_000, true).ends_with("exceeded: this region lacks up to 40 s of the writes of west"));
     }
 }

@@ -63,7 +63,7 @@ async fn link_tables(east: &Region, west: &Region) {
     link(east, west, &[east, west]).await;
 }
 
-fn plant(region: &Region, (row, family, timestamp): (&str, &str, i64), value: &str, commit_ts: CommitTs) {
+fn plant(region: &Region, row: &str, family: &str, timestamp: i64, value: &str, commit_ts: CommitTs) {
     let mut tablets = region.tablets(TABLE).into_iter();
     let tablet = tablets.find(|tablet| tablet.descriptor().range.contains(row.as_bytes()));
     let engine = tablet.unwrap().engine().unwrap();
@@ -134,7 +134,7 @@ async fn a_run_compares_every_cell_once_across_splits() {
         east.put(TABLE, row, "m", "same").await;
     }
     until_equal(TABLE, &[&east, &west]).await;
-    plant(&east, ("e", "m", 1), "only here", OLD);
+    plant(&east, "e", "m", 1, "only here", OLD);
     let (back, calls) = (wires.wire("west", "east"), wires.wire("east", "west"));
     back.hold.store(true, Ordering::Relaxed);
     let splitting = async {
@@ -164,13 +164,13 @@ async fn every_kind_of_difference_is_named_and_repaired_from_either_region() {
             region: RegionId(10),
             ..commit_ts
         };
-        plant(&east, ("b", "m", 5), "east", OLD);
-        plant(&west, ("b", "m", 5), "west", OLD);
-        plant(&east, ("i", "m", 6), "east", OLD);
-        plant(&west, ("n", "m", 7), "west", OLD);
-        plant(&east, ("q", "m", 8), "same", OLD);
-        plant(&west, ("q", "m", 8), "same", later(OLD));
-        plant(&west, ("v", "one", 9), "evicts", later(evicted));
+        plant(&east, "b", "m", 5, "east", OLD);
+        plant(&west, "b", "m", 5, "west", OLD);
+        plant(&east, "i", "m", 6, "east", OLD);
+        plant(&west, "n", "m", 7, "west", OLD);
+        plant(&east, "q", "m", 8, "same", OLD);
+        plant(&west, "q", "m", 8, "same", later(OLD));
+        plant(&west, "v", "one", 9, "evicts", later(evicted));
         let expected = [
             ("b", 5, Changed),
             ("i", 6, Missing),
@@ -212,12 +212,12 @@ async fn a_time_range_is_compared_exactly_or_refused() {
     let (wires, east, west) = east_and_west(10).await;
     link_tables(&east, &west).await;
     for row in ["a", "z"] {
-        plant(&east, (row, "m", 9), "only here", OLD);
-        plant(&east, (row, "m", 10), "only here", OLD);
-        plant(&east, (row, "m", 15), "same", OLD);
-        plant(&west, (row, "m", 15), "same", OLD);
-        plant(&west, (row, "m", 20), "only there", OLD);
-        plant(&west, (row, "m", 21), "only there", OLD);
+        plant(&east, row, "m", 9, "only here", OLD);
+        plant(&east, row, "m", 10, "only here", OLD);
+        plant(&east, row, "m", 15, "same", OLD);
+        plant(&west, row, "m", 15, "same", OLD);
+        plant(&west, row, "m", 20, "only there", OLD);
+        plant(&west, row, "m", 21, "only there", OLD);
     }
     let page = run(&east, request_within(11, 19)).await;
     assert!(page.is_equal() && page.totals.cells == 2, "{page:?}");
@@ -254,7 +254,7 @@ async fn a_time_range_is_compared_exactly_or_refused() {
 async fn a_token_continues_only_its_own_time_range_and_link() {
     let (_wires, east, west) = east_and_west(11).await;
     link_tables(&east, &west).await;
-    plant(&east, ("a", "m", 15), "only here", OLD);
+    plant(&east, "a", "m", 15, "only here", OLD);
     let first = VerifyRequest {
         bytes_max: Some(1),
         ..request_within(10, 20)
@@ -319,7 +319,7 @@ async fn equal_regions_exchange_little_and_one_cell_is_found_in_a_long_row() {
     assert!(page.is_equal() && page.totals.cells == CELLS as u64, "{page:?}");
     assert!(page.totals.bytes_exchanged < table_bytes / 1_000, "{page:?}");
 
-    plant(&west, ("long", "m", 12_345), "extra", OLD);
+    plant(&west, "long", "m", 12_345, "extra", OLD);
     let page = run(&east, request(None)).await;
     assert_eq!(found(&page), [("long", 12_345, Extra)]);
     assert_eq!(page.totals.cells, CELLS as u64 + 1);
@@ -381,10 +381,10 @@ async fn live_overwrites_and_deletes_with_garbage_collection_raise_no_alarm() {
 async fn a_repair_keeps_newer_writes() {
     let (wires, east, west) = east_and_west(4).await;
     link_tables(&east, &west).await;
-    plant(&east, ("a", "m", 1), "east", OLD);
-    plant(&west, ("a", "m", 1), "west", OLD);
-    plant(&west, ("b", "m", 1), "extra", OLD);
-    plant(&east, ("c", "m", 1), "missing", OLD);
+    plant(&east, "a", "m", 1, "east", OLD);
+    plant(&west, "a", "m", 1, "west", OLD);
+    plant(&west, "b", "m", 1, "extra", OLD);
+    plant(&east, "c", "m", 1, "missing", OLD);
 
     // The repair chooses its cut, and then waits for the link while west writes.
     let wire = wires.wire("west", "east");
@@ -430,9 +430,9 @@ async fn what_cannot_be_compared_is_never_reported_as_equal() {
     let error = east.replicator.verify(&request(Some("north"))).await.unwrap_err();
     assert_eq!(error.reason(), Reason::RequestInvalid);
 
-    plant(&east, ("h", "m", 1), "one value", OLD);
-    plant(&east, ("h", "m", 1), "another", OLD);
-    plant(&west, ("z", "m", 1), "extra", OLD);
+    plant(&east, "h", "m", 1, "one value", OLD);
+    plant(&east, "h", "m", 1, "another", OLD);
+    plant(&west, "z", "m", 1, "extra", OLD);
     for repair_from in [None, Some("west")] {
         let page = run(&east, request(repair_from)).await;
         assert_eq!(found(&page), [("g", i64::MAX, Unreadable), ("z", 1, Extra)]);
@@ -505,7 +505,7 @@ async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
 
     let page = run(&east, request(None)).await;
     assert_eq!((page.is_equal(), page.totals.cells), (true, 3));
-    plant(&east, ("extra", "m", 1), "only here", newer);
+    plant(&east, "extra", "m", 1, "only here", newer);
     assert_eq!(found(&run(&east, request(None)).await), [("extra", 1, Missing)]);
     assert!(run(&east, request(Some("west"))).await.is_equal());
     assert_eq!(value(&east, "extra"), None);

@@ -247,7 +247,7 @@ impl LinkAdmin {
         round: &SyncRecord,
     ) -> Result<BTreeMap<String, Standing>> {
         let each = table.live_links().map(|(name, link)| async move {
-            let standing = self.standing(view, table, round, (name, link)).await?;
+            let standing = self.standing(view, table, round, name, link).await?;
             Ok((name.clone(), standing))
         });
         join_all(each).await.into_iter().collect()
@@ -259,9 +259,11 @@ impl LinkAdmin {
         view: &CatalogView,
         table: &TableRecord,
         round: &SyncRecord,
-        (name, link): (&str, &LinkRecord),
+        name: &str,
+        link: &LinkRecord,
     ) -> Result<Standing> {
-        let (peer, here) = (known_peer(view, name)?, &view.region_name);
+        let peer = known_peer(view, name)?;
+        let here = &view.region_name;
         let request = StatusRequest {
             table: table.name.clone(),
             ..StatusRequest::default()
@@ -276,7 +278,8 @@ impl LinkAdmin {
             };
         }
         let stuck = |reason, why: &str| {
-            let (message, table) = (format!("{name} {why}"), &table.name);
+            let message = format!("{name} {why}");
+            let table = &table.name;
             let action = format!("run in the good region: tidemark replication resync {table} --peer NAME --yes");
             Err(Error::new(ErrorKind::FailedPrecondition, reason, message).action(action))
         };

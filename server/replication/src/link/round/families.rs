@@ -8,9 +8,6 @@ use tidemark_base::schema::format_duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{Merged, SchemaChange, Stamp, TableFamilies};
 
-/// One region's name and families.
-pub(crate) type Side<'a> = (&'a str, &'a TableFamilies);
-
 /// The outcome for both regions.
 #[derive(Debug)]
 pub(crate) struct Reconciled {
@@ -40,12 +37,15 @@ pub(crate) fn added(merged: &Merged) -> impl Iterator<Item = String> {
 /// Combines the families, or rejects them with the operator's next step. `resync` is the time of a resync, else `None`.
 pub(crate) fn reconcile(
     table: &str,
-    (here, ours): Side<'_>,
-    (peer, theirs): Side<'_>,
+    here: &str,
+    ours: &TableFamilies,
+    peer: &str,
+    theirs: &TableFamilies,
     resync: Option<Stamp>,
 ) -> Result<Reconciled> {
     let ours = resync.map_or_else(|| ours.clone(), |now| ours.overriding(theirs, now));
-    let (coordinator, member) = (ours.merge(theirs), theirs.merge(&ours));
+    let coordinator = ours.merge(theirs);
+    let member = theirs.merge(&ours);
     for (merged, at, from) in [(&coordinator, here, peer), (&member, peer, here)] {
         if let Some(conflict) = merged.conflicts.first() {
             let (why, action) = conflict.describe(table, at, from);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn run(east: &TableFamilies, west: &TableFamilies, resync: Option<Stamp>) -> Result<Reconciled> {
-        reconcile("t", ("east", east), ("west", west), resync)
+        reconcile("t", "east", east, "west", west, resync)
     }
 
     #[test]

@@ -160,7 +160,7 @@ impl LinkAdmin {
         };
         let (ours, now) = (TableFamilies::of(table), Stamp::new(self.clock.now_ms(), view.region));
         let resync = plan.resync.then_some(now);
-        let both = reconcile(&table.name, (caller, families), (&here.name, &ours), resync)?;
+        let both = reconcile(&table.name, caller, families, &here.name, &ours, resync)?;
         if both.raises_ttl() && !here.unlinks_first {
             let message = format!("a TTL has changed since the round was planned with {}", here.name);
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));

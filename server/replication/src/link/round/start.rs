@@ -67,7 +67,7 @@ impl Proposal {
             // The record came from another region, and decoding validates it.
             let theirs = TableFamilies::decode(&TableFamilies::of(theirs).encode())?;
             let now = survey.resync.then_some(now);
-            let both = reconcile(&survey.table, (&here.name, &families), (&member.name, &theirs), now)?;
+            let both = reconcile(&survey.table, &here.name, &families, &member.name, &theirs, now)?;
             if !survey.is_overruled(member) {
                 check_keeps_cells(&survey.table, &both.member, &member.name, &here.name)?;
             }
