@@ -250,7 +250,7 @@ impl GroupIndex {
         }
     }
 
-    /// Appends an entry. The caller has called `check_follows`.
+    /// Appends an entry that [`Self::check_follows`] accepts.
     pub(crate) fn push(&mut self, entry: &Entry, sequence: u64) {
         if self.is_empty() {
             self.first_slot = entry.position.index;

@@ -241,14 +241,16 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// Returns `len` bytes at offset `at`. The caller has checked that they are within the file.
+    /// Returns `len` bytes at offset `at`.
     fn get(&mut self, at: u64, len: u64) -> Result<Bytes, LogError> {
+        debug_assert!(at + len <= self.size, "the bytes are not within the file");
         let held = self.start..self.start + self.bytes.len() as u64;
         if at < held.start || at + len > held.end {
             let whole = len.max(WINDOW_BYTES.min(self.size - at));
             let mut bytes = vec![0; whole as usize];
             read_at(self.segment, &mut bytes, at)?;
-            (self.start, self.bytes) = (at, bytes.into());
+            self.start = at;
+            self.bytes = bytes.into();
         }
         let from = (at - self.start) as usize;
         Ok(self.bytes.slice(from..from + len as usize))

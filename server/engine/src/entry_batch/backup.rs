@@ -25,7 +25,8 @@ const WRONG_TYPE: Malformed = Malformed("a value does not have the type of its c
 impl EntryBatch {
     /// The packed cells and packed blocks within `rows`, and the number of their cells. Decodes and checks every value.
     pub fn from_backup(
-        (cells, blocks): (&[u8], &[u8]),
+        cells: &[u8],
+        blocks: &[u8],
         layer: u16,
         rows: &RowRange,
         schema: &TableSchema,
@@ -41,7 +42,8 @@ impl EntryBatch {
             examined: 0,
             expanded_bytes: 0,
         };
-        let (commit_ts, mut result) = (loader.commit_ts(cells), Ok(()));
+        let commit_ts = loader.commit_ts(cells);
+        let mut result = Ok(());
         for_each_cell(cells, |cell| {
             result = result.and_then(|()| loader.add_cell(cell, commit_ts, rows));
         })?;
@@ -149,10 +151,7 @@ impl<'a> Loader<'a> {
             return Err(WRONG_TYPE);
         }
         let commit_ts = self.commit_ts(block.data);
-        if let Some(data) = self
-            .cutter
-            .restamp(block.data, summary, (block.timestamps, commit_ts))?
-        {
+        if let Some(data) = self.cutter.restamp(block.data, summary, block.timestamps, commit_ts)? {
             self.builder.push_block(block.row, block.family, &data, commit_ts.hlc);
             self.cells += cells as u64;
         }

@@ -92,7 +92,7 @@ impl Pass {
     }
 
     /// Turns the cursor and the fraction of a step in this pass into those of the whole read, which has `total_bytes`.
-    pub(crate) fn finish(self, page: &mut EntryPage, partitions: Partitions<'_>, (bytes, total_bytes): (u64, u64)) {
+    pub(crate) fn finish(self, page: &mut EntryPage, partitions: Partitions<'_>, pass_bytes: u64, total_bytes: u64) {
         let through = |last: i64| -> u64 {
             let older = partitions.iter().filter(|(start, _)| *start <= last);
             older.map(|(_, size)| size).sum()
@@ -104,7 +104,7 @@ impl Pass {
         page.fraction = (1.0 - left / total as f32).clamp(0.0, 1.0);
         page.next = match (&page.next, self.first.checked_sub(1)) {
             (Some(within), _) => Some(self.cursor(within)),
-            (None, Some(last)) => Some(Pass::plan(last, partitions, bytes).cursor(&[])),
+            (None, Some(last)) => Some(Pass::plan(last, partitions, pass_bytes).cursor(&[])),
             (None, None) => None,
         };
         if page.next.is_none() {

@@ -87,7 +87,7 @@ pub(crate) fn read_entries<C: EntryIterator, R: RowFamilyCursor>(
     stored_bytes: impl Fn(&[u8], &[u8]) -> u64,
 ) -> Result<EntryPage, EngineError> {
     let cursor = Cursor::decode(cursor).map_err(|e| EngineError::Invalid(format!("invalid entry cursor: {e}")))?;
-    let mut step = Step::new(spec, (snapshot.schema, snapshot.pass), should_continue);
+    let mut step = Step::new(spec, snapshot.schema, snapshot.pass, should_continue);
     let next = match cursor {
         Cursor::Ranges(_) if !step.pass.is_first() => {
             step.rows(&mut snapshot.cells, &mut snapshot.row_families, &[], None)?
@@ -139,7 +139,8 @@ struct Step<'a> {
 impl<'a> Step<'a> {
     fn new(
         spec: &'a EntrySpec<'a>,
-        (schema, pass): (Option<&'a TableSchema>, Pass),
+        schema: Option<&'a TableSchema>,
+        pass: Pass,
         should_continue: CancelCheck<'a>,
     ) -> Step<'a> {
         let (start, end) = key::bounds(&spec.rows);

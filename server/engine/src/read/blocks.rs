@@ -93,7 +93,7 @@ impl VisibleBlock<'_> {
 
     /// The block without commit timestamps, for [`crate::EntryBatch::from_backup`].
     pub fn without_commit_ts(&mut self) -> Result<Vec<u8>, Malformed> {
-        let stamped = (self.cutter).restamp(self.data, self.summary, (TimestampRange::ALL, CommitTs::MIN))?;
+        let stamped = (self.cutter).restamp(self.data, self.summary, TimestampRange::ALL, CommitTs::MIN)?;
         stamped.ok_or(Malformed("series block is empty"))
     }
 
@@ -136,7 +136,7 @@ impl BlockRead {
         spec.filter.as_of = self.as_of;
         spec.filter.timestamps = self.timestamps;
         let plan = Plan::new(&spec.filter, source.schema.as_deref())?;
-        Ok(Box::new(Walk::new(source, (Cow::Owned(spec), plan), inside)?))
+        Ok(Box::new(Walk::new(source, Cow::Owned(spec), plan, inside)?))
     }
 }
 

@@ -72,7 +72,8 @@ impl DeletedRows {
 pub fn find_writes(
     engine: &(impl RowReader + ?Sized),
     found: &mut DeletedRows,
-    (undone, times): (Undone, TimestampRange),
+    undone: Undone,
+    times: TimestampRange,
     schema: &TableSchema,
     should_continue: CancelCheck<'_>,
 ) -> Result<(), EngineError> {
@@ -86,14 +87,17 @@ pub fn find_writes(
         bytes_max: 4 * WRITES_BYTES,
         blocks_bytes: 0,
     };
-    let (mut cursor, mut first_row) = (Bytes::new(), None);
+    let mut cursor = Bytes::new();
+    let mut first_row = None;
     loop {
         let page = engine.read_entries(&spec, &cursor, should_continue)?;
         let add = |cell: CellRef<'_>| {
             if !undone.has_cell(cell.commit_ts) {
                 return;
             }
-            let is_limited = schema.family(cell.family).is_some_and(|it| it.max_versions.is_some());
+            let is_limited = schema
+                .family(cell.family)
+                .is_some_and(|family| family.max_versions.is_some());
             // Under a version limit, the put may have evicted any older cell.
             let from = if is_limited { i64::MIN } else { cell.timestamp };
             let timestamps = TimestampRange {

@@ -105,7 +105,7 @@ impl RocksEngine {
         let series = self.series.reader(&snapshot_guard);
         let mut row_families = series.row_families(&view, needed);
         let mut tombstones = cells();
-        row_families.listed_times = listed_times(needed, scope.timestamps, &mut tombstones);
+        row_families.skip_rows_outside(listed_times(needed, scope.timestamps, &mut tombstones));
         let source = Source {
             cells: (tombstones, scope.reads_cells.then(cells)),
             row_families,
@@ -166,7 +166,7 @@ impl RocksEngine {
             return aggregation.run_by_family(spec, source, runs);
         }
         let source = self.walk_source(&scope, should_continue);
-        let mut walk = Walk::new(source, (Cow::Borrowed(spec), plan), None)?;
+        let mut walk = Walk::new(source, Cow::Borrowed(spec), plan, None)?;
         walk.run(&mut aggregation).map(drop)
     }
 }
@@ -224,7 +224,7 @@ impl Aggregation<'_> {
                     rest.extend(runs.aggregate(&mut source, scope, out)?);
                 }
             }
-            let mut walk = Walk::new(source, (spec, plan), None)?;
+            let mut walk = Walk::new(source, spec, plan, None)?;
             for (rows, timestamps) in rest {
                 self.timestamps = timestamps;
                 walk.visit(&rows, self)?;
@@ -236,7 +236,8 @@ impl Aggregation<'_> {
         }
         source.cells.1 = cell_records;
         self.timestamps = TimestampRange::ALL;
-        Walk::new(source, with_families(others)?, None)?.run(self).map(drop)
+        let (spec, plan) = with_families(others)?;
+        Walk::new(source, spec, plan, None)?.run(self).map(drop)
     }
 }
 

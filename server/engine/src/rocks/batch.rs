@@ -130,7 +130,7 @@ impl<'a> RocksBatch<'a> {
             let summary = reader.summarize(block)?;
             let start = time_block(summary.first, block_micros);
             if start == time_block(summary.last, block_micros) {
-                self.put_block(record, start, (block, summary.cells), true);
+                self.put_block(record, start, block, summary.cells, true);
                 return Ok(());
             }
         }
@@ -141,12 +141,12 @@ impl<'a> RocksBatch<'a> {
                 self.put_cell(cell)
             }
         })?;
-        packer.emit(|start, block, cells| self.put_block(record, start, (block, cells), false));
+        packer.emit(|start, block, cells| self.put_block(record, start, block, cells, false));
         Ok(())
     }
 
     /// Adds a block with some cells to the time block at `start` of the record's row and family.
-    fn put_block(&mut self, record: Record<'_>, start: i64, (block, cells): (&[u8], usize), is_imported: bool) {
+    fn put_block(&mut self, record: Record<'_>, start: i64, block: &[u8], cells: usize, is_imported: bool) {
         self.row_cache.delete(record.row, Some(record.family));
         let row = key::row_prefix(record.row);
         let writes = if is_imported {

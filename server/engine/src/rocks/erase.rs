@@ -109,7 +109,7 @@ impl RocksEngine {
     fn unindex_rows(&self, rows: &RowSet) -> Result<(), EngineError> {
         let mut from = Vec::new();
         loop {
-            let found = self.keys_of((self.db.times_cf(), NUMBER_BYTES), rows, &from, INDEX_KEYS_PER_LOCK)?;
+            let found = self.keys_of(self.db.times_cf(), NUMBER_BYTES, rows, &from, INDEX_KEYS_PER_LOCK)?;
             let Some(last) = found.last() else { return Ok(()) };
             from = [&last[..], &[0]].concat();
             // INV-139: no commit may add a cell between the look and the deletion.
@@ -169,7 +169,7 @@ impl RocksEngine {
             .map(|at| (self.db.entries_cf(at), 0))
             .chain(others)
         {
-            if let Some(key) = self.keys_of((cf, prefix_len), rows, &[], 1)?.first() {
+            if let Some(key) = self.keys_of(cf, prefix_len, rows, &[], 1)?.first() {
                 return found(&self.row_of(key, prefix_len)?);
             }
         }
@@ -179,7 +179,8 @@ impl RocksEngine {
     /// The first keys from `from` on that belong to the rows, in a column family whose keys are a prefix and a row.
     fn keys_of(
         &self,
-        (cf, prefix_len): (&ColumnFamily, usize),
+        cf: &ColumnFamily,
+        prefix_len: usize,
         rows: &RowSet,
         from: &[u8],
         limit: usize,

@@ -45,9 +45,9 @@ impl RocksEngine {
             self.db.check_running().is_ok()
         };
         let mut source = self.walk_source(&scope, &should_continue);
-        source.row_families.wants_only_repeats = true;
+        source.row_families.skip_partitions_without_repeats();
         let mut search = Search::default();
-        let stopped = Walk::new(source, (Cow::Borrowed(&spec), plan), None)?.run(&mut search)?;
+        let stopped = Walk::new(source, Cow::Borrowed(&spec), plan, None)?.run(&mut search)?;
         Ok(search.found.map(|mut target| {
             target.rows.end = stopped.map(|(row, _)| row);
             target

@@ -233,7 +233,7 @@ impl RocksEngine {
         let stored_bytes = |from: &[u8], to: &[u8]| self.series.bytes_between(from, to);
         let mut page = read_entries(snapshot, spec, within, should_continue, stored_bytes)?;
         let total_bytes = self.measure_cells() + partitions.iter().map(|(_, bytes)| bytes).sum::<u64>();
-        pass.finish(&mut page, &partitions, (pass_bytes, total_bytes));
+        pass.finish(&mut page, &partitions, pass_bytes, total_bytes);
         Ok(page)
     }
 

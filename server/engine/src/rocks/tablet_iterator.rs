@@ -30,7 +30,7 @@ impl<'a> TabletIterator<'a> {
     /// Allows it to pass over the rows that have no cell within `times`.
     pub(super) fn list_rows_within(&mut self, times: TimestampRange, indexed: Option<IndexedRows<'a>>) {
         if let TabletIterator::Both(both) = self {
-            both.second_mut().row_families_mut().listed_times = times;
+            both.second_mut().row_families_mut().skip_rows_outside(times);
         }
         self.cells().indexed_rows = indexed.map(Box::new);
     }

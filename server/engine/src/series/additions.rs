@@ -31,8 +31,9 @@ pub(crate) struct Additions {
 }
 
 impl Additions {
-    /// Removes from `late` the cells that change nothing. It comes with its sorted timestamps.
-    pub(crate) fn reduce(&mut self, sealed: &Parts, (late, times): (&mut Parts, &[i64])) -> Result<Change, Malformed> {
+    /// Removes from `late` the cells that change nothing. `times` are the sorted timestamps of `late`.
+    pub(crate) fn reduce(&mut self, sealed: &Parts, late: &mut Parts, times: &[i64]) -> Result<Change, Malformed> {
+        debug_assert!(times.is_sorted(), "the timestamps are not sorted");
         if !self.has_any(sealed, times)? {
             return Ok(Change::Adds);
         }
@@ -50,8 +51,7 @@ impl Additions {
             let Some((old_point, old_value)) = cell_at(&old, qualifier, point.timestamp) else {
                 return true;
             };
-            overwrites |=
-                point.commit_ts >= old_point.commit_ts && !are_equal((value, arena), (old_value, old.arena()));
+            overwrites |= point.commit_ts >= old_point.commit_ts && !are_equal(value, arena, old_value, old.arena());
             false
         });
         if overwrites {
@@ -95,7 +95,7 @@ pub(crate) fn subtract(merger: &mut Merger, block: &Bytes, stored: &Parts) -> Re
         let found = column
             .points
             .binary_search_by_key(&point, |at| old.points()[*at as usize]);
-        !found.is_ok_and(|at| are_equal((value, arena), (column.values[at], old.arena())))
+        !found.is_ok_and(|at| are_equal(value, arena, column.values[at], old.arena()))
     });
     Ok((!new.is_empty()).then(|| merger.encode(&new).into()))
 }
@@ -108,6 +108,6 @@ fn cell_at(set: &ColumnSet, qualifier: &[u8], timestamp: i64) -> Option<(Point, 
     at.ok().map(|at| (point(&column.points[at]), column.values[at]))
 }
 
-fn are_equal((a, of_a): (InlineValue, &Arena), (b, of_b): (InlineValue, &Arena)) -> bool {
-    a.with_bytes(of_a, |a| b.with_bytes(of_b, |b| a == b))
+fn are_equal(a: InlineValue, arena_of_a: &Arena, b: InlineValue, arena_of_b: &Arena) -> bool {
+    a.with_bytes(arena_of_a, |a| b.with_bytes(arena_of_b, |b| a == b))
 }

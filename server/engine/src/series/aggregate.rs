@@ -99,7 +99,7 @@ impl Target<'_> {
         let range = self.within(timestamps);
         let (timestamps, values) = match comparison {
             None => (&timestamps[range.clone()], decoded.values(decoding, range)),
-            Some(comparison) => decoded.filter(decoding, (timestamps, range), |n| comparison.holds(n)),
+            Some(comparison) => decoded.filter(decoding, timestamps, range, |n| comparison.holds(n)),
         };
         self.out.add_decoded(timestamps, values);
     }
@@ -259,7 +259,7 @@ impl BlockAggregator {
         set.clear();
         let is_selected = |qualifier: &[u8]| target.selects(qualifier);
         for unit in units {
-            set.add_unit((*unit, target.timestamps), &is_selected, &mut self.columns.scratch)?;
+            set.add_unit(*unit, target.timestamps, &is_selected, &mut self.columns.scratch)?;
         }
         set.normalize();
         self.columns.decoded_cells += set.len();

@@ -189,7 +189,8 @@ impl ColumnSet {
     /// block do not add up. Call [`ColumnSet::clip`] after the last one to leave out all of them.
     pub(super) fn add_unit(
         &mut self,
-        (unit, times): (Unit<'_>, TimestampRange),
+        unit: Unit<'_>,
+        times: TimestampRange,
         only: &impl Fn(&[u8]) -> bool,
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {

@@ -65,7 +65,8 @@ impl Decoded {
     pub(super) fn filter(
         &mut self,
         decoding: Decoding,
-        (timestamps, range): (&[i64], Range<usize>),
+        timestamps: &[i64],
+        range: Range<usize>,
         keep: impl Fn(Number) -> bool,
     ) -> (&[i64], Values<'_>) {
         self.kept.clear();

@@ -59,7 +59,7 @@ impl NewestPoints {
     fn add_segment(&mut self, start: i64, segment: Unit<'_>) -> Result<(), Malformed> {
         let set = &mut self.column_set;
         set.clear();
-        set.add_unit((segment, TimestampRange::ALL), &|_| true, &mut self.scratch)?;
+        set.add_unit(segment, TimestampRange::ALL, &|_| true, &mut self.scratch)?;
         set.normalize();
         if !set.points().is_sorted_by(|a, b| a < b) {
             return Err(Malformed("two values have the same commit timestamp"));

@@ -187,7 +187,8 @@ impl Pieces {
     /// in which they were cut, which has also verified them.
     pub(crate) fn for_each_unit<'a>(
         &self,
-        (part, next): (&'a [u8], &mut usize),
+        part: &'a [u8],
+        next: &mut usize,
         times: TimestampRange,
         mut each: impl FnMut(Unit<'a>) -> Result<(), Malformed>,
     ) -> Result<(), Malformed> {

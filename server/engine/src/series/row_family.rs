@@ -461,7 +461,7 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
     /// Divides a large time block into its pieces, newest first.
     fn cut(&mut self, block: &TimeBlock) -> Result<Vec<TimeBlock>, Failure> {
         let mut cutter = Cutter::default();
-        for_each_part((&self.parts, &mut self.cursor), block, |part| {
+        for_each_part(&self.parts, &mut self.cursor, block, |part| {
             for_each_unit(part, |unit| cutter.add(unit))
         })?;
         let pieces = Arc::new(cutter.finish(self.limits.cells_max));
@@ -533,20 +533,23 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
             (self.batch.as_ref()).map(|at| &columns[at.start].qualifier[..]..=&columns[at.end - 1].qualifier[..]);
         let is_selected = column_filter(self.selection.as_ref(), self.family);
         let is_wanted = |name: &[u8]| batch.as_ref().is_none_or(|batch| batch.contains(&name)) && is_selected(name);
-        let (block, set, scratch) = (&self.blocks[block], &mut self.sets[set], &mut self.scratch);
+        let block = &self.blocks[block];
+        let set = &mut self.sets[set];
+        let scratch = &mut self.scratch;
         let is_whole = batch.is_none() && restriction(self.selection.as_ref()).is_none();
-        let stored = (&self.parts, &mut self.cursor);
         match (&block.piece, block.parts.clone()) {
             // This reads regular raw points by column.
             (None, Some([sealed, head])) if is_whole => {
                 return Ok(unite(set, self.parts.get(sealed).chain(self.parts.get(head)), scratch)?);
             }
-            (None, _) => for_each_part(stored, block, |part| set.add_selected(part, &is_wanted, scratch))?,
+            (None, _) => for_each_part(&self.parts, &mut self.cursor, block, |part| {
+                set.add_selected(part, &is_wanted, scratch)
+            })?,
             (Some(Piece { times, of, .. }), _) => {
                 let mut next = 0;
-                for_each_part(stored, block, |part| {
-                    of.for_each_unit((part, &mut next), *times, |unit| {
-                        set.add_unit((unit, *times), &is_wanted, scratch)
+                for_each_part(&self.parts, &mut self.cursor, block, |part| {
+                    of.for_each_unit(part, &mut next, *times, |unit| {
+                        set.add_unit(unit, *times, &is_wanted, scratch)
                     })
                 })?;
                 set.clip(*times);
@@ -686,7 +689,8 @@ impl TimeBlock {
 
 /// Calls `each` with the parts of a time block, always in the same order.
 fn for_each_part(
-    (buffer, cursor): (&Parts, &mut impl RowFamilyCursor),
+    buffer: &Parts,
+    cursor: &mut impl RowFamilyCursor,
     block: &TimeBlock,
     each: impl FnMut(&[u8]) -> Result<(), Malformed>,
 ) -> Result<(), Failure> {

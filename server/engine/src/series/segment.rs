@@ -59,8 +59,9 @@ pub(super) fn encode<'a>(
         let from = column.points.partition_point(|point| *point < within.start);
         let to = column.points.partition_point(|point| *point < within.end);
         if from < to {
-            let cells = (&column.points[from..to], &column.values[from..to]);
-            encode_column(&column.qualifier, cells, within.clone(), arena, scratch);
+            let points = &column.points[from..to];
+            let values = &column.values[from..to];
+            encode_column(&column.qualifier, points, values, within.clone(), arena, scratch);
             count += 1;
         }
     }
@@ -146,7 +147,8 @@ fn encode_runs(out: &mut Vec<u8>, values: impl Iterator<Item = u32> + Clone) {
 
 fn encode_column(
     qualifier: &[u8],
-    (points, values): (&[u32], &[InlineValue]),
+    points: &[u32],
+    values: &[InlineValue],
     within: Range<u32>,
     arena: &Arena,
     scratch: &mut Scratch,
@@ -161,7 +163,7 @@ fn encode_column(
     let from = data.len();
     let mut presence = encode_presence(data, points, within, numbers, candidate);
     let coding = values::encode(data, values, arena, value_scratch);
-    if presence == PRESENT_ALL && summary::encode(candidate, values, (coding, &data[from..]), numbers) {
+    if presence == PRESENT_ALL && summary::encode(candidate, values, coding, &data[from..], numbers) {
         data.splice(from..from, candidate.iter().copied());
         presence = PRESENT_ALL_SUMMARIZED;
     }

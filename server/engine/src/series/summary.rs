@@ -28,7 +28,8 @@ const EXACT_MAX: u128 = 1 << 53;
 pub(super) fn encode(
     out: &mut Vec<u8>,
     values: &[InlineValue],
-    (coding, data): (Coding, &[u8]),
+    coding: Coding,
+    data: &[u8],
     numbers: &mut Vec<i64>,
 ) -> bool {
     if values.len() < CELLS_MIN {

@@ -294,7 +294,8 @@ impl BlockCutter {
         &mut self,
         block: &[u8],
         summary: Summary,
-        (times, commit_ts): (TimestampRange, CommitTs),
+        times: TimestampRange,
+        commit_ts: CommitTs,
     ) -> Result<Option<Vec<u8>>, Malformed> {
         if summary.increases && times.contains(summary.first) && times.contains(summary.last) {
             return with_commit_ts(block, commit_ts, &mut self.reader.scratch.numbers).map(Some);

@@ -316,7 +316,7 @@ fn layers_of_a_backup_can_be_loaded_in_any_order_and_are_checked() {
     for layer in [1, 0, 1, 0] {
         let (cells, blocks, expected) = &layers[layer];
         let (entry_batch, count) =
-            EntryBatch::from_backup((cells, blocks), layer as u16, &all, &schema, &|| true).unwrap();
+            EntryBatch::from_backup(cells, blocks, layer as u16, &all, &schema, &|| true).unwrap();
         assert_eq!(count, expected.len() as u64);
         crate::copy::import(target.engine(), &[entry_batch]);
         assert_eq!(
@@ -326,7 +326,7 @@ fn layers_of_a_backup_can_be_loaded_in_any_order_and_are_checked() {
     }
     let (cells, blocks, _) = &layers[0];
     let load = |blocks: &[u8], schema: &TableSchema| {
-        EntryBatch::from_backup((cells, blocks), 0, &all, schema, &|| true).map(drop)
+        EntryBatch::from_backup(cells, blocks, 0, &all, schema, &|| true).map(drop)
     };
     let (mut damaged, mut typed) = (blocks.to_vec(), schema.clone());
     damaged[blocks.len() - 6] ^= 1;
@@ -337,6 +337,6 @@ fn layers_of_a_backup_can_be_loaded_in_any_order_and_are_checked() {
     assert!(
         load(&damaged, &schema).is_err() && load(blocks, &typed).is_err() && load(blocks, &world::schema()).is_err()
     );
-    let elsewhere = EntryBatch::from_backup((cells, blocks), 0, &RowRange::row(b"b"), &schema, &|| true);
+    let elsewhere = EntryBatch::from_backup(cells, blocks, 0, &RowRange::row(b"b"), &schema, &|| true);
     assert_eq!(elsewhere, Ok((EntryBatch::default(), 0)));
 }

@@ -118,11 +118,7 @@ impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
         let first = time_block(window.timestamps.from, window.length);
         self.source.row_families.skip_below(Hlc::MIN)?;
         let sealed = self.source.row_families.directory()?.points_from(first);
-        if self
-            .exceeds(limit, sealed, (first, window.family), Tier::Head)?
-            .is_none()
-            && sealed <= limit
-        {
+        if self.exceeds(limit, sealed, first, window.family, Tier::Head)?.is_none() && sealed <= limit {
             return Ok(None);
         }
         if self.source.records_max < usize::MAX {
@@ -130,7 +126,7 @@ impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
                 "the row may have reached its version limit".to_owned(),
             ));
         }
-        self.exceeds(limit, 0, (first, window.family), Tier::All)
+        self.exceeds(limit, 0, first, window.family, Tier::All)
     }
 
     /// Adds up the points of the time blocks down to `first`, and returns the start of the one that exceeds `limit`.
@@ -138,7 +134,8 @@ impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
         &mut self,
         limit: u64,
         mut points: u64,
-        (first, family): (i64, FamilyId),
+        first: i64,
+        family: FamilyId,
         tier: Tier,
     ) -> Result<Option<i64>, EngineError> {
         let mut last = Some(i64::MAX);

@@ -136,7 +136,8 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
     /// `plan` is that of `spec`. With `inside`, the first range starts with the row that it belongs to.
     pub(crate) fn new(
         mut source: Source<'a, C, G>,
-        (spec, plan): (Cow<'a, ReadSpec>, Plan),
+        spec: Cow<'a, ReadSpec>,
+        plan: Plan,
         inside: Option<Inside>,
     ) -> Result<Walk<'a, C, G>, EngineError> {
         let families = Vec::from_iter(plan.families.iter().filter(|f| !is_series(f)).map(|f| f.id));
@@ -313,7 +314,7 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
         }
         let scanned = self.find_exceptions(&row_family, window)?;
         if self.source.row_families.row_family() == Some(&row_family[..]) {
-            self.visit_row_family(at, (window, needs.least_hlc), scanned, visitor)
+            self.visit_row_family(at, window, needs.least_hlc, scanned, visitor)
         } else {
             self.scan(window, scanned, None, visitor)
         }
@@ -323,13 +324,15 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
     fn visit_row_family(
         &mut self,
         at: usize,
-        (window, least_hlc): (TimeWindow, Hlc),
+        window: TimeWindow,
+        least_hlc: Hlc,
         mut scanned: Option<TimestampRange>,
         visitor: &mut impl Visitor,
     ) -> Result<Option<Inside>, EngineError> {
         let first = time_block(window.timestamps.from, window.length);
         // Adjacent time blocks are scanned together.
-        let (mut pending, mut last) = (None, Some(window.timestamps.to));
+        let mut pending = None;
+        let mut last = Some(window.timestamps.to);
         while let Some(newest) = last.filter(|last| *last >= first) {
             let oldest = scanned.map_or(Some(first), |scanned| scanned.to.checked_add(1));
             self.source.row_families.skip_below(least_hlc)?;

@@ -155,7 +155,7 @@ impl<'a> SeriesReader<'a, '_> {
             }
         }
         let may_wait = view.mode != ReadMode::MemoryOnly;
-        HeadCursor::new(head.clone(), (Some(lower), upper), only_row, may_wait)
+        HeadCursor::new(head.clone(), Some(lower), upper, only_row, may_wait)
     }
 
     pub(super) fn slice_cursor(&self, slice: &Slice, view: &ReadView<'_>) -> Head<'a> {

@@ -20,7 +20,7 @@
 //! import       adds the blocks of a copy or a restore; files/ builds and ingests whole files of them
 //! runs/        keeps and reads the summaries
 //! head         a cursor over a slice or over a head in memory
-//! row_families the cursor that all reads use
+//! row_families/ the cursor that all reads use
 //! head_summary/ the newest points and the statistics of the open time block, in memory
 //! edits        rewrites parts for a GC sweep
 //! expiry       drops and examines whole partitions

@@ -21,6 +21,7 @@
 //! whereas a fixed width wastes most of a bit. For uniform noise the reverse holds.
 
 use super::bits::{BitWriter, bits_of, field, mask, unzigzag, window, zigzag};
+use crate::series::limits::POINTS_MAX;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
 
 /// Residuals per chunk.
@@ -367,8 +368,9 @@ fn rice_bits(residuals: &[u64], k: u32) -> u64 {
         .sum()
 }
 
-/// Decodes a sequence of `n` values into `out`. The caller must have bounded `n`.
+/// Decodes a sequence of `n` values into `out`.
 pub(crate) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), Malformed> {
+    debug_assert!(n <= POINTS_MAX, "the number of values was not checked");
     out.clear();
     if n == 0 {
         return Ok(());

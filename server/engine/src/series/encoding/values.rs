@@ -15,7 +15,7 @@
 use super::fixed::{self, ByteOrder};
 use super::{ints, text};
 use crate::series::inline_value::{Arena, InlineValue};
-use crate::series::limits::VALUE_BYTES_MAX;
+use crate::series::limits::{POINTS_MAX, VALUE_BYTES_MAX};
 use hashbrown::HashMap;
 use tidemark_base::aggregate::Number;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
@@ -270,7 +270,7 @@ pub struct DecodeScratch {
     pub(crate) words: Vec<u64>,
 }
 
-/// Decodes `n` values and appends them. The caller must have bounded `n`.
+/// Decodes `n` values and appends them.
 pub(crate) fn decode(
     r: &mut Reader<'_>,
     coding: Coding,
@@ -279,6 +279,7 @@ pub(crate) fn decode(
     values: &mut Vec<InlineValue>,
     scratch: &mut DecodeScratch,
 ) -> Result<(), Malformed> {
+    debug_assert!(n <= POINTS_MAX, "the number of values was not checked");
     match coding {
         Plain => {
             ints::decode(r, n, &mut scratch.numbers)?;

@@ -87,7 +87,8 @@ impl HeadCursor {
     /// cursor that may not wait fails with [`EngineError::NotInMemory`] instead of sorting many rows.
     pub(crate) fn new(
         head: Arc<MemoryHead>,
-        (lower, upper): (Option<&[u8]>, Option<&[u8]>),
+        lower: Option<&[u8]>,
+        upper: Option<&[u8]>,
         only_row: Option<usize>,
         may_wait: bool,
     ) -> HeadCursor {

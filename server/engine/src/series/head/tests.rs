@@ -10,29 +10,37 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tidemark_base::CommitTs;
 
-/// A row, a family, a time block and the length of the value.
-type Put = (u8, u32, i64, usize);
+#[derive(Clone, Copy, Debug)]
+struct Put {
+    row: u8,
+    family: u32,
+    /// The time block starts here.
+    start: i64,
+    value_len: usize,
+}
+
 /// The timestamps of each record.
 type Model = BTreeMap<Vec<u8>, Vec<i64>>;
 
-fn record_key((row, family, start, _): Put) -> Vec<u8> {
+fn record_key(put: Put) -> Vec<u8> {
     let mut key = Vec::new();
-    push_record_key(&mut key, &[row], FamilyId(family), start);
+    push_record_key(&mut key, &[put.row], FamilyId(put.family), put.start);
     key
 }
 
 fn commit(head: &MemoryHead, model: &mut Model, puts: &[Put]) {
     let mut writes = Writes::default();
-    for &put @ (row, family, start, length) in puts {
+    for &put in puts {
         let timestamps = model.entry(record_key(put)).or_default();
-        let (mut point, mut header) = (PointBuilder::new(timestamps.len() as i64, CommitTs::MIN), Vec::new());
+        let mut point = PointBuilder::new(timestamps.len() as i64, CommitTs::MIN);
+        let mut header = Vec::new();
         timestamps.push(timestamps.len() as i64);
-        point.push(b"q", &vec![7; length]);
+        point.push(b"q", &vec![7; put.value_len]);
         let body = point.encode(&mut header);
         writes.push(Write {
-            row: &row_prefix(&[row]),
-            family: FamilyId(family),
-            start,
+            row: &row_prefix(&[put.row]),
+            family: FamilyId(put.family),
+            start: put.start,
             header: &header,
             body,
         });
@@ -48,10 +56,14 @@ fn current(cursor: &mut HeadCursor) -> Option<(Vec<u8>, Vec<i64>)> {
 
 fn puts(count: usize) -> impl Strategy<Value = Vec<Put>> {
     let start = prop_oneof![Just(0), -20..20i64];
-    proptest::collection::vec(
-        (0..6u8, 1..3u32, start, prop_oneof![9 => Just(8), 1 => 0..3usize]),
-        0..count,
-    )
+    let value_len = prop_oneof![9 => Just(8), 1 => 0..3usize];
+    let put = (0..6u8, 1..3u32, start, value_len).prop_map(|(row, family, start, value_len)| Put {
+        row,
+        family,
+        start,
+        value_len,
+    });
+    proptest::collection::vec(put, 0..count)
 }
 
 proptest! {
@@ -70,7 +82,7 @@ proptest! {
         for puts in &commits {
             commit(&head, &mut model, puts);
             let only_row = (rows == 0).then_some(lower.len());
-            let mut cursor = HeadCursor::new(head.clone(), (Some(&lower), Some(&upper)), only_row, true);
+            let mut cursor = HeadCursor::new(head.clone(), Some(&lower), Some(&upper), only_row, true);
             if puts.len() % 2 == 0 {
                 cursor.seek(&[]).unwrap();
             }
@@ -80,7 +92,7 @@ proptest! {
             let owned = |(key, timestamps): (&Vec<u8>, &Vec<i64>)| (key.clone(), timestamps.clone());
             for put in &moves {
                 let key = record_key(*put);
-                let target = &key[..key.len() - put.3 % 8 * 6];
+                let target = &key[..key.len() - put.value_len % 8 * 6];
                 cursor.seek(target).unwrap();
                 prop_assert_eq!(current(&mut cursor), model.range(target.to_vec()..).next().map(owned));
                 cursor.seek_before(Some(target)).unwrap();

@@ -106,7 +106,7 @@ impl Covered<'_> {
         }
         let mut stored = std::mem::take(&mut self.stored);
         self.read(block, TimestampRange { from, to }, &mut stored)?;
-        let change = self.additions.reduce(&stored, (recent, &self.timestamps));
+        let change = self.additions.reduce(&stored, recent, &self.timestamps);
         self.stored = stored;
         change.map_err(malformed)
     }

@@ -59,7 +59,7 @@ pub(super) struct NewestWriter<'a> {
 
 impl<'a> NewestWriter<'a> {
     pub(super) fn new(db: &'a Database, old: &Arc<MemoryHead>, replaced_bytes: u64) -> Result<Self, EngineError> {
-        let mut old = Head::Memory(HeadCursor::new(old.clone(), (None, None), None, true));
+        let mut old = Head::Memory(HeadCursor::new(old.clone(), None, None, None, true));
         old.seek(&[])?;
         Ok(NewestWriter {
             db,

@@ -18,6 +18,14 @@ use tidemark_base::codec::Malformed;
 /// Late records of further time blocks are compared with their blocks. They are then too scattered to share a list.
 const GAP_LISTS_MAX: usize = 64;
 
+/// One row's time block, and the run whose summary covers it.
+pub(super) struct SummarizedBlock<'a> {
+    pub(super) run: &'a Run,
+    pub(super) row: &'a [u8],
+    pub(super) place: &'a Place<'a>,
+    pub(super) block_micros: i64,
+}
+
 /// Compares records in row order, within one snapshot.
 #[derive(Default)]
 pub(super) struct LateRecords {
@@ -31,15 +39,18 @@ pub(super) struct LateRecords {
 }
 
 impl LateRecords {
-    /// Reduces `late` to the cells that it adds to the sealed parts at `place`, in `row` of `run`.
+    /// Reduces `late` to the cells that it adds to the sealed parts of `target`.
     pub(super) fn reduce(
         &mut self,
-        (run, row, block_micros): (&Run, &[u8], i64),
-        (place, late): (&Place<'_>, &mut Parts),
-        (runs, blocks): (&mut RunCursor<'_>, &mut Keys<'_>),
+        target: &SummarizedBlock<'_>,
+        late: &mut Parts,
+        runs: &mut RunCursor<'_>,
+        blocks: &mut Keys<'_>,
     ) -> Result<Change, EngineError> {
+        let run = target.run;
         let db = &runs.store.db;
-        let malformed = |e: Malformed| db.corruption(format!("{e}: series records at {:02x?}", place.row_family));
+        let malformed =
+            |e: Malformed| db.corruption(format!("{e}: series records at {:02x?}", target.place.row_family));
         if late.iter().map(cells_bound).sum::<usize>() > CELLS_MAX {
             return Ok(Change::Overwrites);
         }
@@ -53,11 +64,13 @@ impl LateRecords {
             let gaps = Gaps::decode(runs.get(run, KIND_GAPS)?.unwrap_or_default()).map_err(malformed)?;
             self.gaps.insert(block, (run.rows.start.clone(), gaps));
         }
-        let times = block_times(run.start, block_micros);
-        if (self.gaps.get(&block)).is_some_and(|(_, gaps)| gaps.are_free(row, &self.timestamps, times)) {
+        let times = block_times(run.start, target.block_micros);
+        if (self.gaps.get(&block)).is_some_and(|(_, gaps)| gaps.are_free(target.row, &self.timestamps, times)) {
             return Ok(Change::Adds);
         }
-        place.read_sealed(blocks, &mut self.sealed)?;
-        (self.additions.reduce(&self.sealed, (late, &self.timestamps))).map_err(malformed)
+        target.place.read_sealed(blocks, &mut self.sealed)?;
+        self.additions
+            .reduce(&self.sealed, late, &self.timestamps)
+            .map_err(malformed)
     }
 }

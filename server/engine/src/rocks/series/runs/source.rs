@@ -1,7 +1,7 @@
 //! [`RunSource`]: the summaries of runs, and the cells that they stand for.
 
 use super::cursor::{RunCursor, for_each_sealed};
-use super::late::LateRecords;
+use super::late::{LateRecords, SummarizedBlock};
 use super::run::Run;
 use crate::api::EngineError;
 use crate::key;
@@ -74,7 +74,13 @@ impl RunSource for SealedRuns<'_, '_> {
     fn reduce(&mut self, run: &Run, row: &[u8], row_family: &[u8], parts: &mut Parts) -> Result<Change, EngineError> {
         let place = Place::of_sealed(row_family, run.start, partition_micros(self.block_micros));
         let blocks = self.row_families.blocks_of(run.family, place.partition());
-        (self.late).reduce((run, row, self.block_micros), (&place, parts), (self.runs, blocks))
+        let target = SummarizedBlock {
+            run,
+            row,
+            place: &place,
+            block_micros: self.block_micros,
+        };
+        self.late.reduce(&target, parts, self.runs, blocks)
     }
 
     fn report_outdated(&self, run: &Run) {

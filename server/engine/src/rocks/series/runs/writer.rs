@@ -8,7 +8,7 @@
 //! ```
 
 use super::cursor::RunCursor;
-use super::late::LateRecords;
+use super::late::{LateRecords, SummarizedBlock};
 use super::run::{KIND_GAPS, KIND_RUN, Run, SUMMARY_KINDS, State, block_key, block_times};
 use crate::api::{EngineError, RowSet};
 use crate::key;
@@ -201,11 +201,13 @@ impl<'a> RunWriter<'a> {
         };
         self.added.clear();
         parts.iter().for_each(|part| self.added.push(part));
-        let change = (self.late).reduce(
-            (&touched.run, &self.row, length),
-            (place, &mut self.added),
-            (runs, blocks),
-        )?;
+        let target = SummarizedBlock {
+            run: &touched.run,
+            row: &self.row,
+            place,
+            block_micros: length,
+        };
+        let change = self.late.reduce(&target, &mut self.added, runs, blocks)?;
         mutant!(StaleSummaryKept => if change == Change::Overwrites { return Ok(()) });
         let points = &self.late.timestamps;
         let room = touched.run.room.checked_sub(points.len() as u64);
