@@ -151,7 +151,8 @@ impl Shared {
     pub(crate) fn new(
         descriptor: TabletDescriptor,
         settings: TabletSettings,
-        (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
+        clock: SharedClock,
+        clock_verdict: Arc<ClockVerdict>,
         factory: Arc<dyn EngineFactory>,
         engine: Arc<dyn Engine>,
         metrics: &Metrics,

@@ -38,15 +38,15 @@ impl Fingerprint {
                 columns.clear();
                 columns.extend(point.columns().map(|(family, qualifier)| (family, word(qualifier))));
             }
-            for (column, value) in columns.iter().zip(point.values()) {
-                sum.add_put(row, *column, point.timestamp, word(value));
+            for (&(family, qualifier), value) in columns.iter().zip(point.values()) {
+                sum.add_put(row, family, qualifier, point.timestamp, word(value));
             }
         }
         sum
     }
 
     #[inline]
-    fn add_put(&mut self, row: u64, (family, qualifier): (FamilyId, u64), timestamp: i64, value: u64) {
+    fn add_put(&mut self, row: u64, family: FamilyId, qualifier: u64, timestamp: i64, value: u64) {
         let content = mix(mix(row ^ u64::from(family.0), qualifier), value);
         self.timestamps = self.timestamps.wrapping_add(mix(content, timestamp.cast_unsigned()));
         self.newest = self.newest.max(timestamp);
@@ -67,7 +67,7 @@ impl Fingerprint {
                 qualifier,
                 timestamp,
                 value,
-            } => self.add_put(row, (family, word(qualifier)), timestamp, word(value)),
+            } => self.add_put(row, family, word(qualifier), timestamp, word(value)),
             MutationRef::Delete { scope, timestamps } => {
                 let scope = match scope {
                     Scope::Column { family, qualifier } => hash(qualifier, !row ^ u64::from(family.0)),

@@ -7,7 +7,6 @@
 use crate::apply::check::{self, Positions};
 use crate::apply::context::{ApplyContext, Replica};
 use crate::apply::disk_full::DiskFullWait;
-use crate::apply::log_clock::log_micros;
 use crate::apply::state::{TabletState, fault};
 use crate::command::operation::compare;
 use crate::command::{self, Command};
@@ -89,10 +88,10 @@ impl TabletStateMachine {
             }
             if let Some((_, index, command)) = found {
                 self.compared_index = index;
-                let (state, shared) = (&self.state, &self.shared);
-                let times = (log_micros(state.apply_state.hlc_max), shared.clock.monotonic());
-                let rows = (&state.range, state.schema.clone());
-                shared.slices.open((index, command), self.engine.clone(), rows, times);
+                let now = self.shared.clock.monotonic();
+                self.shared
+                    .slices
+                    .open(index, command, self.engine.clone(), &self.state, now);
             }
             if rest.is_empty() {
                 return Ok(applied);

@@ -130,8 +130,10 @@ impl Tablet {
         let schema = self.schema().ok_or_else(error::schema_pending)?;
         let descriptor = self.descriptor();
         LogView::of(
-            (descriptor.tablet, &descriptor.range),
-            (&state, self.shared().sync().0),
+            descriptor.tablet,
+            &descriptor.range,
+            &state,
+            self.shared().sync().0,
             &schema,
         )
         .ok_or_else(error::schema_pending)

@@ -154,19 +154,20 @@ impl ApplyContext<'_> {
     pub(crate) fn log_entries(
         &mut self,
         cause: Cause,
-        at: (RegionId, Hlc),
+        origin: RegionId,
+        hlc: Hlc,
         entry_batch: &EntryBatch,
     ) -> Result<(), StateMachineFault> {
         if self.logs_changes()
             && let Some(timestamps) = entry_batch.timestamps().map_err(fault)?
         {
-            self.log_gap(cause, at, timestamps);
+            self.log_gap(cause, origin, hlc, timestamps);
         }
         Ok(())
     }
 
     /// Logs a gap, which counts as a change of `origin` at `hlc`. That must be above the tablet's frontier.
-    pub(crate) fn log_gap(&mut self, cause: Cause, (origin, hlc): (RegionId, Hlc), timestamps: TimestampRange) {
+    pub(crate) fn log_gap(&mut self, cause: Cause, origin: RegionId, hlc: Hlc, timestamps: TimestampRange) {
         if !self.logs_changes() {
             return;
         }
@@ -195,7 +196,7 @@ impl ApplyContext<'_> {
         let received = log.last.frontier.get(&peer.0.into()).copied().unwrap_or(0);
         let earlier = self.changes.gap;
         let hlc = frozen_hlc.max(Hlc(earlier.map_or(0, |gap| gap.hlc)));
-        self.log_gap(Cause::Relink, (peer, hlc), TimestampRange::ALL);
+        self.log_gap(Cause::Relink, peer, hlc, TimestampRange::ALL);
         if let (Some(gap), None) = (&mut self.changes.gap, earlier) {
             gap.beyond_hlc = Some(received);
         }
@@ -234,8 +235,9 @@ impl ApplyContext<'_> {
         self.store_change_log(log);
     }
 
-    /// Starts or ends the log. Call it before a schema change takes effect.
+    /// Starts or ends the log if a schema change asks for that.
     pub(crate) fn switch_change_log(&mut self, old: &TableSchema, new: &TableSchema) {
+        self.assert_schema_is(old);
         match (old.changes_ms, new.changes_ms) {
             (None, None) => return,
             (Some(_), Some(_)) => return self.store_frontier(old),

@@ -130,8 +130,10 @@ pub(crate) struct LogView {
 impl LogView {
     /// `None` if the log is off, or if a schema change lies between `state` and `schema`.
     pub(crate) fn of(
-        (tablet, range): (TabletId, &RowRange),
-        (state, sync): (&ReplicationState, Arc<SyncState>),
+        tablet: TabletId,
+        range: &RowRange,
+        state: &ReplicationState,
+        sync: Arc<SyncState>,
         schema: &TableSchema,
     ) -> Option<LogView> {
         if schema.changes_ms.is_none() || schema.revision != state.schema_revision {

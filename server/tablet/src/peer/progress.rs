@@ -92,7 +92,8 @@ impl Progress {
     pub(crate) fn report(
         &mut self,
         schema: &TableSchema,
-        (peer, link): (RegionId, u64),
+        peer: RegionId,
+        link: u64,
         progress: PeerProgress,
         now: Duration,
     ) -> bool {
@@ -110,7 +111,8 @@ impl Progress {
     pub(crate) fn report_promotion(
         &mut self,
         schema: &TableSchema,
-        (peer, link): (RegionId, u64),
+        peer: RegionId,
+        link: u64,
         late_below: u32,
         promoted: u32,
     ) -> bool {
@@ -118,7 +120,8 @@ impl Progress {
             return false;
         };
         let is_news = late_below > entry.late_below || promoted > entry.promoted;
-        (entry.late_below, entry.promoted) = (entry.late_below.max(late_below), entry.promoted.max(promoted));
+        entry.late_below = entry.late_below.max(late_below);
+        entry.promoted = entry.promoted.max(promoted);
         is_news
     }
 
@@ -281,16 +284,16 @@ mod tests {
         let (schema, mut progress) = (linked(&[WEST, NORTH]), Progress::default());
         assert_eq!(progress.unconfirmed(&linked(&[]), 0, 0), Some(Unconfirmed::NoPeers));
         assert_eq!(progress.unconfirmed(&schema, 0, 0), Some(Unconfirmed::Behind(WEST)));
-        progress.report(&schema, (WEST, LINK), through(9), secs(0));
-        progress.report(&schema, (NORTH, LINK - 1), through(9), secs(0));
+        progress.report(&schema, WEST, LINK, through(9), secs(0));
+        progress.report(&schema, NORTH, LINK - 1, through(9), secs(0));
         assert_eq!(progress.unconfirmed(&schema, 9, 0), Some(Unconfirmed::Behind(NORTH)));
         let copying = PeerProgress {
             copying: true,
             ..through(9)
         };
-        progress.report(&schema, (NORTH, LINK), copying, secs(0));
+        progress.report(&schema, NORTH, LINK, copying, secs(0));
         assert_eq!(progress.unconfirmed(&schema, 9, 0), Some(Unconfirmed::Copying(NORTH)));
-        progress.report(&schema, (NORTH, LINK), through(9), secs(0));
+        progress.report(&schema, NORTH, LINK, through(9), secs(0));
         assert_eq!(progress.unconfirmed(&schema, 9, 0), None);
         assert_eq!(progress.unconfirmed(&schema, 10, 0), Some(Unconfirmed::Behind(WEST)));
     }
@@ -303,10 +306,10 @@ mod tests {
             discarded_ms: Some(500),
             ..through(9)
         };
-        progress.report(&schema, (WEST, LINK), discarded, secs(0));
+        progress.report(&schema, WEST, LINK, discarded, secs(0));
         let peers = [0, 500, 501].map(|oldest_ms| progress.discarded_by(&schema, oldest_ms));
         assert_eq!(peers, [Some(WEST), Some(WEST), None]);
-        assert!(progress.report(&schema, (WEST, LINK), through(9), secs(0)));
+        assert!(progress.report(&schema, WEST, LINK, through(9), secs(0)));
         assert_eq!(progress.discarded_by(&schema, 0), None);
     }
 
@@ -314,7 +317,7 @@ mod tests {
     #[test]
     fn a_failover_of_an_active_active_table_contests_earlier_conditional_writes() {
         let (schema, mut progress) = (linked(&[WEST]), Progress::default());
-        progress.report_promotion(&schema, (WEST, LINK), 0, 3);
+        progress.report_promotion(&schema, WEST, LINK, 0, 3);
         assert!(progress.is_contested(&schema, 2) && !progress.is_contested(&schema, 3));
         assert_eq!(progress.superseded_by(&schema, 0), None, "puts are still confirmed");
     }
@@ -323,9 +326,9 @@ mod tests {
     #[test]
     fn a_promoted_peer_confirms_no_write_of_an_earlier_epoch() {
         let (schema, mut progress) = (linked(&[WEST]), Progress::default());
-        progress.report_promotion(&schema, (WEST, LINK), 3, 3);
-        progress.report_promotion(&schema, (WEST, LINK), 0, 0);
-        progress.report(&schema, (WEST, LINK), through(9), secs(0));
+        progress.report_promotion(&schema, WEST, LINK, 3, 3);
+        progress.report_promotion(&schema, WEST, LINK, 0, 0);
+        progress.report(&schema, WEST, LINK, through(9), secs(0));
         assert_eq!(progress.unconfirmed(&schema, 9, 2), Some(Unconfirmed::Superseded(WEST)));
         assert_eq!(progress.unconfirmed(&schema, 9, 3), None);
     }
@@ -351,13 +354,13 @@ mod tests {
             lag: secs(30),
             ..through(5)
         };
-        progress.report(&schema, (WEST, LINK), lagging, secs(540));
+        progress.report(&schema, WEST, LINK, lagging, secs(540));
         assert_eq!(age(&mut progress, &state(6), 541), 31);
         let copying = PeerProgress {
             copying: true,
             ..lagging
         };
-        progress.report(&schema, (WEST, LINK), copying, secs(541));
+        progress.report(&schema, WEST, LINK, copying, secs(541));
         assert_eq!(age(&mut progress, &state(6), 541), 0);
     }
 

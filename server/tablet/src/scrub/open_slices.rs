@@ -1,5 +1,7 @@
 //! The cursors that apply has opened for comparisons, until the leader asks for their digests.
 
+use crate::apply::log_clock::log_micros;
+use crate::apply::state::TabletState;
 use crate::command::operation::compare::Compare;
 use crate::error::engine_error;
 use futures::FutureExt;
@@ -9,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tidemark_base::{CommitTs, Result, RowRange, TableSchema, TimestampRange};
+use tidemark_base::{CommitTs, Result, TimestampRange};
 use tidemark_engine::{Engine, Fingerprint, FingerprintCursor, FingerprintRead};
 
 /// Open cursors per replica. A periodic and a requested scrub may run at the same time.
@@ -27,15 +29,23 @@ pub(super) type Suspended = BoxFuture<'static, Result<Fingerprint>>;
 pub(crate) struct Slices(Mutex<VecDeque<(u64, Duration, Suspended)>>);
 
 impl Slices {
-    /// Takes the snapshot for the command at `index`. The engine must hold exactly the entries up to it.
+    /// Takes the snapshot for the command at `index`, which the replica has just applied.
     pub(crate) fn open(
         &self,
-        (index, command): (u64, Compare),
+        index: u64,
+        command: Compare,
         engine: Arc<dyn Engine>,
-        (range, schema): (&RowRange, Option<Arc<TableSchema>>),
-        (log_micros, now): (i64, Duration),
+        state: &TabletState,
+        now: Duration,
     ) {
-        let range = range.clone();
+        debug_assert_eq!(
+            state.applied.position.map(|position| position.index),
+            Some(index),
+            "the replica has not applied exactly the entries up to the command"
+        );
+        let range = state.range.clone();
+        let schema = state.schema.clone();
+        let now_micros = log_micros(state.apply_state.hlc_max);
         let mut digesting: Suspended = Box::pin(async move {
             let yielder = std::sync::OnceLock::new();
             let should_continue = || {
@@ -47,7 +57,7 @@ impl Slices {
                 after: command.after,
                 timestamps: TimestampRange::ALL,
                 cut: CommitTs::MAX,
-                now_micros: log_micros,
+                now_micros,
             };
             let cursor = schema.map(|schema| FingerprintCursor::open(&*engine, schema, read, &should_continue));
             suspend_once().await;

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::{CommitTs, Hlc, RegionId, TableSchema};
 
-/// Follows a schema change. Call it while the cursors of removed links still exist, and before the change's own feed
-/// record.
+/// Follows a schema change before the change takes effect. At that point the cursors of removed links still exist, and
+/// the feed does not have the change's own record.
 pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: &TableSchema) {
+    ctx.assert_schema_is(old);
     let mut sync = SyncState::clone(&ctx.state.sync);
     let horizon = ctx.state.apply_state.purge_horizon;
     let is_replaced = |peer: &&RegionId| new.link(**peer) != old.link(**peer);

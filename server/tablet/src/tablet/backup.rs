@@ -203,7 +203,7 @@ impl Tablet {
         self.read_index().await?;
         let shared = self.shared().clone();
         let check = move |should_continue: CancelCheck<'_>| {
-            let checked = EntryBatch::from_backup((&cells, &blocks), layer, &rows, &schema, should_continue);
+            let checked = EntryBatch::from_backup(&cells, &blocks, layer, &rows, &schema, should_continue);
             let invalid =
                 |e: Malformed| Error::invalid(Reason::RequestInvalid, format!("cannot load the page: {}", e.0));
             let (entry_batch, count) = checked.map_err(invalid)?;
@@ -240,7 +240,7 @@ impl Tablet {
         request: &BackupPageRequest,
         should_continue: CancelCheck<'_>,
     ) -> Result<BackupPage> {
-        let read = |engine: Arc<dyn Engine>| read_page(&*engine, (schema, self.now_micros()), request, should_continue);
+        let read = |engine: Arc<dyn Engine>| read_page(&*engine, schema, self.now_micros(), request, should_continue);
         self.engine()
             .and_then(read)
             .map_err(|e| error::engine(self.descriptor(), e))
@@ -281,7 +281,8 @@ impl Tablet {
 /// has begun.
 pub(crate) fn read_page(
     engine: &dyn Engine,
-    (schema, now_micros): (Arc<TableSchema>, i64),
+    schema: Arc<TableSchema>,
+    now_micros: i64,
     request: &BackupPageRequest,
     should_continue: CancelCheck<'_>,
 ) -> std::result::Result<BackupPage, EngineError> {
@@ -323,7 +324,8 @@ pub(crate) fn read_page(
         inside: None,
     };
     if let Some((at, replaced)) = inside.zip(replaced) {
-        let (cut, after) = (at.cut, stopped.and_then(|position| position.inside));
+        let cut = at.cut;
+        let after = stopped.and_then(|position| position.inside);
         page.inside = after.is_some().then_some(BackupPosition { cut, replaced, after });
         return Ok(page);
     }

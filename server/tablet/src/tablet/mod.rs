@@ -136,7 +136,8 @@ impl Tablet {
             let shared = Arc::new(Shared::new(
                 descriptor,
                 settings,
-                (clock, clock_verdict),
+                clock,
+                clock_verdict,
                 factory,
                 engine,
                 &metrics,

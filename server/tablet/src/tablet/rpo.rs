@@ -23,7 +23,7 @@ impl Tablet {
         let now = shared.clock.monotonic();
         shared
             .progress
-            .send_if_modified(|all| all.report(&schema, (peer, link), progress, now));
+            .send_if_modified(|all| all.report(&schema, peer, link, progress, now));
     }
 
     /// Records the `late_below` and `promoted` of a peer's response. Call it before reporting the progress that the
@@ -33,7 +33,7 @@ impl Tablet {
         let Some(schema) = shared.schema() else { return };
         shared
             .progress
-            .send_if_modified(|all| all.report_promotion(&schema, (peer, link), late_below, promoted));
+            .send_if_modified(|all| all.report_promotion(&schema, peer, link, late_below, promoted));
     }
 
     /// True if some stream of this replica has had a response, so that a rollback of this region would be known.

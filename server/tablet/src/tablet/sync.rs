@@ -74,7 +74,8 @@ impl Tablet {
         round: u64,
         filter: Arc<CopyFilter>,
         cursor: Bytes,
-        (bytes_target, blocks_bytes): (usize, usize),
+        bytes_target: usize,
+        blocks_bytes: usize,
     ) -> BoxFuture<'_, Result<EntryPage>> {
         Box::pin(async move {
             let status = self.shared().sync().0.in_round(round)?.clone();

@@ -116,7 +116,7 @@ impl Tablet {
         let (undone, times) = (request.undone, request.filter.timestamps);
         let mut found = engine.find_deletes(&rows, undone).map_err(failed)?;
         if undone.writes {
-            find_writes(&*engine, &mut found, (undone, times), &schema, should_continue).map_err(failed)?;
+            find_writes(&*engine, &mut found, undone, times, &schema, should_continue).map_err(failed)?;
         }
         let end = found.searched.end.filter(|end| request.rows.contains(end));
         let mut changes = Changes::default();

@@ -39,8 +39,10 @@ fn alter(replica: &mut Replica, change: impl FnOnce(&mut tidemark_base::TableSch
 fn read(replica: &Replica, position: &ChangePosition, heals_gaps: bool) -> ChangePage {
     let state = replica.state.publish(0);
     let view = LogView::of(
-        (TabletId(1), &replica.state.range),
-        (&state, replica.state.sync.clone()),
+        TabletId(1),
+        &replica.state.range,
+        &state,
+        replica.state.sync.clone(),
         &shared_schema(replica),
     )
     .unwrap();

@@ -92,8 +92,8 @@ fn a_stream_that_skips_a_resent_row_was_rolled_back() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     deliver_batch(&mut replica, &message(1, original())).unwrap();
     resend_third(&mut replica);
-    let results = [(41, ("", Some("c"))), (42, ("c", None))].map(|(tablet, rows)| {
-        let delivered = deliver_batch(&mut replica, &heartbeat(tablet, rows, 2, 9));
+    let results = [(41, "", Some("c")), (42, "c", None)].map(|(tablet, start, end)| {
+        let delivered = deliver_batch(&mut replica, &heartbeat(tablet, start, end, 2, 9));
         delivered.err().map(|error| error.reason())
     });
     assert_eq!(results, [None, Some(Reason::OriginRolledBack)]);
@@ -130,9 +130,9 @@ fn a_rollback_is_detected_in_a_stream_that_had_shipped_nothing() {
 #[test]
 fn a_stream_that_has_started_does_not_hide_the_rollback_of_another() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
-    deliver_batch(&mut replica, &heartbeat(42, ("c", None), 1, 1)).unwrap();
+    deliver_batch(&mut replica, &heartbeat(42, "c", None, 1, 1)).unwrap();
     resend_third(&mut replica);
-    let error = deliver_batch(&mut replica, &heartbeat(41, ("", Some("c")), 1, 9)).unwrap_err();
+    let error = deliver_batch(&mut replica, &heartbeat(41, "", Some("c"), 1, 9)).unwrap_err();
     assert_eq!(error.reason(), Reason::OriginRolledBack);
 }
 
@@ -140,13 +140,13 @@ fn a_stream_that_has_started_does_not_hide_the_rollback_of_another() {
 fn a_resent_row_from_before_the_link_is_not_expected_in_its_stream() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     resend_third(&mut replica);
-    let mut first = heartbeat(40, ("", None), 1, 9);
+    let mut first = heartbeat(40, "", None, 1, 9);
     first.history.record_hlcs = vec![first.closed_hlc];
     deliver_batch(&mut replica, &first).unwrap();
 }
 
 /// Record `seq` of the origin's tablet, without rows, and closed at `step`.
-fn heartbeat(tablet: u64, (start, end): (&'static str, Option<&'static str>), seq: u64, step: u64) -> RemoteBatch {
+fn heartbeat(tablet: u64, start: &'static str, end: Option<&'static str>, seq: u64, step: u64) -> RemoteBatch {
     let mut heartbeat = message(seq, original());
     heartbeat.stream.tablet = tablet;
     heartbeat.range = RowRange {

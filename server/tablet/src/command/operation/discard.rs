@@ -71,7 +71,8 @@ pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Byte
     if let Some(schema) = ctx.state.schema.clone().filter(|_| discarded.entries > 0) {
         ctx.log_gap(
             Cause::Discard,
-            (region, ctx.state.apply_state.hlc_max),
+            region,
+            ctx.state.apply_state.hlc_max,
             TimestampRange::ALL,
         );
         let horizon = ctx.state.apply_state.purge_horizon;

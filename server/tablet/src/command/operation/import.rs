@@ -111,11 +111,11 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         Source::Copy(_) | Source::Rejection(_) => ctx.note_copied_cells(&oldest_cells),
         Source::Repair { .. } => ctx.note_repaired_cells(&oldest_cells),
     }
-    let at = (command.commit_ts.region, command.commit_ts.hlc);
+    let CommitTs { region, hlc, .. } = command.commit_ts;
     match command.source {
         Source::Copy(copied) | Source::Rejection(copied) if copied.is_known => {}
-        Source::Copy(_) | Source::Rejection(_) => ctx.log_entries(Cause::Copy, at, &command.entries)?,
-        Source::Repair { .. } => ctx.log_entries(Cause::Repair, at, &command.entries)?,
+        Source::Copy(_) | Source::Rejection(_) => ctx.log_entries(Cause::Copy, region, hlc, &command.entries)?,
+        Source::Repair { .. } => ctx.log_entries(Cause::Repair, region, hlc, &command.entries)?,
     }
     if matches!(command.source, Source::Copy(_)) {
         late::add_copied(ctx, &command.entries)?;

@@ -117,11 +117,11 @@ pub(crate) fn apply(
     }
     ctx.state.apply_state.rows_applied += 1;
     ctx.note_copied_cells(&command.oldest_cells);
-    let at = (command.commit_ts.region, command.commit_ts.hlc);
+    let CommitTs { region, hlc, .. } = command.commit_ts;
     match command.source {
-        Source::Backup => ctx.log_gap(Cause::Restore, at, TimestampRange::ALL),
+        Source::Backup => ctx.log_gap(Cause::Restore, region, hlc, TimestampRange::ALL),
         Source::Copy(copied) if copied.is_known => {}
-        Source::Copy(_) => ctx.log_gap(Cause::Copy, at, TimestampRange::ALL),
+        Source::Copy(_) => ctx.log_gap(Cause::Copy, region, hlc, TimestampRange::ALL),
     }
     match command.source {
         Source::Backup => ctx.state.apply_state.forget_before(command.commit_ts.hlc),

@@ -61,8 +61,8 @@ pub(crate) fn apply(command: Load, ctx: &mut ApplyContext<'_>) -> Result<Bytes, 
         return Ok(response::failed(&error));
     }
     ctx.import(&command.cells)?;
-    let at = (command.commit_ts.region, command.commit_ts.hlc);
-    ctx.log_entries(Cause::Restore, at, &command.cells)?;
+    let CommitTs { region, hlc, .. } = command.commit_ts;
+    ctx.log_entries(Cause::Restore, region, hlc, &command.cells)?;
     ctx.state.apply_state.forget_before(command.commit_ts.hlc);
     Ok(response::ok(&[]))
 }

@@ -108,7 +108,8 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         ctx.note_repaired_cells(&oldest_cells);
         ctx.log_entries(
             Cause::Repair,
-            (stream.region, batch.greatest_hlc().max(batch.closed_hlc)),
+            stream.region,
+            batch.greatest_hlc().max(batch.closed_hlc),
             &entries,
         )?;
         ctx.state.apply_state.forget_before(entry_batch.greatest_hlc());

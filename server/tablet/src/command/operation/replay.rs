@@ -40,8 +40,9 @@ pub(crate) fn apply(command: Replay, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     Ok(response::ok(&[]))
 }
 
-/// Starts replaying after a schema change. The caller must have called `commit` first.
+/// Starts replaying after a schema change. The replay reads the quarantine from the engine.
 pub(crate) fn begin(ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
+    debug_assert!(ctx.is_committed(), "the engine lacks the effects of earlier entries");
     if ctx.state.pins.is_empty() {
         return Ok(());
     }

@@ -39,7 +39,7 @@ impl Chain {
             inside: None,
             as_of: None,
         };
-        let page = read_page(&east.engine, (shared_schema(east), 0), &request, &|| true).unwrap();
+        let page = read_page(&east.engine, shared_schema(east), 0, &request, &|| true).unwrap();
         self.cells.retain(|(row, _), _| {
             let bucket = (xxh3_64(row) % 16_384) as u16;
             !page.replaced_buckets.contains(&bucket) && !page.replaced_ranges.iter().any(|rows| rows.contains(row))

@@ -7,13 +7,12 @@
 //! ```
 //! A batch is committed at the end of the call, before an entry that reads (it must see earlier writes), or once it is
 //! large. Each commit includes the position of its last complete entry, so replay after a crash resumes at exactly the
-//! right place. Only [`ApplyContext::commit_retention`] commits a part of an entry.
+//! right place. Only [`ApplyContext::commit_retention`] and [`ApplyContext::ingest`] commit a part of an entry.
 
-use crate::apply::batch_request_ids::{self, KeyInterval, Origin, WrittenInterval};
-use crate::apply::fingerprint::Fingerprint;
-use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
+mod oldest_cells;
+mod request_ids;
+
 use crate::apply::machine::durable_index;
-use crate::apply::oldest_cells::{Mark, OldestCells};
 use crate::apply::state::{TabletState, fault};
 use crate::changes::log::PendingChanges;
 use crate::peer::cursor::StreamId;
@@ -23,9 +22,7 @@ use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-use crate::state_keys::{
-    KEY_APPLIED, KEY_APPLY_STATE, KEY_OLDEST_CELLS, KEY_PURGED, KEY_SCHEMA, KEY_SYNC, PREFIX_EVICTED,
-};
+use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_OLDEST_CELLS, KEY_PURGED, KEY_SCHEMA, KEY_SYNC};
 use crate::sync::deletes::Part;
 use crate::sync::state::SyncState;
 use crate::{clock_lead, error, mutants};
@@ -38,7 +35,7 @@ use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRang
 use tidemark_consensus::attachments::Attachment;
 use tidemark_consensus::{LogPosition, LogStore, StateMachineFault};
 use tidemark_engine::entry_batch::EntryBatch;
-use tidemark_engine::{Engine, EngineError, WriteBatch};
+use tidemark_engine::{Engine, EngineError, WriteBatch, WriteSize};
 use tidemark_runtime::mutant;
 
 /// Batch size at which the batch is committed between two entries.
@@ -55,6 +52,22 @@ pub(crate) struct Replica<'a> {
     pub(crate) feed_appended_bytes: Option<&'a AtomicU64>,
 }
 
+/// Changes whenever an entry writes to the batch or records a commit timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Effects {
+    batch: WriteSize,
+    hlc_max: Hlc,
+}
+
+impl Effects {
+    fn of(state: &TabletState, batch: &dyn WriteBatch) -> Effects {
+        Effects {
+            batch: batch.size(),
+            hlc_max: state.apply_state.hlc_max,
+        }
+    }
+}
+
 /// The tablet state, the engine and the pending write batch during one apply call.
 pub(crate) struct ApplyContext<'a> {
     pub(crate) state: &'a mut TabletState,
@@ -69,6 +82,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) changes: PendingChanges,
     pub(crate) replica: Replica<'a>,
     batch: Box<dyn WriteBatch + 'a>,
+    /// These effects belong to complete entries, or have been committed. The current entry has made any others.
+    before_entry: Effects,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
     /// True if the next commit must also store the record of the oldest cells.
@@ -80,6 +95,7 @@ pub(crate) struct ApplyContext<'a> {
 impl<'a> ApplyContext<'a> {
     pub(crate) fn new(state: &'a mut TabletState, engine: &'a dyn Engine) -> ApplyContext<'a> {
         let batch = engine.write_batch();
+        let before_entry = Effects::of(state, &*batch);
         ApplyContext {
             state,
             engine,
@@ -89,6 +105,7 @@ impl<'a> ApplyContext<'a> {
             changes: PendingChanges::default(),
             replica: Replica::default(),
             batch,
+            before_entry,
             dirty: false,
             oldest_cells_changed: false,
             no_space: false,
@@ -108,6 +125,7 @@ impl<'a> ApplyContext<'a> {
     /// Records that an entry has been applied, and commits the batch if it is large.
     pub(crate) fn entry_done(&mut self) -> Result<(), StateMachineFault> {
         self.append_changes();
+        self.before_entry = Effects::of(self.state, &*self.batch);
         self.dirty = true;
         if self.batch.size().bytes >= BATCH_BYTES_MAX {
             self.commit()?;
@@ -115,9 +133,41 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Commits the effects of earlier entries so that a read sees them. Call it only before the current entry has
-    /// written anything, or those writes would be committed without the entry's position.
+    /// Returns true if the engine has the effects of all earlier entries.
+    pub(crate) fn is_committed(&self) -> bool {
+        !self.dirty
+    }
+
+    /// Checks that a change of the schema from `old` has not taken effect yet.
+    #[track_caller]
+    pub(crate) fn assert_schema_is(&self, old: &TableSchema) {
+        let revision = self
+            .state
+            .schema
+            .as_ref()
+            .map_or(old.revision, |schema| schema.revision);
+        debug_assert_eq!(revision, old.revision, "the schema change has already taken effect");
+    }
+
+    /// Guards the methods that commit. A change of the current entry would be committed without the entry's position,
+    /// and a replay after a crash would then make the change twice.
+    #[track_caller]
+    fn assert_entry_has_no_effects(&self) {
+        debug_assert_eq!(
+            Effects::of(self.state, &*self.batch),
+            self.before_entry,
+            "an entry may only commit before its first change"
+        );
+    }
+
+    /// Commits the effects of earlier entries so that a read sees them.
     pub(crate) fn commit(&mut self) -> Result<(), StateMachineFault> {
+        self.assert_entry_has_no_effects();
+        self.commit_batch()
+    }
+
+    /// Commits the batch, including what the current entry has written to it.
+    fn commit_batch(&mut self) -> Result<(), StateMachineFault> {
         if !self.dirty {
             return Ok(());
         }
@@ -128,6 +178,7 @@ impl<'a> ApplyContext<'a> {
                 .put_state(KEY_OLDEST_CELLS, &self.state.oldest_cells.encode());
         }
         let full = std::mem::replace(&mut self.batch, self.engine.write_batch());
+        self.before_entry = Effects::of(self.state, &*self.batch);
         full.commit().map_err(|error| {
             self.no_space = matches!(error, EngineError::NoSpace(_));
             fault(error)
@@ -138,12 +189,12 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Commits the row entries of a local retention change ahead of its schema, so that no read sees the longer TTL
-    /// without its tombstone. Call it before the current entry changes anything else. The entries are idempotent, so
-    /// it is harmless if replay writes them again.
+    /// without its tombstone. The entries are idempotent, so it is harmless if replay writes them again.
     pub(crate) fn commit_retention(&mut self, change: &RetentionChange) -> Result<(), StateMachineFault> {
+        self.assert_entry_has_no_effects();
         self.put_retention(change);
         self.dirty |= !change.limits.is_empty() || !change.expired.is_empty();
-        self.commit()?;
+        self.commit_batch()?;
         self.summarize_retention(change);
         Ok(())
     }
@@ -216,8 +267,9 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// INV-48: runs the owed sweep if an entry as old as `least` could meet what it removes. Otherwise a tombstone that
-    /// only some replicas have purged would hide the entry on the others. Like `commit`, call it before any change.
+    /// only some replicas have purged would hide the entry on the others.
     pub(crate) fn settle_before(&mut self, least: CommitTs) -> Result<(), StateMachineFault> {
+        self.assert_entry_has_no_effects();
         mutant!(OwedSweepSkipped => return Ok(()));
         let owed = self.state.sync.owed_sweep(self.state.apply_state.purge_horizon);
         let Some(sweep) = owed.filter(|sweep| least <= sweep.horizon) else {
@@ -233,11 +285,19 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Writes entries that keep their commit timestamps. The caller has called [`ApplyContext::settle_before`].
+    /// Writes entries that keep their commit timestamps.
     pub(crate) fn import(&mut self, entry_batch: &EntryBatch) -> Result<(), StateMachineFault> {
         if entry_batch.is_empty() {
             return Ok(());
         }
+        debug_assert!(
+            self.state
+                .sync
+                .owed_sweep(self.state.apply_state.purge_horizon)
+                .is_none()
+                || mutant!(OwedSweepSkipped),
+            "INV-48: `settle_before` must run the owed sweep before an import"
+        );
         self.state.note_entry_batch(entry_batch).map_err(fault)?;
         self.batch.import(entry_batch);
         // Any of the entries may be of an earlier epoch.
@@ -259,7 +319,7 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Adds files of blocks that keep their commit timestamps. Like `commit`, call it before any change.
+    /// Adds files of blocks that keep their commit timestamps.
     ///
     /// INV-133: the files survive a crash at once, and the entries since the last flush are then applied again with the
     /// blocks present. That must not include one that looks at the blocks: a freeze, its sweep or a comparison.
@@ -267,7 +327,7 @@ impl<'a> ApplyContext<'a> {
         self.settle_before(CommitTs::MIN)?;
         // Commits the end of the sweep ahead of this entry, which is harmless if it is applied again.
         self.dirty = true;
-        self.commit()?;
+        self.commit_batch()?;
         let engine = self.engine;
         let durable_sync = engine.durable_state(KEY_SYNC).map(|bytes| SyncState::decode(&bytes));
         let durable_sweep = durable_sync.transpose().map_err(fault)?.and_then(|sync| sync.sweep);
@@ -431,96 +491,6 @@ impl<'a> ApplyContext<'a> {
         self.state.schema.clone().ok_or_else(error::schema_pending)
     }
 
-    /// Stores the response for a request ID and evicts old request IDs.
-    pub(crate) fn store_response(
-        &mut self,
-        request_id_params: &RequestIdParams,
-        request: u64,
-        now_ms: u64,
-        response: &Bytes,
-    ) {
-        let order = self.state.request_ids.next_order();
-        let stored_response = StoredResponse {
-            order,
-            expiry_ms: request_id_params.expiry_ms,
-            request,
-            response: response.clone(),
-        };
-        self.batch.put_state(
-            &idempotency::key(&request_id_params.request_id),
-            &stored_response.encode(),
-        );
-        self.state
-            .request_ids
-            .insert(request_id_params.request_id, order, request_id_params.expiry_ms);
-        self.evict_request_ids(now_ms, request_id_params.request_ids_max as usize);
-    }
-
-    /// Stores the request ID of a peer's conditional write of `row`, unless it has expired or is known.
-    pub(crate) fn store_remote_response(&mut self, request_id: &ConditionalRequestId, row: &RowRef<'_>) {
-        let now_ms = self.state.apply_state.hlc_max.ms();
-        if request_id.params.expiry_ms > now_ms && !self.state.request_ids.contains(&request_id.params.request_id) {
-            self.store_response(
-                &request_id.params,
-                request_id.request,
-                now_ms,
-                &request_id.response(row),
-            );
-        }
-    }
-
-    /// Records that the tablet holds all rows of a request ID's batch between the smallest and the greatest key of
-    /// `batch`, which was committed at `first`. A backlog from a peer is too old to be retried, and is not recorded.
-    pub(crate) fn store_batch_request_id(
-        &mut self,
-        request_id: RequestId,
-        first: CommitTs,
-        batch: &PackedBatch,
-        origin: Option<Origin>,
-    ) {
-        let expiry_ms = first.ms().saturating_add(batch_request_ids::RETENTION_MS);
-        if expiry_ms <= self.state.apply_state.hlc_max.ms() {
-            return;
-        }
-        let Some(keys) = KeyInterval::of(batch.rows()) else {
-            return;
-        };
-        let written = WrittenInterval {
-            request_id,
-            expiry_ms,
-            keys,
-            fingerprint: Fingerprint::of(batch.rows()),
-            origin,
-        };
-        if let Some(order) = self.state.batch_request_ids.order_for(&written) {
-            self.batch.put_state(&batch_request_ids::key(order), &written.encode());
-            self.state.batch_request_ids.insert(order, written);
-        }
-    }
-
-    /// Evicts batch request IDs by log time and size. Only commands that are proposed anyway call this, so that an idle
-    /// tablet stays idle.
-    pub(crate) fn evict_batch_request_ids(&mut self) {
-        for order in self.state.batch_request_ids.evict(self.state.apply_state.hlc_max.ms()) {
-            self.batch.delete_state(&batch_request_ids::key(order));
-        }
-    }
-
-    /// Evicts expired request IDs, and the oldest request IDs beyond `request_ids_max`.
-    pub(crate) fn evict_request_ids(&mut self, now_ms: u64, request_ids_max: usize) {
-        let period = self.state.apply_state.hlc_max.ms() / idempotency::EVICTED_PERIOD_MS;
-        for request_id in self.state.request_ids.evict(now_ms, request_ids_max) {
-            let previous = self.state.apply_state.evicted_period.replace(period);
-            if previous.is_some_and(|previous| previous < period) {
-                let oldest_kept = idempotency::evicted_key(period - 1, &RequestId::default());
-                self.batch.delete_states(PREFIX_EVICTED, &oldest_kept);
-            }
-            self.batch.delete_state(&idempotency::key(&request_id));
-            self.batch
-                .put_state(&idempotency::evicted_key(period, &request_id), &[]);
-        }
-    }
-
     /// Writes the entries of one normalised row (R5) with a single commit timestamp, skipping the families in
     /// `dropped` (sorted). The entries of a late row are also listed.
     pub(crate) fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId], is_late: bool) {
@@ -584,44 +554,6 @@ impl<'a> ApplyContext<'a> {
                     commit_ts,
                 },
             ),
-        }
-    }
-
-    fn note_timestamp(&mut self, family: FamilyId, commit_ms: u64, timestamp: i64) {
-        if let Some(schema) = &self.state.schema {
-            let mark = Mark { commit_ms, timestamp };
-            self.oldest_cells_changed |= self.state.oldest_cells.add(schema, family, mark);
-        }
-    }
-
-    /// Accounts for cells that a copy has brought.
-    ///
-    /// A rollup cannot have waited for the cells that a peer committed while the regions had no link, so those cells
-    /// count as committed now. In an empty tablet they keep their times, because no rollup has read that tablet.
-    pub(crate) fn note_copied_cells(&mut self, copied: &OldestCells) {
-        let peers = self.state.schema.as_ref().map_or(&[][..], |schema| &schema.peers);
-        let had_rows = self.state.sync.round.as_ref().is_some_and(|round| round.had_rows);
-        let common_ms = self.state.sync.synced_with_all(peers).ms();
-        let now_ms = self.state.apply_state.hlc_max.ms();
-        for (family, mark) in copied.marks() {
-            let is_new = had_rows && mark.commit_ms >= common_ms;
-            let commit_ms = if is_new { now_ms } else { mark.commit_ms };
-            self.note_timestamp(family, commit_ms, mark.timestamp);
-        }
-    }
-
-    /// Accounts for cells that a repair has brought. This region lacked them, so they count as committed now.
-    pub(crate) fn note_repaired_cells(&mut self, repaired: &OldestCells) {
-        for (family, mark) in repaired.marks() {
-            self.note_timestamp(family, self.state.apply_state.hlc_max.ms(), mark.timestamp);
-        }
-    }
-
-    /// Summarizes the cells of an entry batch for the two methods above.
-    pub(crate) fn oldest_cells_of(&self, entry_batch: &EntryBatch) -> Result<OldestCells, StateMachineFault> {
-        match &self.state.schema {
-            Some(schema) => OldestCells::of_entry_batch(schema, entry_batch).map_err(fault),
-            None => Ok(OldestCells::default()),
         }
     }
 
