@@ -2,7 +2,7 @@
 //! monotonic.
 
 use crate::settings::{COPY_ENTRY_BATCH_BYTES_MIN, ReplicationSettings};
-use crate::status::cause::{Backoff, Cause};
+use crate::status::cause::{BackoffKind, Cause};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
@@ -106,7 +106,7 @@ impl Setback {
     pub(super) fn is_wait(&self) -> bool {
         let error = self.error();
         matches!(error.reason(), Reason::SyncPending | Reason::Superseded)
-            || Cause::from_error(error).backoff(error) != Backoff::Exponential
+            || Cause::from_error(error).backoff(error) != BackoffKind::Exponential
     }
 
     /// The delay before jitter, after `failures` attempts without progress that took `stuck_for` together.

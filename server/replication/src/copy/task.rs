@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::backoff::with_jitter;
 use tidemark_base::{Error, ErrorKind, RegionId};
 use tidemark_proto::replication::FilterResponse;
 use tidemark_runtime::{ByteBudget, Counter, Permit, RngSource, SharedClock, TokenBucket};
@@ -131,7 +132,7 @@ impl CopyTask {
                 state.setback = Some(setback);
                 delay
             };
-            tokio::time::sleep(self.rng_source.jitter(delay)).await;
+            tokio::time::sleep(with_jitter(delay, self.rng_source.fraction())).await;
         }
     }
 
@@ -204,7 +205,7 @@ impl CopyTask {
         let _scan = self.scans.acquire().await;
         let page = self
             .tablet
-            .read_entries(scope.round, filter.clone(), cursor, (bytes_target, blocks_bytes))
+            .read_entries(scope.round, filter.clone(), cursor, bytes_target, blocks_bytes)
             .await;
         let page = page.map_err(Setback::Here)?;
         let mut message = None;
@@ -280,7 +281,8 @@ impl CopyTask {
                 response => return response,
             }
             resends += 1;
-            tokio::time::sleep(self.rng_source.jitter(self.settings.retry_delay(resends))).await;
+            let delay = self.settings.retry_delay(resends);
+            tokio::time::sleep(with_jitter(delay, self.rng_source.fraction())).await;
         }
     }
 

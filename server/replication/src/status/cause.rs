@@ -99,7 +99,7 @@ pub enum Cause {
 
 /// The retry policy after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backoff {
+pub enum BackoffKind {
     /// For transient errors: the delay stays short, however often the message fails.
     Short,
     /// For a busy peer: long enough to relieve it, short enough not to dominate the lag.
@@ -169,16 +169,16 @@ impl Cause {
     }
 
     /// The retry policy for `error`, from which this cause was derived.
-    pub fn backoff(&self, error: &Error) -> Backoff {
+    pub fn backoff(&self, error: &Error) -> BackoffKind {
         let is_transient = matches!(
             error.reason(),
             Reason::ConnectionLost | Reason::NoLeader | Reason::TabletSplit | Reason::TabletBehind
         );
         match self {
-            Cause::LinkPreparing(_) | Cause::PeerElecting(_) => Backoff::Short,
-            Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if is_transient => Backoff::Short,
-            Cause::PeerBusy(_) | Cause::RetentionDiffers { .. } => Backoff::Moderate,
-            _ => Backoff::Exponential,
+            Cause::LinkPreparing(_) | Cause::PeerElecting(_) => BackoffKind::Short,
+            Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if is_transient => BackoffKind::Short,
+            Cause::PeerBusy(_) | Cause::RetentionDiffers { .. } => BackoffKind::Moderate,
+            _ => BackoffKind::Exponential,
         }
     }
 
@@ -391,9 +391,9 @@ mod tests {
             (ErrorKind::Unavailable, Reason::TabletBehind),
             (ErrorKind::FailedPrecondition, Reason::LinkNotReady),
         ] {
-            assert_eq!(backoff(kind, reason), Backoff::Short, "{reason}");
+            assert_eq!(backoff(kind, reason), BackoffKind::Short, "{reason}");
         }
-        assert_eq!(backoff(ErrorKind::Busy, Reason::NodeBusy), Backoff::Moderate);
+        assert_eq!(backoff(ErrorKind::Busy, Reason::NodeBusy), BackoffKind::Moderate);
         for (kind, reason) in [
             (ErrorKind::Unavailable, Reason::PeerUnreachable),
             (ErrorKind::DeadlineExceeded, Reason::Interrupted),
@@ -402,7 +402,7 @@ mod tests {
             (ErrorKind::FailedPrecondition, Reason::LinkBroken),
             (ErrorKind::Unavailable, Reason::QuarantineFull),
         ] {
-            assert_eq!(backoff(kind, reason), Backoff::Exponential, "{reason}");
+            assert_eq!(backoff(kind, reason), BackoffKind::Exponential, "{reason}");
         }
     }
 }
