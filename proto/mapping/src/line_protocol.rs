@@ -213,12 +213,13 @@ impl PointReader {
     /// Puts a point into the empty `record`. `default_time` is called if it has no timestamp.
     pub fn fill<E: From<MappingError>>(
         &mut self,
-        (point, envelope): (&mut ParsedPoint<'_>, Envelope<'_>),
+        point: &mut ParsedPoint<'_>,
+        envelope: Envelope<'_>,
         times: &mut TimeReader,
         default_time: impl FnOnce() -> Result<Time, E>,
         record: &mut Record,
     ) -> Result<(), E> {
-        self.locate((point, envelope), times, default_time, record)?;
+        self.locate(point, envelope, times, default_time, record)?;
         for reading in point.readings() {
             record.push(reading.family, reading.name, reading.text, reading.notation);
         }
@@ -228,7 +229,8 @@ impl PointReader {
     /// Like [`PointReader::fill`], but sets only the row key and the time. The readings stay in the point.
     pub(crate) fn locate<E: From<MappingError>>(
         &self,
-        (point, envelope): (&mut ParsedPoint<'_>, Envelope<'_>),
+        point: &mut ParsedPoint<'_>,
+        envelope: Envelope<'_>,
         times: &mut TimeReader,
         default_time: impl FnOnce() -> Result<Time, E>,
         record: &mut Record,

@@ -237,10 +237,10 @@ impl Mapper {
                     let time = || record_time(envelope, *uses_record_time);
                     if rules.is_empty() {
                         let located = point
-                            .and_then(|point| reader.locate((point, envelope), times, time, record).map(|()| &*point));
+                            .and_then(|point| reader.locate(point, envelope, times, time, record).map(|()| &*point));
                         converter.report(record, located.map(ParsedPoint::readings), &mut each);
                     } else {
-                        let filled = point.and_then(|point| reader.fill((point, envelope), times, time, record));
+                        let filled = point.and_then(|point| reader.fill(point, envelope, times, time, record));
                         rules.apply(record);
                         converter.report(record, filled.map(|()| record.readings()), &mut each);
                     }

@@ -291,13 +291,13 @@ impl PageBuilder {
     /// Adds a value that does not have its column's type. Unless the schema announces that type, a wide record has no
     /// field for it, and the reader could not know that it is missing.
     #[cold]
-    fn add_other(&mut self, column: ColumnType, timestamp: i64, (own, value): (ValueType, &[u8])) -> Result<()> {
+    fn add_other(&mut self, column: ColumnType, timestamp: i64, own: ValueType, value: &[u8]) -> Result<()> {
         let is_announced = self.selection.form == Form::Long || column.other_types().any(|other| other == own);
         if own.accepts(value) && (self.collector.add(timestamp, own, value)? || is_announced) {
             return Ok(());
         }
         let (family, qualifier) = &self.column_name;
-        Err(column.unexpected(own, &self.row, (&self.selection.families[*family].name, qualifier)))
+        Err(column.unexpected(own, &self.row, &self.selection.families[*family].name, qualifier))
     }
 
     fn record(&mut self, outcome: Result<()>) {
@@ -361,7 +361,7 @@ impl Accumulator for PageBuilder {
             let outcome = if value_type == column.current && value_type.accepts(value) {
                 self.collector.add(timestamp, value_type, value).map(drop)
             } else {
-                self.add_other(column, timestamp, (value_type, value))
+                self.add_other(column, timestamp, value_type, value)
             };
             self.record(outcome);
         }

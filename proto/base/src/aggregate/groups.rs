@@ -64,7 +64,13 @@ pub struct GroupKey {
 }
 
 /// A borrowed [`GroupKey`], with the same order.
-type Position<'a> = (&'a [u8], i64, &'a str, &'a [u8]);
+#[derive(Clone, Copy)]
+struct Position<'a> {
+    row: &'a [u8],
+    bucket: i64,
+    family: &'a str,
+    qualifier: &'a [u8],
+}
 
 impl GroupKey {
     /// The position before all groups of `row` whose bucket starts at or after `bucket`.
@@ -78,13 +84,18 @@ impl GroupKey {
     }
 
     fn position(&self) -> Position<'_> {
-        (&self.row, self.bucket, &self.family, &self.qualifier)
+        Position {
+            row: &self.row,
+            bucket: self.bucket,
+            family: &self.family,
+            qualifier: &self.qualifier,
+        }
     }
 
-    fn follows(&self, (row, bucket, family, qualifier): Position<'_>) -> bool {
-        let order = compare_names(&self.row, row).then(self.bucket.cmp(&bucket));
-        order
-            .then_with(|| (&*self.family, &*self.qualifier).cmp(&(family, qualifier)))
+    fn follows(&self, other: Position<'_>) -> bool {
+        compare_names(&self.row, other.row)
+            .then(self.bucket.cmp(&other.bucket))
+            .then_with(|| (&*self.family, &*self.qualifier).cmp(&(other.family, other.qualifier)))
             .is_gt()
     }
 
@@ -114,8 +125,17 @@ impl Default for Window {
 }
 
 impl Window {
-    /// True if the group with this row, bucket, family and qualifier is inside.
-    pub fn contains(&self, key: Position<'_>) -> bool {
+    /// Returns whether the window includes the group with this row, bucket, family and qualifier.
+    pub fn contains(&self, row: &[u8], bucket: i64, family: &str, qualifier: &[u8]) -> bool {
+        self.contains_position(Position {
+            row,
+            bucket,
+            family,
+            qualifier,
+        })
+    }
+
+    fn contains_position(&self, key: Position<'_>) -> bool {
         !self.start.follows(key) && self.end.as_ref().is_none_or(|end| end.follows(key))
     }
 }
@@ -294,7 +314,7 @@ impl Aggregates {
     /// Merges the result of another tablet, whose window had the same start and did not end earlier than this one.
     pub fn merge(&mut self, mut part: PassResult) {
         self.sort_table();
-        if let Some(end) = part.end.filter(|end| self.window.contains(end.position())) {
+        if let Some(end) = part.end.filter(|end| self.window.contains_position(end.position())) {
             self.window.end = Some(end);
         }
         if let Some(end) = &self.window.end {
@@ -439,7 +459,7 @@ impl Aggregates {
         let open = &mut self.open;
         let family = &*self.families[open.family_at].name;
         let bucket = self.spec.buckets.as_ref().map_or(0, |_| open.bucket.from);
-        if !self.window.contains((&open.row, bucket, family, &open.qualifier)) {
+        if !self.window.contains(&open.row, bucket, family, &open.qualifier) {
             return Slot::Excluded;
         }
         let intern = || self.table.column(&open.row, open.family_at, &open.qualifier);

@@ -236,6 +236,7 @@ impl Stats {
 
     /// Adds at least one float. The timestamps strictly increase.
     pub(super) fn add_floats(&mut self, timestamps: &[i64], floats: &[f64]) {
+        debug_assert!(!floats.is_empty() && floats.len() == timestamps.len());
         let (sum, min, max) = fold_floats(floats);
         // NaN and infinities are rare, so they are detected in the sum instead of in the loop.
         if !sum.sum.is_finite() {
@@ -245,7 +246,7 @@ impl Stats {
             return;
         }
         // Of many rows, nearly all change only the count and the sum.
-        if self.encloses((min, max), timestamps) {
+        if self.encloses(min, max, timestamps) {
             self.count += floats.len() as u64;
             self.sum
                 .get_or_insert_default()
@@ -289,7 +290,7 @@ impl Stats {
 
     /// True if floats with these extremes and sorted timestamps change neither an extreme nor an end.
     #[inline]
-    fn encloses(&self, (least, greatest): (f64, f64), timestamps: &[i64]) -> bool {
+    fn encloses(&self, least: f64, greatest: f64, timestamps: &[i64]) -> bool {
         matches!(self.min, Some(Number::Float(min)) if min <= least)
             && matches!(self.max, Some(Number::Float(max)) if greatest <= max)
             && self.first.as_ref().is_some_and(|first| first.timestamp < timestamps[0])

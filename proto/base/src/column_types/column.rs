@@ -238,8 +238,9 @@ impl ColumnType {
 
     /// The error of a wide read that meets a value of type `own`, for which it has no field.
     #[cold]
-    pub fn unexpected(self, own: ValueType, row: &[u8], (family, qualifier): (&str, &[u8])) -> Error {
-        let (name, row) = (column_name(family, qualifier), excerpt(row));
+    pub fn unexpected(self, own: ValueType, row: &[u8], family: &str, qualifier: &[u8]) -> Error {
+        let name = column_name(family, qualifier);
+        let row = excerpt(row);
         let message = format!(
             "column {name} has type {}, but row \"{row}\" has a value of type {own}",
             self.current

@@ -127,7 +127,7 @@ impl<'a> Document<'a> {
         let mut document = Document {
             nodes: Vec::with_capacity(16),
         };
-        let rest = document.push(text.len(), (Cow::Borrowed(""), text), (0, 0))?;
+        let rest = document.push(text.len(), Cow::Borrowed(""), text, 0, 0)?;
         Ok((document, rest))
     }
 
@@ -135,11 +135,14 @@ impl<'a> Document<'a> {
     fn push(
         &mut self,
         total: usize,
-        (name, text): (Cow<'a, str>, &'a str),
-        (parent, depth): (u32, usize),
+        name: Cow<'a, str>,
+        text: &'a str,
+        parent: u32,
+        depth: usize,
     ) -> std::result::Result<&'a str, Unreadable> {
         use Unreadable::Syntax;
-        let (id, start) = (self.nodes.len(), (total - text.len()) as u32);
+        let id = self.nodes.len();
+        let start = (total - text.len()) as u32;
         if id == NODES_MAX || depth > DEPTH_MAX {
             return Err(Unreadable::TooLarge);
         }
@@ -166,17 +169,21 @@ impl<'a> Document<'a> {
             if self.nodes.len() > id + 1 {
                 rest = rest.strip_prefix(',').ok_or(Syntax)?.trim_ascii_start();
             }
-            let mut child = (Cow::Borrowed(""), rest);
+            let mut child_name = Cow::Borrowed("");
             if kind == Kind::Object {
                 let (name, after) = take_string(rest).ok_or(Syntax)?;
                 let value = after.trim_ascii_start().strip_prefix(':').ok_or(Syntax)?;
-                child = (name, value.trim_ascii_start());
+                child_name = name;
+                rest = value.trim_ascii_start();
             }
-            rest = self.push(total, child, (id as u32, depth + 1))?;
+            rest = self.push(total, child_name, rest, id as u32, depth + 1)?;
         }
-        let (end, length) = (self.nodes.len() as u32, text.len() - rest.len() + 1);
+        let end = self.nodes.len() as u32;
+        let length = text.len() - rest.len() + 1;
         let node = &mut self.nodes[id];
-        (node.text, node.end, node.span.end) = (Cow::Borrowed(&text[..length]), end, start + length as u32);
+        node.text = Cow::Borrowed(&text[..length]);
+        node.end = end;
+        node.span.end = start + length as u32;
         Ok(rest[1..].trim_ascii_start())
     }
 

@@ -118,7 +118,7 @@ impl JsonReader {
         let mut pack = senml::Pack::default();
         payload::documents(message, |line, document| {
             self.record.line = line;
-            let read = self.read_document(document, (envelope, &mut pack, WRAPPERS_MAX), times, each);
+            let read = self.read_document(document, envelope, &mut pack, WRAPPERS_MAX, times, each);
             read.map_break(|()| line)
         })
     }
@@ -126,7 +126,9 @@ impl JsonReader {
     fn read_document(
         &mut self,
         document: Result<Document<'_>>,
-        (envelope, pack, wrappers): (Envelope<'_>, &mut senml::Pack, usize),
+        envelope: Envelope<'_>,
+        pack: &mut senml::Pack,
+        wrappers_left: usize,
         times: &mut dyn ReadTime,
         each: &mut EachRecord<'_>,
     ) -> ControlFlow<()> {
@@ -139,8 +141,8 @@ impl JsonReader {
                 .as_ref()
                 .map(|archived| archived.body)
                 .or_else(|| connect_payload(&document));
-            let Some(inner) = inner.filter(|_| wrappers > 0) else {
-                return self.read_unwrapped(&document, (envelope, pack), times, each);
+            let Some(inner) = inner.filter(|_| wrappers_left > 0) else {
+                return self.read_unwrapped(&document, envelope, pack, times, each);
             };
             let envelope = archived.as_ref().map_or(envelope, |archived| Envelope {
                 time_micros: archived.time_micros,
@@ -156,7 +158,7 @@ impl JsonReader {
                 decimals => replaced(&document, inner, decimals).into_bytes().into(),
             };
             let read = payload::documents(&body, |line, document| {
-                let read = self.read_document(document, (envelope, &mut pack, wrappers - 1), times, each);
+                let read = self.read_document(document, envelope, &mut pack, wrappers_left - 1, times, each);
                 read.map_break(|()| line)
             });
             Ok(read.map_break(drop))
@@ -167,7 +169,8 @@ impl JsonReader {
     fn read_unwrapped(
         &mut self,
         document: &Document<'_>,
-        (envelope, pack): (Envelope<'_>, &mut senml::Pack),
+        envelope: Envelope<'_>,
+        pack: &mut senml::Pack,
         times: &mut dyn ReadTime,
         each: &mut EachRecord<'_>,
     ) -> Result<ControlFlow<()>> {

@@ -17,12 +17,15 @@ use tidemark_base::value::ValueType;
 
 /// A template with its parsed references.
 #[derive(Debug)]
-struct Pattern(Template, Vec<Reference>);
+struct Pattern {
+    template: Template,
+    references: Vec<Reference>,
+}
 
 impl Pattern {
     fn new(template: Template) -> Result<Pattern> {
         let references = template.fields().map(Reference::parse).collect::<Result<_>>()?;
-        Ok(Pattern(template, references))
+        Ok(Pattern { template, references })
     }
 }
 
@@ -70,8 +73,14 @@ impl RecordReader {
     }
 
     pub(super) fn has_paths(&self) -> bool {
-        let columns = self.column.iter().flat_map(|column| &column.1);
-        let mut all = self.row.1.iter().chain(&self.time).chain(&self.values).chain(columns);
+        let columns = self.column.iter().flat_map(|column| &column.references);
+        let mut all = self
+            .row
+            .references
+            .iter()
+            .chain(&self.time)
+            .chain(&self.values)
+            .chain(columns);
         all.any(Reference::has_paths)
     }
 
@@ -93,7 +102,7 @@ impl RecordReader {
         self.roles.update(document, id);
         let is_export = self.roles.is_export && self.needs_objects();
         let is_escaped = is_export && !self.is_literal;
-        render(&self.row, (resolver, id), is_escaped, &mut self.used, &mut record.row)
+        render(&self.row, resolver, id, is_escaped, &mut self.used, &mut record.row)
             .map_err(|error| error.context("the row key"))?;
         if is_export {
             return self.fill_export(resolver, id, times, record);
@@ -102,7 +111,7 @@ impl RecordReader {
         record.time.check_is_set(self.is_forced)?;
         self.name.clear();
         if let Some(column) = &self.column {
-            render(column, (resolver, id), false, &mut self.used, &mut self.name)
+            render(column, resolver, id, false, &mut self.used, &mut self.name)
                 .map_err(|error| error.context("the column"))?;
         }
         let mut readings = Readings {
@@ -249,14 +258,16 @@ impl RecordReader {
 
 /// Appends a template's text to `out`. An object is written like the tags of line protocol.
 fn render(
-    Pattern(template, references): &Pattern,
-    (resolver, id): (&Resolver<'_>, NodeId),
+    pattern: &Pattern,
+    resolver: &Resolver<'_>,
+    id: NodeId,
     is_escaped: bool,
     used: &mut Vec<NodeId>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    let (document, mut references) = (resolver.document, references.iter());
-    template.render_into(out, absent, |name, out| {
+    let document = resolver.document;
+    let mut references = pattern.references.iter();
+    pattern.template.render_into(out, absent, |name, out| {
         let found = references
             .next()
             .map(|reference| resolver.one(reference, id))

@@ -84,7 +84,7 @@ impl LineProtocol {
             key: self.stem.as_deref().map(str::as_bytes),
             ..Envelope::default()
         };
-        self.points.fill((point, envelope), times, default_time, record)
+        self.points.fill(point, envelope, times, default_time, record)
     }
 }
 
