@@ -45,7 +45,7 @@ pub(crate) async fn run(clusters: &Clusters, tables: &[TableName], options: &Opt
         findings.extend(renamed(name, &schema));
         let rules = inspect_target(clusters, name, &schema, &mut findings).await?;
         let inspect = |page: &[Cell]| findings.extend(rules.first_problem(page));
-        let sample = Sample::read((&clusters.source, name), &schema, &rules.families, &cuts, inspect).await?;
+        let sample = Sample::read(&clusters.source, name, &schema, &rules.families, &cuts, inspect).await?;
         if rules.existing.is_empty() && may_create {
             create(clusters, name, &schema, &cuts, &sample).await?;
         } else if rules.existing.is_empty() {

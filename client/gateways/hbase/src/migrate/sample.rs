@@ -38,7 +38,8 @@ struct FamilySample {
 impl Sample {
     /// `families` has each of the schema's. `inspect` sees the cells of each region.
     pub(crate) async fn read(
-        (source, name): (&Source, &TableName),
+        source: &Source,
+        name: &TableName,
         schema: &pb::TableSchema,
         families: &[MappedFamily],
         cuts: &[Bytes],
@@ -46,7 +47,7 @@ impl Sample {
     ) -> Result<Sample> {
         let family = |schema: &pb::ColumnFamilySchema| {
             Some(FamilySample {
-                mapped: families.iter().find(|it| it.hbase_name == schema.name)?.clone(),
+                mapped: families.iter().find(|family| family.hbase_name == schema.name)?.clone(),
                 schema: schema.clone(),
                 shape: Shape::default(),
                 encodings: Encodings::new(),
@@ -63,7 +64,8 @@ impl Sample {
         for span in spans.into_iter().step_by(step) {
             let mut scan = SourceScan::new(source, name, span);
             // HBase ends a page by the memory that it has touched, which can be many times its size.
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             while bytes < SOURCE_PAGE_BYTES
                 && let Some(cells) = scan.next().await?
             {
@@ -123,8 +125,8 @@ impl Sample {
         }
         let (mut in_files, mut plain) = (0, 0);
         for family in &self.families {
-            in_files += family.shape.hbase_bytes(&family.schema);
-            plain += family.shape.plain_bytes;
+            in_files += family.shape.in_hbase.encoded_bytes(&family.schema);
+            plain += family.shape.in_hbase.plain_bytes;
         }
         let share = |mib: u32, sampled_bytes: u64| f64::from(mib) * MIB / sampled_bytes as f64;
         let of_region = |load: &pb::RegionLoad| {
