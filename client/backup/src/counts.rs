@@ -50,7 +50,8 @@ impl Count {
 /// have expired.
 pub(crate) async fn count(
     table: &Table,
-    (rows, end): (&RowRange, Option<Timestamp>),
+    rows: &RowRange,
+    end: Option<Timestamp>,
     expected: &[(RowRange, Count)],
     families: &[StoredFamily],
     now_micros: i64,

@@ -131,7 +131,7 @@ impl<'a> Layers<'a> {
                     let (Some(window), Some((family, id))) = (self.window_of(&block.row), family) else {
                         continue;
                     };
-                    if !self.has_row(number, (window, &block.row), &mut replaced).await? {
+                    if !self.has_row(number, window, &block.row, &mut replaced).await? {
                         continue;
                     }
                     let packed = PackedBlock {
@@ -172,7 +172,8 @@ impl<'a> Layers<'a> {
     async fn has_row(
         &self,
         layer: usize,
-        (window, row): (&Window, &[u8]),
+        window: &Window,
+        row: &[u8],
         replaced: &mut BTreeMap<(usize, usize), Replaced>,
     ) -> Result<bool> {
         for &(number, at) in &window.pieces {

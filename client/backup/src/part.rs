@@ -139,8 +139,12 @@ impl<'a> PartWriter<'a> {
         }
     }
 
-    /// Adopts what the first usable one of these backups has of the part, and returns that backup. Call it first.
+    /// Adopts what the first usable one of these backups has of the part, and returns that backup.
     pub(crate) async fn adopt<'b>(&mut self, interrupted: &'b [BackupId]) -> Result<Option<&'b BackupId>> {
+        debug_assert!(
+            self.index.objects.is_empty() && self.pieces.is_empty() && self.pages.is_empty(),
+            "adopting would discard what the writer already has"
+        );
         for other in interrupted {
             let Some(index) = self.progress_of(other).await else {
                 continue;

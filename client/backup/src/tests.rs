@@ -153,13 +153,29 @@ fn piece(rows: RowRange, full: bool) -> Piece {
     }
 }
 
-/// The rows of a piece, whether it is full, and its cells.
-type Contents = (RowRange, bool, Cells);
+/// What a test writes as one piece.
+struct Contents {
+    rows: RowRange,
+    is_full: bool,
+    cells: Cells,
+}
 
-async fn write_piece(writer: &mut PartWriter<'_>, replaced: &Replaced, (rows, full, cells): Contents, mark: u64) {
+impl Contents {
+    fn full(rows: RowRange, cells: Cells) -> Contents {
+        Contents {
+            rows,
+            is_full: true,
+            cells,
+        }
+    }
+}
+
+async fn write_piece(writer: &mut PartWriter<'_>, replaced: &Replaced, contents: Contents, mark: u64) {
+    let Contents { rows, is_full, cells } = contents;
     // A piece of one row gets small pages, which cut its columns as those of a large row do.
     let is_one_row = matches!((&rows.start[..], rows.end.as_deref()), ([start], Some([end])) if start + 1 == *end);
-    let (cells, mut piece) = (Vec::from_iter(cells), piece(rows, full));
+    let cells = Vec::from_iter(cells);
+    let mut piece = piece(rows, is_full);
     let pages = cells.chunks(if is_one_row { 3 } else { usize::MAX });
     for cells in pages.chain((cells.is_empty() && !replaced.is_empty()).then_some(&[][..])) {
         let (page, mut blocks) = page(cells);
@@ -195,7 +211,7 @@ async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, mut 
     let id = manifest.id.clone();
     let mut writer = PartWriter::new(store, &id, 0, u64::MAX);
     if contents.is_empty() {
-        contents.push((RowRange::all(), true, Cells::new()));
+        contents.push(Contents::full(RowRange::all(), Cells::new()));
     }
     for piece in contents {
         write_piece(&mut writer, replaced, piece, 0).await;
@@ -212,11 +228,11 @@ async fn small_backup(store: &Store, started_ms: i64, chain: &[&Manifest]) -> Ma
 }
 
 async fn with_one_cell(store: &Store, mut manifest: Manifest) -> Manifest {
-    let piece = (
-        RowRange::all(),
-        manifest.chain.is_empty(),
-        Cells::from([((1, 0, 0, Reverse(5)), 7)]),
-    );
+    let piece = Contents {
+        rows: RowRange::all(),
+        is_full: manifest.chain.is_empty(),
+        cells: Cells::from([((1, 0, 0, Reverse(5)), 7)]),
+    };
     write(store, &mut manifest, &Replaced::default(), vec![piece]).await;
     manifest
 }

@@ -85,8 +85,8 @@ impl Job<'_> {
         }
         let parts = self.for_each_part(async |rows, layers| {
             let expected = counts::expected(&layers.newest, rows, wanted.timestamps);
-            let selection = (rows, self.options.timestamps.end);
-            let counted = counts::count(&table, selection, &expected, &self.manifest.families, page.now_micros).await?;
+            let end = self.options.timestamps.end;
+            let counted = counts::count(&table, rows, end, &expected, &self.manifest.families, page.now_micros).await?;
             self.meter.add(1, 0);
             Ok(counted)
         });

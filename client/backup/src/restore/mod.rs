@@ -29,7 +29,7 @@ const MAX_FUTURE_WHILE_LOADING: Duration = Duration::from_secs(99 * 365 * 86_400
 pub struct RestoreOptions {
     /// The name of the new table.
     pub table: String,
-    /// The rows to restore. The range must not be empty.
+    /// The rows to restore. The restore rejects an empty range.
     pub rows: RowRange,
     /// The timestamps to restore.
     pub timestamps: TimestampRange,

@@ -78,7 +78,7 @@ fn immutable() -> (Immutable, Store) {
 async fn finish(manifest: &mut Manifest, mut writer: PartWriter<'_>, count: u8) {
     for (row, rows) in (0..).zip(ranges(&(1..count).collect())) {
         let cells = Cells::from([((row, 0, 0, Reverse(5)), 8)]);
-        write_piece(&mut writer, &Replaced::default(), (rows, true, cells), 2).await;
+        write_piece(&mut writer, &Replaced::default(), Contents::full(rows, cells), 2).await;
     }
     finish_part(manifest, writer, RowRange::all()).await;
 }

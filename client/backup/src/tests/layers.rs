@@ -97,7 +97,8 @@ impl Model {
         let mut cells = self.cells.clone();
         cells.retain(|key, _| replaced.contains(&[key.0]) || Some(self.written[key]) > since);
         cells.retain(|key, _| rows.contains(&[key.0]));
-        (replaced, (rows, since.is_none(), cells))
+        let is_full = since.is_none();
+        (replaced, Contents { rows, is_full, cells })
     }
 }
 
@@ -234,13 +235,19 @@ async fn the_blocks_of_a_row_that_is_read_again_are_not_restored() {
     let mut writer = PartWriter::new(&store, &id, 0, u64::MAX);
     let [first, second] = ranges(&[1].into()).try_into().unwrap();
     let cell = |row, timestamp| ((row, 0, 1, Reverse(timestamp)), 99);
-    write_piece(&mut writer, &Replaced::default(), (first, true, [cell(0, 1)].into()), 1).await;
+    write_piece(
+        &mut writer,
+        &Replaced::default(),
+        Contents::full(first, [cell(0, 1)].into()),
+        1,
+    )
+    .await;
     writer.push_blocks(&page(&[cell(1, 0)]).1, |_| 2).await.unwrap();
     writer.forget_blocks_from(&second.start).await.unwrap();
     write_piece(
         &mut writer,
         &Replaced::default(),
-        (second, true, [cell(1, 1)].into()),
+        Contents::full(second, [cell(1, 1)].into()),
         1,
     )
     .await;

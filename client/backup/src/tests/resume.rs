@@ -9,7 +9,7 @@ pub(super) async fn interrupt(store: &Store, manifest: &Manifest) {
     let mut writer = PartWriter::new(store, &manifest.id, 0, 1);
     for (row, rows) in (0..).zip(ranges(&(1..4).collect())).take(3) {
         let cells = Cells::from([((row, 0, 0, Reverse(5)), 7)]);
-        write_piece(&mut writer, &Replaced::default(), (rows, true, cells), 1).await;
+        write_piece(&mut writer, &Replaced::default(), Contents::full(rows, cells), 1).await;
     }
 }
 

@@ -53,7 +53,7 @@ const RESERVED: [&str; 5] = [
 /// The configuration of the consumer.
 pub(crate) fn load(arguments: &Arguments) -> Result<ClientConfig> {
     let file = read(arguments.kafka_config.as_deref())?;
-    let mut config = combine(("--kafka-config", &file), &arguments.properties)?;
+    let mut config = combine("--kafka-config", &file, &arguments.properties)?;
     config.set("bootstrap.servers", &arguments.brokers);
     // librdkafka needs a name even if no group is joined.
     config.set(
@@ -74,14 +74,14 @@ pub(crate) fn load_for_dead_letters(arguments: &Arguments, consumer: &ClientConf
     if brokers.is_none() && path.is_none() {
         return Ok(consumer.clone());
     }
-    let mut config = combine(("--dead-letter-config", &read(path)?), &[])?;
+    let mut config = combine("--dead-letter-config", &read(path)?, &[])?;
     config.set("bootstrap.servers", brokers.as_ref().unwrap_or(&arguments.brokers));
     checked(config)
 }
 
 /// The configuration of the producer of `publish`.
 pub(crate) fn load_for_publishing(brokers: &str, file: Option<&Path>, flags: &[String]) -> Result<ClientConfig> {
-    let mut config = combine(("--kafka-config", &read(file)?), flags)?;
+    let mut config = combine("--kafka-config", &read(file)?, flags)?;
     config.set("bootstrap.servers", brokers);
     for (key, value) in PUBLISHING_DEFAULTS {
         if config.get(key).is_none() {
@@ -108,7 +108,7 @@ fn checked(mut config: ClientConfig) -> Result<ClientConfig> {
     Ok(config)
 }
 
-fn combine((file_flag, file): (&str, &str), flags: &[String]) -> Result<ClientConfig> {
+fn combine(file_flag: &str, file: &str, flags: &[String]) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     for (key, value) in DEFAULTS.into_iter().chain(FIXED) {
         config.set(key, value);
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn flags_override_the_file_which_overrides_the_defaults() {
         let file = "# SASL\n\nclient.id = file\nsasl.username=file\nsasl.password=Endpoint=sb://x/;Key=a#b=\n";
-        let config = combine(("file", file), &["sasl.username=flag".to_owned()]).unwrap();
+        let config = combine("file", file, &["sasl.username=flag".to_owned()]).unwrap();
         assert_eq!(config.get("client.id"), Some("file"));
         assert_eq!(config.get("sasl.username"), Some("flag"));
         assert_eq!(config.get("sasl.password"), Some("Endpoint=sb://x/;Key=a#b="));
@@ -177,13 +177,13 @@ mod tests {
             "topic.auto.offset.reset=latest",
             "request.required.acks=0",
         ] {
-            assert!(combine(("file", line), &[]).is_err(), "{line}");
+            assert!(combine("file", line, &[]).is_err(), "{line}");
         }
     }
 
     #[test]
     fn a_malformed_line_is_named_and_not_shown() {
-        let error = format!("{:#}", combine(("file", "a=b\nsecret"), &[]).unwrap_err());
+        let error = format!("{:#}", combine("file", "a=b\nsecret", &[]).unwrap_err());
         assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
     }
 }

@@ -35,7 +35,7 @@ impl From<FamilyChange> for v1::FamilyChange {
             remove_max_versions: change.max_versions == Some(None),
             compression: change.compression.map(wire_compression),
             column_types: (change.column_types.into_iter())
-                .map(|(qualifier, value_type)| wire_column((qualifier.into(), value_type)))
+                .map(|(qualifier, value_type)| wire_column(qualifier.into(), value_type))
                 .collect(),
             forget_types: change.forget_types.into_iter().map(Into::into).collect(),
             auto_types: change.auto_types,

@@ -17,6 +17,17 @@ const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 /// How long a failover may wait for the old owner's lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// The drill that a `SetFailback` request records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Drill {
+    /// The request removes the failback record.
+    None,
+    /// The client moves the table.
+    Manual,
+    /// The owner acts as if it had failed, so that the standby takes over.
+    Automatic,
+}
+
 /// The result of [`Admin::switchover`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SwitchoverOutcome {
@@ -192,13 +203,13 @@ impl Admin {
     /// # Errors
     /// [`Reason::OperationOutdated`] unless this handle's region owns the table in `epoch`.
     pub async fn begin_drill(&self, table: &str, epoch: u32) -> Result<()> {
-        self.set_failback(table, epoch, (true, false)).await
+        self.set_failback(table, epoch, Drill::Manual).await
     }
 
     /// Like [`Admin::begin_drill`], for a protected table. The owner then stops writing, ships everything and acts as
     /// if it had failed. It resumes after 20 s unless the standby has taken over.
     pub async fn begin_automatic_drill(&self, table: &str, epoch: u32) -> Result<()> {
-        self.set_failback(table, epoch, (true, true)).await
+        self.set_failback(table, epoch, Drill::Automatic).await
     }
 
     /// Turns a table's automatic failover on, or off with `None`. The owner must respond. It takes effect a few
@@ -217,16 +228,16 @@ impl Admin {
 
     /// Removes [`Ownership::failback`] without moving the table. Fails like [`Admin::begin_drill`].
     pub async fn end_failback(&self, table: &str, epoch: u32) -> Result<()> {
-        self.set_failback(table, epoch, (false, false)).await
+        self.set_failback(table, epoch, Drill::None).await
     }
 
-    async fn set_failback(&self, table: &str, epoch: u32, (drill, automatic): (bool, bool)) -> Result<()> {
+    async fn set_failback(&self, table: &str, epoch: u32, drill: Drill) -> Result<()> {
         let table = table.to_owned();
         let request = v1::SetFailbackRequest {
             table,
             epoch,
-            drill,
-            automatic,
+            drill: drill != Drill::None,
+            automatic: drill == Drill::Automatic,
         };
         let set = |t: Target, r| async move { Ok(t.dr().set_failback(t.request(r)).await?.into_inner()) };
         self.pinned().execute(Idempotency::Idempotent, request, set).await?;

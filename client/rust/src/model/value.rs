@@ -50,7 +50,7 @@ fn wire_type(value_type: ValueType) -> i32 {
 }
 
 #[cfg(feature = "admin")]
-pub(crate) fn wire_column((qualifier, added): (bytes::Bytes, AddedType)) -> v1::ColumnType {
+pub(crate) fn wire_column(qualifier: bytes::Bytes, added: AddedType) -> v1::ColumnType {
     v1::ColumnType {
         qualifier,
         value_type: wire_type(added.value_type),
@@ -66,9 +66,11 @@ pub(crate) fn wire_types(types: ColumnTypes) -> v1::Family {
     v1::Family {
         value_type: if types.is_typed() { wire_type(types.default) } else { 0 },
         column_types: (types.overrides.into_iter())
-            .map(|(qualifier, initial)| wire_column((qualifier, initial.into())))
+            .map(|(qualifier, initial)| wire_column(qualifier, initial.into()))
             .collect(),
-        added_types: types.added.into_iter().map(wire_column).collect(),
+        added_types: (types.added.into_iter())
+            .map(|(qualifier, added)| wire_column(qualifier, added))
+            .collect(),
         auto_types: types.is_automatic,
         is_default: types.is_default_family,
         ..v1::Family::default()

@@ -157,16 +157,18 @@ impl LoadBatch {
 impl Table {
     /// Reports a complete backup of the table with this `history`, for [`crate::Admin::backups`]. It has the writes
     /// that the region had `age` ago. Everyone who may monitor the region sees the location.
-    pub async fn record_backup(&self, history: &str, (id, location): (&str, &str), age: Duration) -> Result<()> {
-        self.report_backup(history, (id, location), Some(age)).await
+    pub async fn record_backup(&self, history: &str, id_and_location: (&str, &str), age: Duration) -> Result<()> {
+        let (id, location) = id_and_location;
+        self.report_backup(history, id, location, Some(age)).await
     }
 
     /// Reports that a backup has been removed or is damaged, so that it no longer counts.
-    pub async fn record_lost_backup(&self, history: &str, (id, location): (&str, &str)) -> Result<()> {
-        self.report_backup(history, (id, location), None).await
+    pub async fn record_lost_backup(&self, history: &str, id_and_location: (&str, &str)) -> Result<()> {
+        let (id, location) = id_and_location;
+        self.report_backup(history, id, location, None).await
     }
 
-    async fn report_backup(&self, history: &str, (id, location): (&str, &str), age: Option<Duration>) -> Result<()> {
+    async fn report_backup(&self, history: &str, id: &str, location: &str, age: Option<Duration>) -> Result<()> {
         let reported_at = tokio::time::Instant::now();
         let attempt = |target: Target| {
             let request = target.request(v1::RecordBackupRequest {

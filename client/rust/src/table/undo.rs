@@ -82,7 +82,8 @@ impl Table {
     /// # Errors
     ///
     /// Those of a write, and those of a read [as of](crate::Filter::as_of) the start of the interval.
-    pub fn undo(&self, Undo(mut request): Undo) -> BoxStream<'_, Result<UndoPage>> {
+    pub fn undo(&self, undo: Undo) -> BoxStream<'_, Result<UndoPage>> {
+        let mut request = undo.0;
         request.table = self.name.to_string();
         Box::pin(stream::try_unfold(Some(request), move |request| async move {
             let Some(request) = request else {
@@ -96,8 +97,8 @@ impl Table {
                 timestamps,
             } = self.undo_page(&request).await?;
             let peer_pending = Some(peer_pending).filter(|cause| !cause.is_empty());
-            let timestamps =
-                timestamps.and_then(|it| Some(Timestamp::from_micros(it.start?)..Timestamp::from_micros(it.end?)));
+            let timestamps = timestamps
+                .and_then(|span| Some(Timestamp::from_micros(span.start?)..Timestamp::from_micros(span.end?)));
             let next = (!resume_token.is_empty()).then_some(v1::UndoRequest {
                 resume_token,
                 ..request

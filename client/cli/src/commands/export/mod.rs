@@ -145,7 +145,7 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
     let write = async |out: &mut dyn Write| {
         let out = BufWriter::new(out);
         if export.wide {
-            progress.rows = wide((&table, &families), &export.selection, format, out).await?;
+            progress.rows = wide(&table, &families, &export.selection, format, out).await?;
             return Ok(());
         }
         let mut printer = Printer::new(format, CELL_COLUMNS.map(str::to_owned).to_vec(), out)?;
@@ -273,7 +273,8 @@ impl Drop for OutputFile {
 
 /// Writes one record per row and timestamp. Returns the number of rows.
 async fn wide<W: Write>(
-    (table, families): (&Table, &[Family]),
+    table: &Table,
+    families: &[Family],
     selection: &Selection,
     format: OutputFormat,
     out: W,

@@ -230,7 +230,8 @@ fn examine_family(given: &pb::ColumnFamilySchema, problems: &mut Vec<String>) ->
         family.compression = Compression::Zstd;
     }
     let mut attributes = remaining(&given.attributes, FIXED_IN_FAMILY, &place, problems);
-    let is_default = |attribute: &pb::BytesBytesPair| DEFAULTS.iter().any(|default| is_set_to(attribute, *default));
+    let is_default =
+        |attribute: &pb::BytesBytesPair| DEFAULTS.iter().any(|(key, value)| is_set_to(attribute, key, value));
     attributes.retain(|attribute| attribute.first != VERSIONS && attribute.first != TTL && !is_default(attribute));
     let rest = pb::ColumnFamilySchema {
         attributes,
@@ -250,7 +251,7 @@ fn remaining(
     for attribute in attributes {
         match fixed.iter().find(|(key, _)| attribute.first == *key) {
             None => rest.push(attribute.clone()),
-            Some(accepted) if is_set_to(attribute, *accepted) => {}
+            Some((key, accepted)) if is_set_to(attribute, key, accepted) => {}
             // The value may be a key.
             Some((key, "")) => problems.push(unsupported(format!("{key}{place}"))),
             Some((key, _)) => problems.push(unsupported(format!("{key}={}{place}", excerpt(&attribute.second)))),
@@ -267,7 +268,7 @@ fn setting(family: &pb::ColumnFamilySchema, key: &str) -> Option<String> {
     Some(String::from_utf8_lossy(value).to_lowercase())
 }
 
-fn is_set_to(attribute: &pb::BytesBytesPair, (key, value): (&str, &str)) -> bool {
+fn is_set_to(attribute: &pb::BytesBytesPair, key: &str, value: &str) -> bool {
     attribute.first == key && attribute.second.eq_ignore_ascii_case(value.as_bytes())
 }
 

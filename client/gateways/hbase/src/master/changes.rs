@@ -14,7 +14,7 @@ use tidemark_base::value::excerpt;
 const FINISHED_PROCEDURE: u64 = 1;
 
 /// The response to a call whose procedure has succeeded.
-pub(super) fn finished((): ()) -> Reply {
+pub(super) fn finished(_success: ()) -> Reply {
     let proc_id = Some(FINISHED_PROCEDURE);
     Reply::of(&pb::CreateTableResponse { proc_id })
 }

@@ -48,8 +48,12 @@ impl Span {
         }
     }
 
-    /// The row must not be empty.
+    /// Returns the rows that a Get reads.
     pub(super) fn of_get(get: &pb::Get) -> Span {
+        debug_assert!(
+            !get.row.is_empty(),
+            "`Batch::prepare` rejects an empty row, which would mean no bound"
+        );
         let reversed = get.closest_row_before();
         Span {
             start: get.row.clone(),

@@ -116,7 +116,8 @@ fn from_commits<C: ConsumerContext>(
         match commits.remove(partition) {
             Some((offset, Some(metadata))) => *start = from_metadata(run, partition, offset, metadata)?,
             Some((offset, None)) => {
-                report_unverified(run, partition, offset);
+                let (topic, number) = partition;
+                report_unverified(run, topic, *number, offset);
                 *start = Start::moved_to(Position::at(offset));
             }
             None => tracing::info!(
@@ -160,16 +161,16 @@ fn from_metadata(run: &Run, partition: &Partition, offset: i64, metadata: Metada
             if origin != Origin::Moved {
                 tracing::info!("{topic}/{number} mirrors {source}; continuing at offset {offset}");
             } else if offset > metadata.committed.next {
-                report_unverified(run, partition, offset);
+                report_unverified(run, topic, *number, offset);
             }
             if let Some(local) = metadata.local {
                 let cause = format!("it belongs to another commit, of {source}; reading again from offset {offset}");
-                report_discarded(run, partition, local.position.next, &cause);
+                report_discarded(run, topic, *number, local.position.next, &cause);
             }
             return Ok(Start::moved_to(position));
         }
     };
-    report_discarded(run, partition, offset, &format!("{cause}; {FROM_OLDEST}"));
+    report_discarded(run, topic, *number, offset, &format!("{cause}; {FROM_OLDEST}"));
     Ok(Start::default())
 }
 
@@ -191,14 +192,14 @@ async fn check_bookmarks(run: &Run, starts: &mut Starts) -> Result<(), Failure> 
     let verdicts = join_all(bookmarks.iter().map(|(region, bookmark)| judge(run, region, bookmark))).await;
     let verdicts = verdicts.into_iter().collect::<Result<Vec<_>, _>>()?;
     let verdicts: BTreeMap<_, _> = bookmarks.into_iter().zip(verdicts).collect();
-    for (partition, start) in starts {
+    for ((topic, number), start) in starts {
         let Some(local) = start.local.take() else { continue };
         match &verdicts[&key(&local)] {
             Verdict::Everywhere => *start = Start::moved_to(local.position),
             Verdict::Here => start.local = Some(local),
             Verdict::Unproven(cause) => {
                 let cause = format!("{cause}; reading again from offset {}", start.confirmed.next);
-                report_discarded(run, partition, local.position.next, &cause);
+                report_discarded(run, topic, *number, local.position.next, &cause);
             }
         }
     }
@@ -228,16 +229,16 @@ async fn judge(run: &Run, region: &str, bookmark: &str) -> Result<Verdict, Failu
 
 /// Never goes back, so that a restart with the same flags continues.
 fn apply_since(run: &Run, partition: &Partition, start: &mut Start, since: i64) {
+    let (topic, number) = partition;
     let next = start.position().next;
     if next > since {
-        let (topic, number) = partition;
         tracing::warn!(
             "the group has already read {topic}/{number} beyond --since, and continues at offset {next}; to read \
              those messages again, use a new --group"
         );
     } else if next < since {
         if start.is_exact {
-            report_discarded(run, partition, next, &format!("--since skips to offset {since}"));
+            report_discarded(run, topic, *number, next, &format!("--since skips to offset {since}"));
         }
         *start = Start::moved_to(Position::at(since));
     }
@@ -266,13 +267,13 @@ pub(crate) fn offsets_at<C: ConsumerContext>(
     Ok(offsets)
 }
 
-fn report_discarded(run: &Run, (topic, number): &Partition, offset: i64, cause: &str) {
+fn report_discarded(run: &Run, topic: &str, number: i32, offset: i64, cause: &str) {
     run.metrics.offset_resets.inc();
     tracing::warn!("discarding offset {offset} of {topic}/{number}: {cause}");
 }
 
 /// Such an offset is used: an operator may have moved it on purpose, and nothing tells that from a wrong copy.
-fn report_unverified(run: &Run, (topic, number): &Partition, offset: i64) {
+fn report_unverified(run: &Run, topic: &str, number: i32, offset: i64) {
     if offset == 0 {
         return;
     }

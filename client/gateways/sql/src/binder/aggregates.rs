@@ -109,14 +109,14 @@ impl Binder<'_> {
                 clauses.is_distinct || !clauses.order.is_empty() || !function.within_group.is_empty(),
                 "DISTINCT or ORDER BY before OVER",
             )])?;
-            if let Some(result) = self.window_function(cx, (name, function.null_treatment), &arguments, &clauses)? {
+            if let Some(result) = self.window_function(cx, name, function.null_treatment, &arguments, &clauses)? {
                 return Ok(Some(result));
             }
         }
         refuse(&[(function.null_treatment.is_some(), "IGNORE NULLS with an aggregate")])?;
         let result = match &function.within_group[..] {
             [] => self.plain_aggregate(cx, name, &arguments, clauses)?,
-            [order] => self.ordered_set(cx, name, (&arguments, order), clauses)?,
+            [order] => self.ordered_set(cx, name, &arguments, order, clauses)?,
             _ => None,
         };
         let types = Vec::from_iter(arguments.iter().map(|it| it.of.to_string())).join(", ");
@@ -325,7 +325,8 @@ impl Binder<'_> {
         &mut self,
         cx: &mut Context,
         name: &str,
-        (arguments, order): (&[Typed], &ast::OrderByExpr),
+        arguments: &[Typed],
+        order: &ast::OrderByExpr,
         mut clauses: Clauses,
     ) -> Result<Option<Typed>> {
         let (name, body, takes): (&'static str, Body, usize) = match name {
@@ -348,7 +349,8 @@ impl Binder<'_> {
             let length = Typed::new(self.key(value)?, Type::Int8);
             value = self.convert(length, Type::Float8)?;
         }
-        let (descends, mut result) = (order.options.asc == Some(false), value.of.without_scale());
+        let descends = order.options.asc == Some(false);
+        let mut result = value.of.without_scale();
         let mut fractions = Vec::new();
         for fraction in arguments {
             let is_array = fraction.of.element().is_some();

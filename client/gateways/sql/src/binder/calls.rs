@@ -85,7 +85,8 @@ impl Binder<'_> {
             if arguments.iter().all(|it| it.of.element().is_some()) {
                 let (exprs, of) = self.unify(arguments)?;
                 return Ok(self.apply_with(
-                    ("||", true),
+                    "||",
+                    true,
                     exprs.into_iter().map(|it| Typed::new(it, of)).collect(),
                     of,
                     arrays::join,
@@ -115,7 +116,7 @@ impl Binder<'_> {
         if result == Type::NUMERIC {
             result = Type::Numeric(scale_of_result(name, &converted));
         }
-        Ok(self.apply_with((function.name, function.takes_null), converted, result, function.body))
+        Ok(self.apply_with(function.name, function.takes_null, converted, result, function.body))
     }
 
     /// The functions that depend on the connection, or have no fixed signature.
@@ -158,7 +159,7 @@ impl Binder<'_> {
             ("concat_ws", [separator, rest @ ..]) => self.concat(separator.clone(), rest)?,
             ("format", [_, ..]) => {
                 let texts = self.outputs_as_text(arguments)?;
-                self.apply_with(("format", true), texts, Type::Text, functions::format_template)
+                self.apply_with("format", true, texts, Type::Text, functions::format_template)
             }
             ("pg_typeof", [value]) => text(&value.of.to_string())?,
             ("current_setting", [setting]) => match setting.as_constant() {
@@ -198,8 +199,8 @@ impl Binder<'_> {
         let values = Vec::from_iter(exprs.into_iter().map(|it| Typed::new(it, of)));
         self.key(values[0].clone())?;
         Ok(match name {
-            "greatest" => self.apply_with(("greatest", true), values, of, first::<true>),
-            _ => self.apply_with(("least", true), values, of, first::<false>),
+            "greatest" => self.apply_with("greatest", true, values, of, first::<true>),
+            _ => self.apply_with("least", true, values, of, first::<false>),
         })
     }
 

@@ -151,7 +151,7 @@ impl Binder<'_> {
         self.key(Typed::constant(Value::Null, of)?)?;
         let outcomes = Typed::constant(op.to_string().replace("!=", "<>"), Type::Text)?;
         let arguments = vec![self.convert(value, of)?, self.coerce(array, of.array()?)?, outcomes];
-        Ok(self.apply_with(("any", true), arguments, Type::Bool, arrays::any).expr)
+        Ok(self.apply_with("any", true, arguments, Type::Bool, arrays::any).expr)
     }
 }
 

@@ -178,17 +178,21 @@ impl Binder<'_> {
 
     /// Calls a function that has no entry in the table. Its result is NULL if an argument is.
     pub(super) fn apply(&self, name: &'static str, arguments: Vec<Typed>, result: Type, body: Body) -> Typed {
-        self.apply_with((name, false), arguments, result, body)
+        self.apply_with(name, false, arguments, result, body)
     }
 
     pub(super) fn apply_with(
         &self,
-        (name, takes_null): (&'static str, bool),
+        name: &'static str,
+        takes_null: bool,
         arguments: Vec<Typed>,
         result: Type,
         body: Body,
     ) -> Typed {
-        let (exprs, parameters) = arguments.into_iter().map(|it| (it.expr, it.of)).unzip();
+        let (exprs, parameters) = arguments
+            .into_iter()
+            .map(|argument| (argument.expr, argument.of))
+            .unzip();
         let call = Call {
             name,
             parameters,

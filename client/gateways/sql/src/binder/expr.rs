@@ -223,7 +223,7 @@ impl Binder<'_> {
             .into_iter()
             .map(|it| self.convert(it, element))
             .collect::<Result<_>>()?;
-        Ok(self.apply_with(("array", true), elements, element.array()?, arrays::build))
+        Ok(self.apply_with("array", true, elements, element.array()?, arrays::build))
     }
 
     /// `interval '1 day'`, or `interval '1' day`.

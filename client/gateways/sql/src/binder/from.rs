@@ -293,7 +293,7 @@ impl Binder<'_> {
             self.factor(factor)?
         };
         if may_be_lateral && is_correlated(&right.plan, &left)? {
-            return self.join_lateral(&left, (factor, right), kind, constraint);
+            return self.join_lateral(&left, factor, right, kind, constraint);
         }
         let is_empty = match kind {
             JoinType::Inner => left.is_empty || right.is_empty,
@@ -361,13 +361,14 @@ impl Binder<'_> {
     fn join_lateral(
         &mut self,
         left: &Records,
-        (factor, mut right): (&TableFactor, Records),
+        factor: &TableFactor,
+        mut right: Records,
         kind: JoinType,
         constraint: &JoinConstraint,
     ) -> Result<Records> {
         let condition = match (kind, constraint) {
-            (JoinType::Inner | JoinType::Left, JoinConstraint::On(it)) if unnested(it).to_string() != "true" => {
-                Some(it)
+            (JoinType::Inner | JoinType::Left, JoinConstraint::On(on)) if unnested(on).to_string() != "true" => {
+                Some(on)
             }
             (JoinType::Inner | JoinType::Left, JoinConstraint::On(_) | JoinConstraint::None) => None,
             _ => return Err(Error::unsupported("this kind of LATERAL join")),

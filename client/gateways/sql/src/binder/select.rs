@@ -91,7 +91,7 @@ impl Binder<'_> {
             if order.len() <= distinct_on.len() {
                 input.inherited_order("DISTINCT ON")?;
             }
-            plan = self.first_of_each(plan, distinct_on, (&order, &input.order))?;
+            plan = self.first_of_each(plan, distinct_on, &order, &input.order)?;
         }
         let records = self.finish(plan, outputs, order, select.distinct == Some(Distinct::Distinct))?;
         Ok(Records { is_empty, ..records })
@@ -191,21 +191,27 @@ impl Binder<'_> {
         &mut self,
         plan: LogicalPlan,
         keys: Vec<Typed>,
-        (order, input_order): (&[SortKey], &[SortExpr]),
+        order: &[SortKey],
+        input_order: &[SortExpr],
     ) -> Result<LogicalPlan> {
-        if order.iter().take(keys.len()).any(|it| !keys.contains(&it.value)) {
+        if order.iter().take(keys.len()).any(|sort| !keys.contains(&sort.value)) {
             return Err(Error::new(
                 code::SYNTAX_ERROR,
                 "ORDER BY must begin with the expressions of DISTINCT ON",
             ));
         }
-        let within = order.iter().skip(keys.len()).map(|it| {
+        let within = order.iter().skip(keys.len()).map(|sort| {
             self.sort_expr(SortKey {
-                value: it.value.clone(),
-                ..*it
+                value: sort.value.clone(),
+                ..*sort
             })
         });
-        let is_kept = |sort: &&SortExpr| sort.expr.column_refs().iter().all(|it| plan.schema().has_column(it));
+        let is_kept = |sort: &&SortExpr| {
+            sort.expr
+                .column_refs()
+                .iter()
+                .all(|column| plan.schema().has_column(column))
+        };
         let within = within
             .chain(input_order.iter().filter(is_kept).cloned().map(Ok))
             .collect::<Result<_>>()?;

@@ -37,7 +37,7 @@ impl Binder<'_> {
             .limit(0, Some(2))?
             .build()?;
         Ok(Typed::new(
-            self.as_function(outer, plan, (value.of.data_type(), true))?,
+            self.as_function(outer, plan, value.of.data_type(), true)?,
             value.of,
         ))
     }
@@ -50,7 +50,7 @@ impl Binder<'_> {
             vec![self.convert(value, element)?.expr.alias(self.fresh("element"))],
         )?;
         Ok(Typed::new(
-            self.as_function(outer, plan, (element.data_type(), false))?,
+            self.as_function(outer, plan, element.data_type(), false)?,
             of,
         ))
     }
@@ -58,7 +58,7 @@ impl Binder<'_> {
     pub(super) fn exists(&mut self, outer: &Records, query: &ast::Query) -> Result<Expr> {
         let plan = project(self.records_without_columns(outer, query)?.plan, vec![lit(true)])?;
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(1))?.build()?;
-        Ok(self.as_function(outer, plan, (DataType::Boolean, true))?.is_not_null())
+        Ok(self.as_function(outer, plan, DataType::Boolean, true)?.is_not_null())
     }
 
     /// Pairs each record of `left` with those that `right` has for it.
@@ -74,7 +74,8 @@ impl Binder<'_> {
             right.plan.clone(),
             columns().map(|(it, name)| it.value().expr.alias(name)).collect(),
         )?;
-        let (records, record) = (self.as_function(left, plan, (element, false))?, self.fresh("record"));
+        let records = self.as_function(left, plan, element, false)?;
+        let record = self.fresh("record");
         let plan = unnest(left.plan.clone(), vec![(records, record.clone())], keeps_unmatched)?;
         let plan = extend(
             plan,
@@ -161,7 +162,7 @@ impl Binder<'_> {
         }
     }
 
-    fn as_function(&mut self, outer: &Records, plan: LogicalPlan, result: (DataType, bool)) -> Result<Expr> {
+    fn as_function(&mut self, outer: &Records, plan: LogicalPlan, element: DataType, is_scalar: bool) -> Result<Expr> {
         let (names, placeholders): (Vec<String>, Vec<Expr>) = placeholders(&plan)?.into_iter().unzip();
         if is_correlated(&plan, outer)? && plan.exists(|node| Ok(self.inlined.contains(node)))? {
             let error = Error::unsupported("a WITH that a subquery would read again for each outer record");
@@ -170,9 +171,10 @@ impl Binder<'_> {
         // The others belong to queries further out.
         let arguments = placeholders
             .into_iter()
-            .map(|it| outer_column(&it, outer).map_or(it, |column| column.value().expr));
+            .map(|placeholder| outer_column(&placeholder, outer).map_or(placeholder, |column| column.value().expr));
         self.subqueries.push(plan.clone());
-        Ok(ScalarUDF::from(Subquery::new(plan, names, result, self.state.clone())).call(arguments.collect()))
+        let subquery = Subquery::new(plan, names, element, is_scalar, self.state.clone());
+        Ok(ScalarUDF::from(subquery).call(arguments.collect()))
     }
 }
 

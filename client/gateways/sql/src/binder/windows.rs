@@ -50,7 +50,7 @@ impl Binder<'_> {
             let mut offset = |offset: &Option<Box<ast::Expr>>| match (offset, frame.units, &spec.order_by[..]) {
                 (None, ..) => Ok(ScalarValue::UInt64(None)),
                 (Some(offset), ast::WindowFrameUnits::Range, [key]) => {
-                    self.distance(cx, (&key.expr, offset), &mut window.order[0])
+                    self.distance(cx, &key.expr, offset, &mut window.order[0])
                 }
                 (Some(_), ast::WindowFrameUnits::Range, _) => {
                     Err(Error::new(code::SYNTAX_ERROR, "this RANGE needs one ORDER BY column"))
@@ -72,10 +72,12 @@ impl Binder<'_> {
     fn distance(
         &mut self,
         cx: &mut Context,
-        (key, offset): (&ast::Expr, &ast::Expr),
+        key: &ast::Expr,
+        offset: &ast::Expr,
         sort: &mut SortExpr,
     ) -> Result<ScalarValue> {
-        let (mut key, offset) = (self.known(cx, key)?, self.expr(cx, offset)?);
+        let mut key = self.known(cx, key)?;
+        let offset = self.expr(cx, offset)?;
         let unsupported = Error::unsupported(format_args!("this RANGE over {}", key.of));
         if key.of == Type::Date {
             key = self.convert(key, Type::Timestamp)?;
@@ -85,8 +87,8 @@ impl Binder<'_> {
                 let has_even_days = key.of == Type::Timestamp || self.settings.zone() == Zone::UTC;
                 sort.expr = cast(key.expr, DataType::Int64);
                 match self.coerce(offset, Type::Interval)?.as_constant() {
-                    Some(Value::Interval(it)) if it.months == 0 && (it.days == 0 || has_even_days) => {
-                        it.length().into()
+                    Some(Value::Interval(span)) if span.months == 0 && (span.days == 0 || has_even_days) => {
+                        span.length().into()
                     }
                     Some(Value::Null) => 0_i64.into(),
                     _ => return Err(unsupported.hint("give a fixed length, such as '24 hours'")),
@@ -113,7 +115,8 @@ impl Binder<'_> {
     pub(super) fn window_function(
         &mut self,
         cx: &mut Context,
-        (name, nulls): (&str, Option<ast::NullTreatment>),
+        name: &str,
+        nulls: Option<ast::NullTreatment>,
         arguments: &[Typed],
         clauses: &Clauses,
     ) -> Result<Option<Typed>> {

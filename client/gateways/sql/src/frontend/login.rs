@@ -56,7 +56,7 @@ impl Frontend {
         let (reader, writer) = parts.io.into_inner();
         let reader = io::Cursor::new(parts.read_buf).chain(reader.into_inner());
         tokio::select! {
-            ended = self.relay(&login, (reader, writer), &backend, &accepted) => ended,
+            ended = self.relay(&login, reader, writer, &backend, &accepted) => ended,
             never = watch_token(client, &backend) => match never {},
         }
     }

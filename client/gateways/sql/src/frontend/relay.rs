@@ -30,7 +30,8 @@ impl Frontend {
     pub(super) async fn relay(
         &self,
         login: &Login,
-        (mut reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+        mut reader: impl AsyncRead + Unpin,
+        mut writer: impl AsyncWrite + Unpin,
         place: &Backend,
         accepted: &Accepted,
     ) -> io::Result<()> {
@@ -68,7 +69,8 @@ impl Frontend {
             () = forwarding => return Ok(()),
             () = stopping => return Ok(()),
         };
-        let (status, mut last) = (timeout(CANCEL_GRACE, backend.wait()).await??, BytesMut::new());
+        let status = timeout(CANCEL_GRACE, backend.wait()).await??;
+        let mut last = BytesMut::new();
         if let Some(error) = self.explain(status, place, accepted)
             && is_between_messages
         {

@@ -7,14 +7,26 @@ use crate::types::time::{DAY, MILLENNIUM, in_range};
 use crate::types::{ANY_SCALE, Interval, Type, Value, Zone};
 use bigdecimal::{BigDecimal, RoundingMode, ToPrimitive};
 
-type Convert = fn(&Value, (Type, Type), Zone) -> Result<Value>;
+/// The types between which a value is converted, and the session's time zone.
+#[derive(Clone, Copy)]
+struct Cast {
+    from: Type,
+    to: Type,
+    zone: Zone,
+}
+
+type Convert = fn(&Value, Cast) -> Result<Value>;
 
 /// The body of a function that converts its argument to the type of its result.
 pub fn body(from: Type, to: Type) -> Result<Body> {
     conversion(from, to)?;
     Ok(|a: &Arguments| {
-        let types = (a.call.parameters[0], a.call.result);
-        conversion(types.0, types.1)?(&a[0], types, a.call.zone)
+        let cast = Cast {
+            from: a.call.parameters[0],
+            to: a.call.result,
+            zone: a.call.zone,
+        };
+        conversion(cast.from, cast.to)?(&a[0], cast)
     })
 }
 
@@ -50,32 +62,35 @@ fn conversion(from: Type, to: Type) -> Result<Convert> {
     use Type::{Array, Bool, Bytea, Date, Float8, Int4, Json, Numeric, Text, Time, Timestamp, Timestamptz};
     let is_whole = |of: Type| of.is_integer() || of.is_oid();
     Ok(match (from, to) {
-        (Text, _) => |value, (_, to), zone| parse(value.text(), to, zone),
-        (Bool, Text) => |value, _, _| Ok(value.bool().to_string().into()),
+        (Text, _) => |value, cast| parse(value.text(), cast.to, cast.zone),
+        (Bool, Text) => |value, _| Ok(value.bool().to_string().into()),
         // An untyped column holds decimal text more often than bytes that anyone wants in hexadecimal.
         (Bytea, Text) => {
             return Err(Error::unsupported("a cast of bytea to text").hint("use convert_from(value, 'UTF8')"));
         }
         (_, Text) => {
             check_text(from)?;
-            |value, (from, _), zone| Ok(format(value, from, zone)?.into())
+            |value, cast| Ok(format(value, cast.from, cast.zone)?.into())
         }
-        (Numeric(_), Numeric(_)) | (Json, Json) => |value, _, _| Ok(value.clone()),
-        _ if is_whole(from) && is_whole(to) => |value, _, _| Ok(value.clone()),
-        (_, Float8) if from.is_integer() => |value, _, _| Ok((value.int() as f64).into()),
-        (_, Numeric(_)) if from.is_integer() => |value, _, _| Ok(BigDecimal::from(value.int()).into()),
-        (Float8, _) if to.is_integer() => |value, (_, to), _| integer(value.float().round_ties_even().to_i64(), to),
-        (Float8, Numeric(_)) => |value, _, _| Ok(numeric_of(value.float())?.into()),
-        (Numeric(_), Float8) => |value, _, zone| parse(&value.numeric().to_scientific_notation(), Float8, zone),
-        (Numeric(_), _) if to.is_integer() => {
-            |value, (_, to), _| integer(value.numeric().with_scale_round(0, RoundingMode::HalfUp).to_i64(), to)
-        }
-        (Bool, Int4) => |value, _, _| Ok(i64::from(value.bool()).into()),
-        (Int4, Bool) => |value, _, _| Ok((value.int() != 0).into()),
+        (Numeric(_), Numeric(_)) | (Json, Json) => |value, _| Ok(value.clone()),
+        _ if is_whole(from) && is_whole(to) => |value, _| Ok(value.clone()),
+        (_, Float8) if from.is_integer() => |value, _| Ok((value.int() as f64).into()),
+        (_, Numeric(_)) if from.is_integer() => |value, _| Ok(BigDecimal::from(value.int()).into()),
+        (Float8, _) if to.is_integer() => |value, cast| integer(value.float().round_ties_even().to_i64(), cast.to),
+        (Float8, Numeric(_)) => |value, _| Ok(numeric_of(value.float())?.into()),
+        (Numeric(_), Float8) => |value, cast| parse(&value.numeric().to_scientific_notation(), Float8, cast.zone),
+        (Numeric(_), _) if to.is_integer() => |value, cast| {
+            integer(
+                value.numeric().with_scale_round(0, RoundingMode::HalfUp).to_i64(),
+                cast.to,
+            )
+        },
+        (Bool, Int4) => |value, _| Ok(i64::from(value.bool()).into()),
+        (Int4, Bool) => |value, _| Ok((value.int() != 0).into()),
         (Date | Timestamp | Timestamptz, Date | Timestamp | Timestamptz) | (Timestamp | Timestamptz, Time) => {
             convert_time
         }
-        (Time, Type::Interval) => |value, _, _| Ok(Interval::new(0, 0, value.int()).into()),
+        (Time, Type::Interval) => |value, _| Ok(Interval::new(0, 0, value.int()).into()),
         (Array(from), Array(to)) => {
             conversion(*from, *to)?;
             convert_array
@@ -84,7 +99,8 @@ fn conversion(from: Type, to: Type) -> Result<Convert> {
     })
 }
 
-fn convert_time(value: &Value, (from, to): (Type, Type), zone: Zone) -> Result<Value> {
+fn convert_time(value: &Value, cast: Cast) -> Result<Value> {
+    let Cast { from, to, zone } = cast;
     let local = match from {
         Type::Date => in_range(value.int().saturating_mul(DAY))?,
         Type::Timestamptz => zone.local(value.int())?,
@@ -98,15 +114,19 @@ fn convert_time(value: &Value, (from, to): (Type, Type), zone: Zone) -> Result<V
     }))
 }
 
-fn convert_array(value: &Value, (from, to): (Type, Type), zone: Zone) -> Result<Value> {
-    let types = (from.element().unwrap_or(from), to.element().unwrap_or(to));
-    let convert = conversion(types.0, types.1)?;
-    let elements = value.elements(from).map(|it| {
-        if it.is_null() {
-            Ok(it)
+fn convert_array(value: &Value, cast: Cast) -> Result<Value> {
+    let of_elements = Cast {
+        from: cast.from.element().unwrap_or(cast.from),
+        to: cast.to.element().unwrap_or(cast.to),
+        zone: cast.zone,
+    };
+    let convert = conversion(of_elements.from, of_elements.to)?;
+    let elements = value.elements(cast.from).map(|element| {
+        if element.is_null() {
+            Ok(element)
         } else {
-            convert(&it, types, zone)
+            convert(&element, of_elements)
         }
     });
-    Ok(Value::collect(&elements.collect::<Result<Vec<_>>>()?, types.1)?.into())
+    Ok(Value::collect(&elements.collect::<Result<Vec<_>>>()?, of_elements.to)?.into())
 }

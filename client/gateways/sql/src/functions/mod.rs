@@ -57,7 +57,10 @@ pub static ALL: LazyLock<Vec<Function>> = LazyLock::new(|| {
         keys::ALL,
         system::ALL,
     ];
-    tables.into_iter().flatten().flat_map(Function::parse).collect()
+    let entries = tables.into_iter().flatten();
+    entries
+        .flat_map(|(signature, body)| Function::parse(signature, *body))
+        .collect()
 });
 
 pub struct Function {
@@ -70,7 +73,7 @@ pub struct Function {
 }
 
 impl Function {
-    fn parse((signature, body): &Entry) -> Vec<Function> {
+    fn parse(signature: &'static str, body: Body) -> Vec<Function> {
         let (name, rest) = signature.split_once('(').expect("a signature has parameters");
         let generic = GENERICS.iter().find(|(word, _)| rest.contains(word));
         let (word, instances) = generic.copied().unwrap_or(("", &[""]));
@@ -81,15 +84,15 @@ impl Function {
         };
         let mut functions = Vec::new();
         for instance in instances {
-            let words = rest.split([',', ' ', ')', '?']).filter(|it| !it.is_empty());
-            let mut parameters = Vec::from_iter(words.map(|it| type_of(&it.replace(word, instance))));
+            let words = rest.split([',', ' ', ')', '?']).filter(|name| !name.is_empty());
+            let mut parameters = Vec::from_iter(words.map(|name| type_of(&name.replace(word, instance))));
             let result = parameters.pop().expect("a signature has a result");
             functions.push(Function {
                 name,
                 parameters,
                 result,
                 takes_null: rest.ends_with('?'),
-                body: *body,
+                body,
             });
         }
         functions

@@ -51,7 +51,8 @@ impl Subquery {
     pub fn new(
         plan: LogicalPlan,
         placeholders: Vec<String>,
-        (element, is_scalar): (DataType, bool),
+        element: DataType,
+        is_scalar: bool,
         state: SessionState,
     ) -> Subquery {
         Subquery {

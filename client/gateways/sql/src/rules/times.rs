@@ -57,7 +57,7 @@ pub fn analyze(expr: &Expr) -> Option<Analysis> {
     let is_zoned = zone(call, &constants, at) != Some(Zone::UTC);
     let shape = match inner.shape {
         Shape::Moved { step } => of_time(call, &constants, at, if is_zoned { gcd(step, ZONE_STEP) } else { step }),
-        Shape::Counted { step, unit } => of_number(call, &constants, at, (step, unit)),
+        Shape::Counted { step, unit } => of_number(call, &constants, at, step, unit),
         same => Some(same),
     };
     let setback = if ascends(call, &constants, at) {
@@ -184,7 +184,7 @@ fn of_time(call: &Call, constants: &[Value], at: usize, step: i64) -> Option<Sha
 }
 
 /// Grafana's `floor(extract(epoch FROM timestamp) / 600)`.
-fn of_number(call: &Call, constants: &[Value], at: usize, (step, unit): (i64, i64)) -> Option<Shape> {
+fn of_number(call: &Call, constants: &[Value], at: usize, step: i64, unit: i64) -> Option<Shape> {
     match (call.name, at, constants) {
         ("/", 0, [_, divisor]) if !call.result.is_integer() => Some(Shape::Counted {
             step,

@@ -48,7 +48,11 @@ impl Obstacle {
 }
 
 /// A link, and the region that reports it.
-type Link<'a> = (&'a String, &'a LinkStatus);
+#[derive(Clone, Copy)]
+struct Link<'a> {
+    region: &'a String,
+    status: &'a LinkStatus,
+}
 
 /// `None` if every region knows the owner, and has the others' writes up to `lag_max`. Fails if waiting cannot help.
 pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<Option<Obstacle>> {
@@ -63,11 +67,11 @@ pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<
         }
     }
     let links: Vec<Link<'_>> = (reports.iter())
-        .flat_map(|(region, view)| view.links.iter().map(|link| (*region, link)))
+        .flat_map(|(region, view)| view.links.iter().map(|status| Link { region, status }))
         // An expired link with a region that has left the table holds back neither writes nor a switchover.
-        .filter(|(_, link)| views.contains_key(&link.peer) || link.state() != StreamState::Expired)
+        .filter(|link| views.contains_key(&link.status.peer) || link.status.state() != StreamState::Expired)
         .collect();
-    let between = || links.iter().filter(|(_, link)| views.contains_key(&link.peer));
+    let between = || links.iter().filter(|link| views.contains_key(&link.status.peer));
     let is_unlinked = |view: &View| view.links.iter().all(|link| link.peer != task.owner);
     if let Some((region, _)) = reports
         .iter()
@@ -80,22 +84,20 @@ pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<
             String::new(),
         )));
     }
-    if let Some(link) = between().find(|(_, link)| link.broken || link.state() == StreamState::Expired) {
+    if let Some(link) = between().find(|link| link.status.broken || link.status.state() == StreamState::Expired) {
         return Ok(Some(damaged(task, *link, describe(*link))));
     }
-    if let Some(link @ (region, paused)) = links.iter().find(|(_, link)| link.state() == StreamState::Paused) {
-        let resume = format!("tidemark replication resume {} --peer {}", task.table, paused.peer);
+    if let Some(link) = links.iter().find(|link| link.status.state() == StreamState::Paused) {
+        let region = link.region;
+        let resume = format!("tidemark replication resume {} --peer {}", task.table, link.status.peer);
         return Err(ProcedureError::rejected(describe(*link)).with_action(format!("run in region {region}: {resume}")));
     }
     if let Some(copying) = copying(&links) {
         return Ok(Some(copying));
     }
-    if let Some(link @ (region, _)) = between().find(|(_, link)| link.incomplete) {
-        return Ok(Some(damaged(
-            task,
-            *link,
-            format!("the copy in {region} is incomplete"),
-        )));
+    if let Some(link) = between().find(|link| link.status.incomplete) {
+        let why = format!("the copy in {} is incomplete", link.region);
+        return Ok(Some(damaged(task, *link, why)));
     }
     let epoch = |view: &View| Some(view.table.as_ref()?.ownership.as_ref()?.epoch);
     let latest = reports.values().map(|view| epoch(view)).max().flatten();
@@ -149,14 +151,19 @@ fn absent(task: &Task, region: &str, why: &str) -> Obstacle {
 }
 
 /// A resync runs in the owner, and replaces the broken links between the others too.
-fn damaged(task: &Task, (region, link): Link<'_>, why: String) -> Obstacle {
-    let is_peer = *region == task.owner || (link.peer != task.owner && task.home() == Some(link.peer.as_str()));
-    let other = if is_peer { &link.peer } else { region };
-    Obstacle::new(Kind::Damaged(other.clone()), why, action((region, link)))
+fn damaged(task: &Task, link: Link<'_>, why: String) -> Obstacle {
+    let peer = &link.status.peer;
+    let is_peer = *link.region == task.owner || (*peer != task.owner && task.home() == Some(peer.as_str()));
+    let other = if is_peer { peer } else { link.region };
+    Obstacle::new(Kind::Damaged(other.clone()), why, action(link))
 }
 
 fn copying(links: &[Link<'_>]) -> Option<Obstacle> {
-    let rounds = || links.iter().filter_map(|link| Some((*link, link.1.sync.as_ref()?)));
+    let rounds = || {
+        links
+            .iter()
+            .filter_map(|link| Some((*link, link.status.sync.as_ref()?)))
+    };
     let (_, slowest) = rounds().min_by_key(|(_, sync)| sync.fraction_ppm)?;
     let sent: u64 = rounds().map(|(_, sync)| sync.bytes_sent).sum();
     let done: u64 = rounds().map(|(_, sync)| u64::from(sync.fraction_ppm)).sum();
@@ -168,7 +175,9 @@ fn copying(links: &[Link<'_>]) -> Option<Obstacle> {
     if let Some(seconds) = slowest.seconds_left.filter(|seconds| *seconds > 0) {
         why += &format!(", about {} left", format_seconds(seconds));
     }
-    let stalled = rounds().map(|(link, _)| link).find(|(_, link)| !link.action.is_empty());
+    let stalled = rounds()
+        .map(|(link, _)| link)
+        .find(|link| !link.status.action.is_empty());
     why.extend(stalled.map(|link| format!("; {}", describe(link))));
     Some(Obstacle {
         left: vec![("unsent", u64::MAX - sent), ("uncopied", u64::MAX - done)],
@@ -177,16 +186,22 @@ fn copying(links: &[Link<'_>]) -> Option<Obstacle> {
 }
 
 fn behind(task: &Task, links: &[Link<'_>], views: &Views, lag_max: Duration) -> Option<Obstacle> {
-    let lagging = links.iter().filter(|(_, link)| !link.has_caught_up(lag_max));
-    let link @ (region, status) = *lagging.max_by_key(|(_, link)| (!link.action.is_empty(), link.lag_ms))?;
-    let (table, peer) = (&task.table, &status.peer);
+    let lagging = links.iter().filter(|link| !link.status.has_caught_up(lag_max));
+    let link = *lagging.max_by_key(|link| (!link.status.action.is_empty(), link.status.lag_ms))?;
+    let Link { region, status } = link;
+    let table = &task.table;
+    let peer = &status.peer;
     let next = if views.contains_key(peer) {
         action(link)
     } else {
         format!("run in region {region}: tidemark replication disable {table} --peer {peer} --local-only")
     };
-    let sum =
-        |measure: fn(&LinkStatus) -> u64| links.iter().map(|(_, link)| measure(link)).fold(0, u64::saturating_add);
+    let sum = |measure: fn(&LinkStatus) -> u64| {
+        links
+            .iter()
+            .map(|link| measure(link.status))
+            .fold(0, u64::saturating_add)
+    };
     let why = format!(
         "{} (lag {} ms, backlog {})",
         describe(link),
@@ -202,9 +217,10 @@ fn behind(task: &Task, links: &[Link<'_>], views: &Views, lag_max: Duration) -> 
     })
 }
 
-fn describe((region, link): Link<'_>) -> String {
-    let mut text = format!("the link from {region} to {} is {}", link.peer, link.state());
-    let details = std::iter::once(&link.cause).chain(&link.schema_pending);
+fn describe(link: Link<'_>) -> String {
+    let Link { region, status } = link;
+    let mut text = format!("the link from {region} to {} is {}", status.peer, status.state());
+    let details = std::iter::once(&status.cause).chain(&status.schema_pending);
     text.extend(
         details
             .filter(|detail| !detail.is_empty())
@@ -213,9 +229,10 @@ fn describe((region, link): Link<'_>) -> String {
     text
 }
 
-fn action((region, link): Link<'_>) -> String {
-    match link.action.as_str() {
-        "" => format!("run in region {region}: tidemark replication status {}", link.table),
+fn action(link: Link<'_>) -> String {
+    let Link { region, status } = link;
+    match status.action.as_str() {
+        "" => format!("run in region {region}: tidemark replication status {}", status.table),
         action => format!("in region {region}: {action}"),
     }
 }

@@ -84,7 +84,8 @@ impl Collisions {
         }
     }
 
-    pub(super) fn add(&mut self, Fingerprint(hashes): Fingerprint, place: Place, time: Time) -> io::Result<()> {
+    pub(super) fn add(&mut self, fingerprint: Fingerprint, place: Place, time: Time) -> io::Result<()> {
+        let hashes = fingerprint.0;
         let partition = &mut self.partitions[usize::from(u16::from_le_bytes([hashes[0], hashes[1]])) % PARTITIONS];
         let origin = ((place.file as u64) << LINE_BITS | place.line) << NANOS_BITS | u64::from(time.nanos);
         partition.tail.extend_from_slice(&hashes);
