@@ -40,7 +40,7 @@ pub(crate) async fn row_type(context: &ServiceContext, call: &Call, command: &Co
                 consistency: command.consistency,
                 ..Command::table(&command.table)
             };
-            let read = for_each((context, call), (&sample, &[]), SAMPLE_ROWS, |key| keys.push(key));
+            let read = for_each(context, call, &sample, &[], SAMPLE_ROWS, |key| keys.push(key));
             let _left_to_the_read = tokio::time::timeout(SAMPLE_TIMEOUT, read).await;
         }
         None => {}
@@ -50,8 +50,10 @@ pub(crate) async fn row_type(context: &ServiceContext, call: &Call, command: &Co
 
 /// Calls `each` with the first `count` keys in the command's order. The rows have a cell that satisfies `conditions`.
 pub(crate) async fn for_each(
-    (context, call): (&ServiceContext, &Call),
-    (command, conditions): (&Command, &[Condition]),
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    conditions: &[Condition],
     count: u64,
     each: impl FnMut(Bytes) + Send,
 ) -> std::result::Result<(), Failure> {
@@ -157,7 +159,7 @@ pub(crate) async fn apply_limit(
     };
     let (mut count, mut last) = (0, None);
     let each = |key| (count, last) = (count + 1, Some(key));
-    for_each((context, call), (&command, &command.conditions), limit, each).await?;
+    for_each(context, call, &command, &command.conditions, limit, each).await?;
     match last.filter(|_| count == limit) {
         Some(last) if command.reverse => command.start = Some(Key(last)),
         Some(last) => command.end = RowRange::row(&last).end.map(Key),

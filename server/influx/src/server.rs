@@ -34,12 +34,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The endpoints `/api/v2/write`, `/write`, `/ping` and `/health`.
 pub struct Influx {
-    context: ServiceContext,
+    pub(crate) context: ServiceContext,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     /// The directory of mapping files; empty for none.
-    mappings: Arc<Path>,
-    body_bytes_max: usize,
-    request_bytes_max: usize,
+    pub(crate) mappings: Arc<Path>,
+    /// The limit on a body, both before and after expansion.
+    pub(crate) body_bytes_max: usize,
+    /// The limit on all the memory of one request.
+    pub(crate) request_bytes_max: usize,
     requests: CounterFamily,
     cells: Counter,
     rejected_lines: Counter,
@@ -50,7 +52,8 @@ impl Influx {
     pub fn new(
         context: ServiceContext,
         metrics: &Metrics,
-        (memory_bytes, mappings): (usize, &Path),
+        memory_bytes: usize,
+        mappings: &Path,
         is_ready: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Influx {
         let counter = |name, help| metrics.counter(name, help, &[]).unlabelled();
@@ -98,8 +101,7 @@ impl Influx {
         let is_read = head.method == Method::GET || head.method == Method::HEAD;
         match head.uri.path() {
             "/api/v2/write" | "/write" if head.method == Method::POST => {
-                let limits = (self.body_bytes_max, self.request_bytes_max);
-                let written = write((&self.context, &self.mappings), (info, open), (head, incoming), limits).await;
+                let written = write(self, info, open, head, incoming).await;
                 let written = written.and_then(|outcome| {
                     self.cells.add(outcome.cells);
                     self.rejected_lines.add(outcome.rejected);

@@ -3,6 +3,7 @@
 use crate::body::{self, Memory};
 use crate::request::{Parameters, authorization, for_http, wrong_mapping};
 use crate::response::HttpError;
+use crate::server::Influx;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, ORIGIN, TRANSFER_ENCODING};
 use http::request::Parts;
@@ -10,7 +11,6 @@ use hyper::body::Incoming;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_access::Permission;
@@ -72,21 +72,24 @@ impl Outcome {
     }
 }
 
-/// Handles a write whose body may have `bytes_max` bytes, both before and after expansion, and which may use
-/// `memory_max` bytes in all. `mappings` is the directory of mapping files.
+/// Handles a write request, within the memory limits of `influx`.
 pub(crate) async fn write(
-    (context, mappings): (&ServiceContext, &Arc<Path>),
-    (info, open): (&ConnectionInfo, &Arc<Request>),
-    (head, incoming): (&Parts, &mut Incoming),
-    (bytes_max, memory_max): (usize, usize),
+    influx: &Influx,
+    info: &ConnectionInfo,
+    open: &Arc<Request>,
+    head: &Parts,
+    incoming: &mut Incoming,
 ) -> Result<Outcome, HttpError> {
+    let context = &influx.context;
+    let bytes_max = influx.body_bytes_max;
     // Any web page can make a browser send this request, even to loopback and with the user's certificate.
     if head.headers.contains_key(ORIGIN) {
         let message = "requests from web pages are not accepted; send the request without an Origin header";
         return Err(HttpError::new(StatusCode::FORBIDDEN, message));
     }
     let query = head.uri.query().unwrap_or_default();
-    let (access, header) = (&context.access, authorization(query, &head.headers));
+    let access = &context.access;
+    let header = authorization(query, &head.headers);
     let caller = access.authenticate_for(info, header.as_deref(), ACTION).await?;
     let parameters = Parameters::of(query, &head.headers)?;
     let table = Some(parameters.table.as_str());
@@ -97,14 +100,17 @@ pub(crate) async fn write(
         return Err(HttpError::new(StatusCode::LENGTH_REQUIRED, message));
     }
     let waiting = Arc::new(());
-    let mut memory = Memory::new(open.clone(), memory_max, &waiting);
+    let mut memory = Memory::new(open.clone(), influx.request_bytes_max, &waiting);
     let payload = body::read(incoming, &mut memory, bytes_max).await?;
     // A body may arrive long after its headers.
     access.authorize(&caller, Permission::Write, table, ACTION).await?;
 
-    let (table, schema) = (parameters.table.clone(), schema(context, &parameters).await?);
-    let (now_micros, clock_check) = (context.clock.now_micros(), context.check_clock());
-    let (mappings, headers) = (mappings.clone(), head.headers.clone());
+    let table = parameters.table.clone();
+    let schema = schema(context, &parameters).await?;
+    let now_micros = context.clock.now_micros();
+    let clock_check = context.check_clock();
+    let mappings = influx.mappings.clone();
+    let headers = head.headers.clone();
     let mapping = spawn_blocking(move || {
         let mut reserve = |bytes: usize| memory.reserve(bytes);
         let payload = if parameters.is_gzip && !payload.is_empty() {
@@ -122,7 +128,7 @@ pub(crate) async fn write(
                 .map(|(name, value)| (name.as_str(), value.as_bytes()))
                 .collect::<Vec<_>>(),
         };
-        pack(&mut mapper, &schema, (&payload, envelope), reserve)
+        pack(&mut mapper, &schema, &payload, envelope, reserve)
     });
     let packed = mapping
         .await
@@ -138,7 +144,8 @@ pub(crate) async fn write(
         .table(&table)
         .zip(packed.outcome.causes.values().next())
     {
-        let (error, count) = (as_error(cause), packed.outcome.rejected);
+        let error = as_error(cause);
+        let count = packed.outcome.rejected;
         context
             .activity
             .rejected(table.id, &error, count, context.clock.monotonic());
@@ -277,7 +284,8 @@ impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
 fn pack(
     mapper: &mut Mapper,
     schema: &TableSchema,
-    (payload, envelope): (&[u8], Envelope<'_>),
+    payload: &[u8],
+    envelope: Envelope<'_>,
     mut reserve: impl FnMut(usize) -> Result<(), HttpError>,
 ) -> Result<Packed, HttpError> {
     let open_bytes = (payload.len() * OPEN_BATCH_BYTES_PER_BYTE).min(OPEN_BATCH_BYTES_MAX);
@@ -332,7 +340,8 @@ mod tests {
         pack(
             &mut mapper(&options, &schema)?,
             &schema,
-            (payload.as_bytes(), envelope),
+            payload.as_bytes(),
+            envelope,
             reserve,
         )
     }

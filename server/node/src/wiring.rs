@@ -82,7 +82,8 @@ pub(crate) fn spawn_tasks(
     let influx = Influx::new(
         context.clone(),
         &shared.metrics,
-        (settings.memory.line_protocol as usize, &settings.raw.influx.mappings),
+        settings.memory.line_protocol as usize,
+        &settings.raw.influx.mappings,
         is_ready,
     );
     if let Some((socket, listener)) = sockets.influx.zip(listeners.influx) {

@@ -33,11 +33,11 @@ impl TryFrom<KeyJson> for Key {
 }
 
 impl From<Key> for KeyJson {
-    fn from(Key(bytes): Key) -> KeyJson {
-        match std::str::from_utf8(&bytes) {
+    fn from(key: Key) -> KeyJson {
+        match std::str::from_utf8(&key.0) {
             Ok(text) => KeyJson::Text(text.to_owned()),
             Err(_) => KeyJson::Hex {
-                hex: hex::encode(&bytes),
+                hex: hex::encode(&key.0),
             },
         }
     }
@@ -59,8 +59,8 @@ enum TimeJson {
 }
 
 impl From<Time> for TimeJson {
-    fn from(Time(micros): Time) -> TimeJson {
-        TimeJson::Micros { micros }
+    fn from(time: Time) -> TimeJson {
+        TimeJson::Micros { micros: time.0 }
     }
 }
 

@@ -158,7 +158,7 @@ impl Scan {
         loop {
             let mut rows = Vec::new();
             let (context, call) = (&self.query.context, &self.query.call);
-            keys::for_each((context, call), (&rest, &[]), REVERSED_ROWS, |row| rows.push(row)).await?;
+            keys::for_each(context, call, &rest, &[], REVERSED_ROWS, |row| rows.push(row)).await?;
             let Some(last) = rows.last().cloned() else {
                 return Ok(());
             };

@@ -79,7 +79,8 @@ impl Authorization {
         access: AccessControl,
         clock: SharedClock,
         caller: Caller,
-        (method, rule): (&'static str, Rule),
+        method: &'static str,
+        rule: Rule,
     ) -> Authorization {
         let checked = Checked {
             access,
@@ -104,9 +105,15 @@ impl Authorization {
 
     /// The rights of the same caller under the rule of the method with this HTTP path.
     pub fn for_method(&self, path: &str) -> Result<Authorization> {
-        let method = super::rules::find(path).ok_or_else(|| Error::internal(format!("{path} has no rule")))?;
+        let (method, rule) = super::rules::find(path).ok_or_else(|| Error::internal(format!("{path} has no rule")))?;
         let of = |call: &Arc<Checked>| {
-            Authorization::new(call.access.clone(), call.clock.clone(), call.caller.clone(), method)
+            Authorization::new(
+                call.access.clone(),
+                call.clock.clone(),
+                call.caller.clone(),
+                method,
+                rule,
+            )
         };
         Ok(self.0.as_ref().map(of).unwrap_or_default())
     }

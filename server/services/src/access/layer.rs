@@ -110,7 +110,7 @@ async fn admit(
     if rule.is_inspected {
         head.headers.insert(UNCHECKED, HeaderValue::from_static("1"));
     }
-    Ok((Authorization::new(access, clock, caller, (name, rule)), rule.is_watched))
+    Ok((Authorization::new(access, clock, caller, name, rule), rule.is_watched))
 }
 
 async fn serve_until_revoked(

@@ -100,7 +100,7 @@ pub fn wire_position(key: &GroupKey) -> v1::GroupPosition {
 }
 
 /// Converts a group.
-pub fn wire_group((key, stats): (GroupKey, Stats)) -> v1::AggregateGroup {
+pub fn wire_group(key: GroupKey, stats: Stats) -> v1::AggregateGroup {
     let sum = stats.sum.as_ref().map(Sum::parts);
     v1::AggregateGroup {
         row: key.row,

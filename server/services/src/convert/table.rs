@@ -86,8 +86,12 @@ pub fn wire_family(family: &FamilySettings) -> v1::Family {
         compression: compression as i32,
         id: family.id.0,
         value_type: wire_type(family.types.default),
-        column_types: family.types.overrides.iter().map(wire_column).collect(),
-        added_types: family.types.added.iter().map(wire_added).collect(),
+        column_types: (family.types.overrides.iter())
+            .map(|(qualifier, initial)| wire_column(qualifier, *initial))
+            .collect(),
+        added_types: (family.types.added.iter())
+            .map(|(qualifier, added)| wire_added(qualifier, added))
+            .collect(),
         auto_types: family.types.is_automatic,
         is_default: family.types.is_default_family,
         layout: layout as i32,

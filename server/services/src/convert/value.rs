@@ -98,21 +98,21 @@ pub(super) fn wire_type(value_type: ValueType) -> i32 {
 }
 
 /// Encodes a column with its initial type.
-pub(super) fn wire_column((qualifier, value_type): (&Bytes, &ValueType)) -> v1::ColumnType {
+pub(super) fn wire_column(qualifier: &Bytes, value_type: ValueType) -> v1::ColumnType {
     v1::ColumnType {
         qualifier: qualifier.clone(),
-        value_type: wire_type(*value_type),
+        value_type: wire_type(value_type),
         ..v1::ColumnType::default()
     }
 }
 
 /// Encodes a column with its added type.
-pub(super) fn wire_added((qualifier, added): (&Bytes, &AddedType)) -> v1::ColumnType {
+pub(super) fn wire_added(qualifier: &Bytes, added: &AddedType) -> v1::ColumnType {
     v1::ColumnType {
         encoding: added.encoding as i32,
         other_types: added.others.iter().map(wire_type).collect(),
         is_inferred: added.changes == 0,
-        ..wire_column((qualifier, &added.value_type))
+        ..wire_column(qualifier, added.value_type)
     }
 }
 

@@ -211,7 +211,9 @@ impl Aggregation {
             if self.request.packed {
                 message.packed = pack_groups(batch);
             } else {
-                message.groups.extend(batch.iter().cloned().map(wire_group))
+                message
+                    .groups
+                    .extend(batch.iter().cloned().map(|(key, stats)| wire_group(key, stats)))
             }
             self.out.send(message).await?;
             if done {

@@ -56,7 +56,7 @@ pub async fn read_backup_page(
         Ok(client.read_backup_page(request).await?.into_inner())
     };
     let policy = Forwarding::read(ReplicaChoice::Leader);
-    let (response, _) = at_leader_of_row(context, call, (table, &rows.start[..]), policy, local, remote).await?;
+    let (response, _) = at_leader_of_row(context, call, table, &rows.start[..], policy, local, remote).await?;
     Ok(response)
 }
 

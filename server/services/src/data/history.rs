@@ -180,11 +180,9 @@ pub(super) async fn undo(
             .into_inner())
     };
     // A page can be repeated like a read.
-    let (policy, first) = (
-        Forwarding::read(ReplicaChoice::Leader),
-        (table.clone(), &page.rows.start[..]),
-    );
-    let (mut response, _) = at_leader_of_row(context, call, first, policy, local, remote).await?;
+    let policy = Forwarding::read(ReplicaChoice::Leader);
+    let first_row = &page.rows.start[..];
+    let (mut response, _) = at_leader_of_row(context, call, table.clone(), first_row, policy, local, remote).await?;
     let link = Receipt::link_of(&table.view, table.id);
     if response.resume_token.is_empty() && link != 0 && !request.dry_run && !call.forwarded {
         let receipt = Receipt {

@@ -47,6 +47,6 @@ pub async fn load(
         replicas: ReplicaChoice::Leader,
         retry_elsewhere: true,
     };
-    let (response, _) = at_leader_of_row(context, call, (table, &request.row[..]), policy, local, remote).await?;
+    let (response, _) = at_leader_of_row(context, call, table, &request.row[..], policy, local, remote).await?;
     Ok(response)
 }

@@ -75,8 +75,9 @@ crate::service!(
             let off_thread = request.extensions().get().cloned().unwrap_or_default();
             let (metadata, authorization, incoming) = authorize_later(request);
             check_cluster(&self.context, &metadata).map_err(Failure::from)?;
-            let (context, incoming) = (self.context.clone(), (incoming, off_thread));
-            let responses = write_stream::serve_on(context, metadata, authorization, incoming, STALL_TIMEOUT);
+            let context = self.context.clone();
+            let responses =
+                write_stream::serve_on(context, metadata, authorization, incoming, off_thread, STALL_TIMEOUT);
             Ok(Response::new(responses))
         }
 

@@ -106,7 +106,7 @@ pub(super) async fn resend(
         replicas: ReplicaChoice::Leader,
         retry_elsewhere: true,
     };
-    let (response, _) = at_leader_of_row(context, call, (table, &request.row[..]), policy, local, remote).await?;
+    let (response, _) = at_leader_of_row(context, call, table, &request.row[..], policy, local, remote).await?;
     Ok(response)
 }
 

@@ -98,7 +98,7 @@ pub async fn check_and_mutate(
                 .matched)
         }
     };
-    let (matched, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
+    let (matched, redirect) = at_leader_of_row(context, call, table, &request.row, POLICY, local, remote).await?;
     drop(budget);
     let peer = confirm(context, call, wait).await;
     Ok(v1::CheckAndMutateResponse {
@@ -173,7 +173,7 @@ async fn mutate_if_unchanged(
         }
     };
     let ((matched, written), redirect) =
-        at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
+        at_leader_of_row(context, call, table, &request.row, POLICY, local, remote).await?;
     drop(budget);
     let peer = confirm(context, call, wait).await;
     Ok(v1::CheckAndMutateResponse {
@@ -252,7 +252,7 @@ pub async fn read_modify_write(
             Ok(response.row.unwrap_or_default())
         }
     };
-    let (row, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
+    let (row, redirect) = at_leader_of_row(context, call, table, &request.row, POLICY, local, remote).await?;
     drop(budget);
     let peer = confirm(context, call, wait).await;
     Ok(v1::ReadModifyWriteResponse {

@@ -94,7 +94,7 @@ async fn admit_and_write(
     drop(request);
     let wait = plan.peer_wait.take();
     let outbox = Outbox::default();
-    let mut response = outbox.run(execute(context, (call, &outbox), plan, None)).await?;
+    let mut response = outbox.run(execute(context, call, &outbox, plan, None)).await?;
     drop((budget, expansion));
     response.peer = confirm(context, call, wait).await;
     Ok(response)
@@ -196,7 +196,8 @@ async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Resu
 /// rejects may be retried on another node. It must be awaited by the future that `outbox` runs.
 pub async fn execute(
     context: &ServiceContext,
-    (call, outbox): (&Call, &Outbox),
+    call: &Call,
+    outbox: &Outbox,
     plan: Plan,
     order: Option<(&Turn, OrderSlots)>,
 ) -> Result<v1::WriteResponse, Failure> {
@@ -360,7 +361,7 @@ impl TabletWrite<'_> {
                 options: self.options,
                 outdated: Some(self.tablet),
             };
-            let response = execute(self.context, (self.call, self.outbox), plan, None).await?;
+            let response = execute(self.context, self.call, self.outbox, plan, None).await?;
             self.note_committed(response.committed);
             self.note_commits(sub_batch, response.commits);
             Ok((failed_rows(response.failures), response.redirect))
@@ -454,7 +455,7 @@ impl TabletWrite<'_> {
                     .unwrap_or_default(),
             };
             async move {
-                let response = forward_write(self.context, self.outbox, (client, hop), request).await?;
+                let response = forward_write(self.context, self.outbox, client, hop, request).await?;
                 self.note_committed(response.committed);
                 self.note_commits(sub_batch, response.commits);
                 Ok(failed_rows(response.failures))

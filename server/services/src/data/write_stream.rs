@@ -55,7 +55,8 @@ pub fn serve(
         context,
         metadata,
         authorization,
-        (incoming, OffThread::default()),
+        incoming,
+        OffThread::default(),
         stall_timeout,
     )
 }
@@ -65,10 +66,8 @@ pub(crate) fn serve_on(
     context: ServiceContext,
     metadata: MetadataMap,
     authorization: Authorization,
-    (incoming, off_thread): (
-        impl Stream<Item = Result<v1::WriteStreamRequest, Status>> + Send + Unpin + 'static,
-        OffThread,
-    ),
+    incoming: impl Stream<Item = Result<v1::WriteStreamRequest, Status>> + Send + Unpin + 'static,
+    off_thread: OffThread,
     stall_timeout: Duration,
 ) -> ReceiverStream<StreamItem> {
     // One extra slot is reserved for the final status.
@@ -183,7 +182,7 @@ impl<'a> WriteStream<'a> {
                         .write_with_timeout(&call, budget, ADMISSION_TIMEOUT)
                         .await?
                 };
-                let mut response = execute(context, (&call, outbox), plan, Some((&turn, slots))).await?;
+                let mut response = execute(context, &call, outbox, plan, Some((&turn, slots))).await?;
                 // Later requests do not wait for the peers of this one.
                 drop((turn, permit));
                 response.peer = confirm(context, &call, wait).await;

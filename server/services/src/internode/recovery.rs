@@ -101,7 +101,10 @@ pub(super) async fn serve_inspect(
     let reports = recovery::inspect(&context.host, &context.tablets.all(), &damaged).await;
     let known = context.nodes.known_nodes().into_iter();
     Ok(wire::InspectReplicasResponse {
-        replicas: reports.into_iter().map(wire_report).collect(),
+        replicas: reports
+            .into_iter()
+            .map(|(group, report)| wire_report(group, report))
+            .collect(),
         node: node.0,
         nodes: known
             .map(|(node, address)| wire::KnownNode { node: node.0, address })
@@ -119,7 +122,7 @@ pub(super) fn order_from(request: &wire::ForceLeaderRequest) -> ForceOrder {
     }
 }
 
-fn wire_report((group, report): (GroupId, ReplicaReport)) -> wire::ReplicaReport {
+fn wire_report(group: GroupId, report: ReplicaReport) -> wire::ReplicaReport {
     let position = |position: Option<LogPosition>| position.map(|at| at.encode().into()).unwrap_or_default();
     let configurations = report.configurations.iter().map(|voters| wire::VoterSet {
         nodes: voters.iter().map(|node| node.0).collect(),

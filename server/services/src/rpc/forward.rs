@@ -179,7 +179,8 @@ where
 pub async fn at_leader_of_row<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,
-    (mut table, row): (TableView, &[u8]),
+    mut table: TableView,
+    row: &[u8],
     policy: Forwarding,
     local: L,
     remote: R,

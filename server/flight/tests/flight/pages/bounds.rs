@@ -32,7 +32,7 @@ fn fill(store: &Store, row: &[u8], qualifiers: &[Vec<u8>], ticks: &[i64]) {
             let value = ((tick / SECOND % 997) as f64 / 10.0).to_be_bytes();
             qualifiers.iter().map(move |q| (tick, &q[..], value.to_vec()))
         });
-        store.put((row, 0), sequence, cells);
+        store.put(row, 0, sequence, cells);
     }
     store.engine.seal_all().expect("a seal");
 }
@@ -47,7 +47,7 @@ fn select(store: &Store, form: Form, qualifiers: &[Vec<u8>]) -> Arc<Selection> {
 }
 
 fn scan(store: &Store, selection: &Arc<Selection>, limits: Limits, each: impl FnMut(&Position, Page)) -> Result<()> {
-    store.scan((selection, &[RowRange::all()]), Position::row_start(b""), limits, each)
+    store.scan(selection, &[RowRange::all()], Position::row_start(b""), limits, each)
 }
 
 fn count(page: &Page) -> usize {
@@ -101,7 +101,7 @@ fn a_long_row_is_read_a_few_times_at_most_also_with_gaps_and_outliers() {
 fn a_sparse_row_is_cut_by_the_size_of_its_records() {
     let (store, qualifiers) = (store(Some(SECOND), ValueType::Float64), qualifiers(50));
     let cells = (0..3_000).map(|n: usize| (n as i64, &qualifiers[n % 50][..], vec![0; 8]));
-    store.put((b"r", 0), 0, cells);
+    store.put(b"r", 0, 0, cells);
     let (records, _, read) = scan_in_small_pages(&store, &select(&store, Form::Wide, &qualifiers));
     assert_eq!(records, 3_000);
     assert!(read <= 3 * 3_000, "{read} cells were read");
@@ -120,8 +120,8 @@ fn the_long_form_divides_one_timestamp_among_pages() {
 fn an_oversized_wide_record_and_a_binary_key_are_errors() {
     let (store, qualifiers) = (store(None, ValueType::Bytes), qualifiers(4));
     let large = qualifiers[..3].iter().map(|q| (1, &q[..], vec![0; 6 << 20]));
-    store.put((b"r", 0), 0, large);
-    store.put((b"s\xff", 0), 1, [(1, &qualifiers[3][..], vec![0])].into_iter());
+    store.put(b"r", 0, 0, large);
+    store.put(b"s\xff", 0, 1, [(1, &qualifiers[3][..], vec![0])].into_iter());
     let reason = |form: Form, qualifiers: &[Vec<u8>]| {
         let scanned = scan(&store, &select(&store, form, qualifiers), Limits::default(), |_, _| {});
         scanned.err().map(|error| error.reason())

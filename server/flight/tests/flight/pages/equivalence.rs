@@ -105,7 +105,7 @@ fn apply(store: &Store, sequence: usize, step: &Step) {
             let chosen = || (0..QUALIFIERS.len()).filter(move |at| (columns >> at) & 1 == 1);
             let cell = |tick: i64, at: usize| (tick, QUALIFIERS[at].0, value(QUALIFIERS[at].1, *seed, tick));
             let cells = ticks.iter().flat_map(|tick| chosen().map(move |at| cell(*tick, at)));
-            store.put((ROWS[*row], *family), sequence, cells);
+            store.put(ROWS[*row], *family, sequence, cells);
         }
         Step::Delete((row, family), kind, qualifier, timestamps) => {
             let (family, qualifier) = (id(*family), QUALIFIERS[*qualifier].0);
@@ -298,7 +298,7 @@ fn check(store: &Store, request: &Request, ranges: &[RowRange], limits: Limits, 
     let selection = store.select(request.clone());
     let scan = |start: Position| {
         let mut batches = Vec::new();
-        let scanned = store.scan((&selection, ranges), start, limits, |_, page| {
+        let scanned = store.scan(&selection, ranges, start, limits, |_, page| {
             batches.extend(page.batches)
         });
         scanned.expect("a valid scan");

@@ -71,7 +71,8 @@ impl Store {
     /// Writes cells, given as timestamp, qualifier and value, in one commit.
     fn put<'a>(
         &self,
-        (row, family): (&[u8], usize),
+        row: &[u8],
+        family: usize,
         sequence: usize,
         cells: impl Iterator<Item = (i64, &'a [u8], Vec<u8>)>,
     ) {
@@ -96,7 +97,8 @@ impl Store {
     /// Passes each page from `start` on to `each`, with the position at which it began.
     fn scan(
         &self,
-        (selection, ranges): (&Arc<Selection>, &[RowRange]),
+        selection: &Arc<Selection>,
+        ranges: &[RowRange],
         mut start: Position,
         limits: Limits,
         mut each: impl FnMut(&Position, Page),

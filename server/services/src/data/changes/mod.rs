@@ -378,10 +378,8 @@ async fn run_step(
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
-    let (call, table) = (
-        query.call.renewed(DATA_TIMEOUT),
-        (&query.table.name[..], query.table.id.0),
-    );
-    let page = page::run(&query.context, &call, table, &position, step).await?;
+    let call = query.call.renewed(DATA_TIMEOUT);
+    let table = &query.table;
+    let page = page::run(&query.context, &call, &table.name, table.id.0, &position, step).await?;
     Ok((position, page))
 }

@@ -42,7 +42,8 @@ pub(super) struct Page {
 pub(super) async fn run(
     context: &ServiceContext,
     call: &Call,
-    (table, table_id): (&str, u64),
+    table: &str,
+    table_id: u64,
     position: &ChangePosition,
     mut step: Step,
 ) -> std::result::Result<Page, Failure> {
@@ -89,32 +90,35 @@ pub(crate) async fn read_changes_page(
     if !call.forwarded {
         check_on(&table)?;
     }
-    let (request, position, view) = (&request, &position, &table);
+    let request = &request;
+    let position = &position;
+    let view = &table;
     let local = |replica: Tablet| async move {
         for _ in 0..BEHIND_RETRIES {
-            match run_here(context, call, (view, &replica), position, request).await {
+            match run_here(context, call, view, &replica, position, request).await {
                 Err(error) if matches!(error.reason(), Reason::TabletBehind | Reason::Interrupted) => {
                     tokio::time::sleep(BEHIND_PAUSE).await
                 }
                 outcome => return outcome,
             }
         }
-        run_here(context, call, (view, &replica), position, request).await
+        run_here(context, call, view, &replica, position, request).await
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| async move {
         let request = forwarded_request(context, request.clone(), hop);
         Ok(client.read_changes_page(request).await?.into_inner())
     };
     let policy = Forwarding::read(ReplicaChoice::Leader);
-    let first = (table.clone(), &position.rows().start[..]);
-    let (response, _) = at_leader_of_row(context, call, first, policy, local, remote).await?;
+    let first_row = &position.rows().start[..];
+    let (response, _) = at_leader_of_row(context, call, table.clone(), first_row, policy, local, remote).await?;
     Ok(response)
 }
 
 async fn run_here(
     context: &ServiceContext,
     call: &Call,
-    (table, replica): (&TableView, &Tablet),
+    table: &TableView,
+    replica: &Tablet,
     position: &ChangePosition,
     request: &v1::ReadChangesPageRequest,
 ) -> Result<v1::ReadChangesPageResponse> {

@@ -56,7 +56,8 @@ impl Route for WriteRoute {
 pub async fn forward_write(
     context: &ServiceContext,
     outbox: &Outbox,
-    (client, hop): (DataClient<Channel>, Hop),
+    client: DataClient<Channel>,
+    hop: Hop,
     request: v1::WriteRequest,
 ) -> Result<v1::WriteResponse, Status> {
     let (headers, ..) = forwarded_request(context, (), hop.clone()).into_parts();
