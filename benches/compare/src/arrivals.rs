@@ -134,8 +134,12 @@ impl Arrivals {
         self.total(i64::MIN..i64::MAX).count * METRICS as u64
     }
 
-    /// Draws a device, and what a read of its latest values may return from now on. Call it after minute 0.
+    /// Draws a device, and what a read of its latest values may return from now on.
     pub fn draw_device(&self, rng: &mut SplitMix64) -> Latest {
+        assert!(
+            self.minute() > 0,
+            "some devices have no values before minute 0 has ended"
+        );
         self.latest_at(rng.below(self.devices()))
     }
 

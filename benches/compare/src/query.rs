@@ -89,23 +89,41 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// Name, kind, metrics, hosts (`None` for all) and window length.
-type Template = (&'static str, Kind, usize, Option<u64>, i64);
+/// One of the twelve queries, before its hosts and its window are drawn.
+struct Template {
+    name: &'static str,
+    kind: Kind,
+    metrics: usize,
+    /// The number of hosts, or `None` for all of them.
+    hosts: Option<u64>,
+    /// The length of the window.
+    length: i64,
+}
+
+const fn template(name: &'static str, kind: Kind, metrics: usize, hosts: Option<u64>, length: i64) -> Template {
+    Template {
+        name,
+        kind,
+        metrics,
+        hosts,
+        length,
+    }
+}
 
 #[rustfmt::skip]
 const TEMPLATES: [Template; 12] = [
-    ("max by minute: 1 metric, 1 host, 1 h",        Kind::Max(MINUTE), 1,  Some(1), HOUR),
-    ("max by minute: 1 metric, 1 host, 12 h",       Kind::Max(MINUTE), 1,  Some(1), 12 * HOUR),
-    ("max by minute: 5 metrics, 8 hosts, 1 h",      Kind::Max(MINUTE), 5,  Some(8), HOUR),
-    ("max by hour: 10 metrics, 8 hosts, 8 h",       Kind::Max(HOUR),   10, Some(8), 8 * HOUR),
-    ("mean by host and hour: 1 metric, 12 h",       Kind::Mean(HOUR),  1,  None,    12 * HOUR),
-    ("mean by host and hour: 5 metrics, 12 h",      Kind::Mean(HOUR),  5,  None,    12 * HOUR),
-    ("mean by host and hour: 10 metrics, 12 h",     Kind::Mean(HOUR),  10, None,    12 * HOUR),
-    ("max by minute: 1 metric, all hosts, 5 min",   Kind::Max(MINUTE), 1,  None,    5 * MINUTE),
-    ("readings above 90: 1 metric, all hosts, 12 h", Kind::Above(90.0), 1, None,    12 * HOUR),
-    ("latest values of all hosts",                  Kind::Latest,      10, None,    5 * MINUTE),
-    ("latest values of one host",                   Kind::Latest,      10, Some(1), 5 * MINUTE),
-    ("raw readings: 10 metrics, 1 host, 12 h",      Kind::Raw,         10, Some(1), 12 * HOUR),
+    template("max by minute: 1 metric, 1 host, 1 h",        Kind::Max(MINUTE), 1,  Some(1), HOUR),
+    template("max by minute: 1 metric, 1 host, 12 h",       Kind::Max(MINUTE), 1,  Some(1), 12 * HOUR),
+    template("max by minute: 5 metrics, 8 hosts, 1 h",      Kind::Max(MINUTE), 5,  Some(8), HOUR),
+    template("max by hour: 10 metrics, 8 hosts, 8 h",       Kind::Max(HOUR),   10, Some(8), 8 * HOUR),
+    template("mean by host and hour: 1 metric, 12 h",       Kind::Mean(HOUR),  1,  None,    12 * HOUR),
+    template("mean by host and hour: 5 metrics, 12 h",      Kind::Mean(HOUR),  5,  None,    12 * HOUR),
+    template("mean by host and hour: 10 metrics, 12 h",     Kind::Mean(HOUR),  10, None,    12 * HOUR),
+    template("max by minute: 1 metric, all hosts, 5 min",   Kind::Max(MINUTE), 1,  None,    5 * MINUTE),
+    template("readings above 90: 1 metric, all hosts, 12 h", Kind::Above(90.0), 1, None,    12 * HOUR),
+    template("latest values of all hosts",                  Kind::Latest,      10, None,    5 * MINUTE),
+    template("latest values of one host",                   Kind::Latest,      10, Some(1), 5 * MINUTE),
+    template("raw readings: 10 metrics, 1 host, 12 h",      Kind::Raw,         10, Some(1), 12 * HOUR),
 ];
 
 /// The variants of one of the twelve queries, with their correct answers.
@@ -124,10 +142,9 @@ pub fn trials(dataset: &Dataset) -> Vec<Trial> {
     let oracle = Rc::new(Oracle::new(dataset));
     let mut rng = SplitMix64::at(&[2]);
     let trial = |template: &Template| {
-        let (name, _, _, hosts, length) = *template;
-        let (warm_up, timed) = match hosts {
+        let (warm_up, timed) = match template.hosts {
             Some(_) => (20, 101),
-            None if length < HOUR => (4, 15),
+            None if template.length < HOUR => (4, 15),
             None => (2, 5),
         };
         let queries = (0..warm_up + timed).map(|_| draw(template, dataset, &mut rng));
@@ -136,7 +153,7 @@ pub fn trials(dataset: &Dataset) -> Vec<Trial> {
             (query, digest)
         });
         Trial {
-            name,
+            name: template.name,
             warm_up,
             variants: variants.collect(),
             oracle: oracle.clone(),
@@ -145,9 +162,10 @@ pub fn trials(dataset: &Dataset) -> Vec<Trial> {
     TEMPLATES.iter().map(trial).collect()
 }
 
-fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &mut SplitMix64) -> Query {
+fn draw(template: &Template, dataset: &Dataset, rng: &mut SplitMix64) -> Query {
+    let kind = template.kind;
     let span = dataset.points as i64 * CPU_INTERVAL;
-    let length = length.min(span);
+    let length = template.length.min(span);
     let step = match kind {
         Kind::Max(bucket) | Kind::Sum(bucket) | Kind::Mean(bucket) => bucket,
         Kind::Above(_) | Kind::Latest | Kind::LatestAbove(_) | Kind::Raw => MINUTE,
@@ -161,7 +179,7 @@ fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &
             offset..offset + length
         }
     };
-    let hosts = hosts.map(|count| {
+    let hosts = template.hosts.map(|count| {
         let mut hosts = BTreeSet::new();
         while (hosts.len() as u64) < count.min(dataset.devices) {
             hosts.insert(rng.below(dataset.devices));
@@ -170,7 +188,7 @@ fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &
     });
     Query {
         kind,
-        metrics,
+        metrics: template.metrics,
         hosts,
         window: CPU_START + window.start..CPU_START + window.end,
     }

@@ -125,13 +125,16 @@ struct Tally {
 }
 
 /// An op's result and latency.
-type Outcome = (std::result::Result<OpResult, ClientError>, Duration);
+struct Outcome {
+    result: std::result::Result<OpResult, ClientError>,
+    latency: Duration,
+}
 
 impl Tally {
-    fn add(&mut self, (result, latency): Outcome) {
-        match result {
+    fn add(&mut self, outcome: Outcome) {
+        match outcome.result {
             Ok(done) => {
-                self.kinds[done.kind].record(latency);
+                self.kinds[done.kind].record(outcome.latency);
                 self.rows += done.rows;
                 self.samples += done.samples;
                 self.wrong += u64::from(done.wrong);
@@ -243,7 +246,10 @@ impl Run {
                 self.stopped.store(true, Ordering::Relaxed);
             }
         }
-        (result, due.elapsed())
+        Outcome {
+            result,
+            latency: due.elapsed(),
+        }
     }
 
     /// Waits until the next op is due and returns its due time; `None` if the run is over.

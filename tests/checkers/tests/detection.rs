@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // Everything here is a test.
 
+use std::ops::Range;
 use tidemark_checkers::history::*;
 use tidemark_checkers::plan::{AllowedError, CONFLICT_SEEN, Plan};
 use tidemark_checkers::{History, Report, check};
@@ -23,15 +24,15 @@ struct Parts {
     plan: Plan,
 }
 
-fn operation(id: u64, region: &str, table: &str, row: &str, action: Action, (call, end): (u64, u64)) -> Operation {
-    let mut operation = Operation::begun(id, id, region, table, row, action, call * MS);
-    operation.returned = Some(end * MS);
+fn operation(id: u64, region: &str, table: &str, row: &str, action: Action, times: Range<u64>) -> Operation {
+    let mut operation = Operation::begun(id, id, region, table, row, action, times.start * MS);
+    operation.returned = Some(times.end * MS);
     operation.outcome = Outcome::Ok;
     operation
 }
 
 /// Puts `op<id>` at each qualifier with timestamp 1.
-fn put(id: u64, region: &str, table: &str, row: &str, qualifiers: &[&str], times: (u64, u64)) -> Operation {
+fn put(id: u64, region: &str, table: &str, row: &str, qualifiers: &[&str], times: Range<u64>) -> Operation {
     let mutations = qualifiers
         .iter()
         .map(|q| Mutation::put("m", q, 1, format!("op{id}")))
@@ -63,7 +64,7 @@ fn cells(shown: &[(&str, i64, &str)]) -> Vec<Cell> {
         .collect()
 }
 
-fn read(id: u64, region: &str, table: &str, row: &str, shown: &[(&str, i64, &str)], times: (u64, u64)) -> Operation {
+fn read(id: u64, region: &str, table: &str, row: &str, shown: &[(&str, i64, &str)], times: Range<u64>) -> Operation {
     let mut read = operation(
         id,
         region,
@@ -87,14 +88,16 @@ fn commit_ts(n: u64, region: u16) -> Option<CommitTs> {
     })
 }
 
-fn watermark(times: (u64, u64), lag_ms: Option<u64>) -> Watermark {
-    let (table, origin, peer) = ("t".to_owned(), "east".to_owned(), "west".to_owned());
+fn watermark(times: Range<u64>, lag_ms: Option<u64>) -> Watermark {
+    let table = "t".to_owned();
+    let origin = "east".to_owned();
+    let peer = "west".to_owned();
     Watermark {
         table,
         origin,
         peer,
-        call: times.0 * MS,
-        returned: times.1 * MS,
+        call: times.start * MS,
+        returned: times.end * MS,
         lag_ms,
         blocked_by: None,
         complete_hlc: None,
@@ -161,23 +164,23 @@ fn operations() -> Vec<Operation> {
         mutations: vec![Mutation::put("m", "c", 5, "op7")],
     };
     vec![
-        put(1, "east", "t", "r", &["a", "b"], (0, 10)),
-        read(2, "east", "t", "r", &[("a", 1, "op1"), ("b", 1, "op1")], (20, 22)),
-        read(3, "west", "t", "r", &[], (23, 24)),
-        put(4, "west", "t", "r", &["a", "b"], (30, 35)),
-        read(5, "west", "t", "r", &[("a", 1, "op4"), ("b", 1, "op4")], (60, 61)),
-        put(6, "west", "t", "r", &["a", "b"], (70, 75)),
-        operation(7, "east", "t", "d", old, (80, 82)),
-        operation(8, "east", "t", "d", delete_and_put, (83, 85)),
-        read(9, "east", "t", "d", &[("c", 6, "op8")], (86, 87)),
+        put(1, "east", "t", "r", &["a", "b"], 0..10),
+        read(2, "east", "t", "r", &[("a", 1, "op1"), ("b", 1, "op1")], 20..22),
+        read(3, "west", "t", "r", &[], 23..24),
+        put(4, "west", "t", "r", &["a", "b"], 30..35),
+        read(5, "west", "t", "r", &[("a", 1, "op4"), ("b", 1, "op4")], 60..61),
+        put(6, "west", "t", "r", &["a", "b"], 70..75),
+        operation(7, "east", "t", "d", old, 80..82),
+        operation(8, "east", "t", "d", delete_and_put, 83..85),
+        read(9, "east", "t", "d", &[("c", 6, "op8")], 86..87),
         // After the heal.
-        put(10, "east", "t", "x", &["a"], (110, 112)),
-        read(11, "east", "t", "x", &[("a", 1, "op10")], (113, 114)),
-        put(12, "west", "t", "y", &["a"], (110, 112)),
-        read(13, "west", "t", "y", &[("a", 1, "op12")], (113, 114)),
-        put(20, "east", "l", "k", &["a"], (40, 50)),
-        put(21, "east", "l", "k", &["a"], (105, 115)),
-        read(22, "east", "l", "k", &[("a", 1, "op21")], (118, 119)),
+        put(10, "east", "t", "x", &["a"], 110..112),
+        read(11, "east", "t", "x", &[("a", 1, "op10")], 113..114),
+        put(12, "west", "t", "y", &["a"], 110..112),
+        read(13, "west", "t", "y", &[("a", 1, "op12")], 113..114),
+        put(20, "east", "l", "k", &["a"], 40..50),
+        put(21, "east", "l", "k", &["a"], 105..115),
+        read(22, "east", "l", "k", &[("a", 1, "op21")], 118..119),
     ]
 }
 
@@ -212,7 +215,7 @@ fn parts() -> Parts {
             ended: Some(70 * MS),
             effect: Some("another node leads".to_owned()),
         }],
-        watermarks: vec![watermark((50, 51), Some(5)), watermark((190, 191), Some(3))],
+        watermarks: vec![watermark(50..51, Some(5)), watermark(190..191, Some(3))],
         marks: vec![Mark {
             name: "leader-changed".to_owned(),
             at: 65 * MS,
@@ -370,7 +373,7 @@ fn legal_outcomes_are_not_reported_o6() {
             p.op(10).returned = None;
             // Another write keeps the liveness check satisfied.
             p.operations
-                .push(operation(43, "east", "t", "none", delete_row(), (110, 112)));
+                .push(operation(43, "east", "t", "none", delete_row(), 110..112));
             if !there {
                 p.end_with("x", &[]);
                 p.sees(11, &[]);
@@ -428,8 +431,8 @@ fn regions_that_agree_on_the_wrong_winner_o5() {
     let concurrent = |p: &mut Parts| {
         p.operations
             .retain(|o| o.table != "t" || !["r", "d"].contains(&o.row.text().as_str()));
-        p.operations.push(put(30, "east", "t", "r", &["a"], (0, 10)));
-        p.operations.push(put(31, "west", "t", "r", &["a"], (5, 9)));
+        p.operations.push(put(30, "east", "t", "r", &["a"], 0..10));
+        p.operations.push(put(31, "west", "t", "r", &["a"], 5..9));
         p.op(30).commit_ts = commit_ts(1_000, 1);
         p.op(31).commit_ts = commit_ts(1_000, 2);
         p.finals
@@ -497,7 +500,7 @@ fn final_states_must_match_the_logs_o5() {
         p.op(10).outcome = Outcome::Unknown;
         p.op(10).returned = None;
         p.operations
-            .push(operation(43, "east", "t", "none", delete_row(), (110, 112)));
+            .push(operation(43, "east", "t", "none", delete_row(), 110..112));
         decide(p);
         p.sees(11, &[]);
     };
@@ -516,7 +519,7 @@ fn final_states_must_match_the_logs_o5() {
 fn change_retention(parts: &mut Parts, hlc: u64, change: RetentionChange) {
     for (id, timestamp) in [(50, 9), (52, 8)] {
         let mutations = vec![Mutation::put("m", "a", timestamp, format!("op{id}"))];
-        let times = (100 + id, 101 + id);
+        let times = 100 + id..101 + id;
         parts
             .operations
             .push(operation(id, "east", "t", "v", Action::Write { mutations }, times));
@@ -601,20 +604,20 @@ fn an_overwritten_value_reappears_o8() {
     });
     caught("O8", "again after that of 6", |p| {
         let six: &[_] = &[("a", 1, "op6"), ("b", 1, "op6")];
-        p.operations.push(read(40, "west", "t", "r", six, (120, 121)));
+        p.operations.push(read(40, "west", "t", "r", six, 120..121));
         p.operations.push(read(
             41,
             "west",
             "t",
             "r",
             &[("a", 1, "op4"), ("b", 1, "op4")],
-            (122, 123),
+            122..123,
         ));
     });
     // Operation 6 was acknowledged in that region, so it need not have been read.
     caught("O8", "again after that of 6", |p| {
         let four: &[_] = &[("a", 1, "op4"), ("b", 1, "op4")];
-        p.operations.push(read(41, "west", "t", "r", four, (76, 77)));
+        p.operations.push(read(41, "west", "t", "r", four, 76..77));
     });
     // This also holds for a delete, and for any clock skew.
     caught("O8", "read before it wrote", |p| {
@@ -637,19 +640,19 @@ fn a_row_that_is_torn_o12() {
             "t",
             "r",
             &[("a", 1, "op6"), ("b", 1, "op4")],
-            (120, 121),
+            120..121,
         ));
     });
     caught("O12", "shows 6 but not its m:\"a\"", |p| {
         p.operations
-            .push(read(40, "east", "t", "r", &[("b", 1, "op6")], (120, 121)));
+            .push(read(40, "east", "t", "r", &[("b", 1, "op6")], 120..121));
     });
     caught("O12", "which it deletes", |p| {
         p.sees(9, &[("c", 6, "op8"), ("c", 5, "op7")])
     });
     // In a scan, too.
     caught("O12", "shows 6 but not its", |p| {
-        let mut scan = operation(40, "east", "t", "", Action::Scan { end: None }, (84, 121));
+        let mut scan = operation(40, "east", "t", "", Action::Scan { end: None }, 84..121);
         scan.seen = Some(Seen::Rows(vec![SeenRow {
             row: "r".into(),
             cells: cells(&[("a", 1, "op6")]),
@@ -658,14 +661,14 @@ fn a_row_that_is_torn_o12() {
     });
     // An overlapping write may have hidden part of it.
     passes(|p| {
-        p.operations.push(put(42, "east", "t", "r", &["b"], (72, 78)));
+        p.operations.push(put(42, "east", "t", "r", &["b"], 72..78));
         p.operations.push(read(
             40,
             "east",
             "t",
             "r",
             &[("a", 1, "op6"), ("b", 1, "op42")],
-            (120, 121),
+            120..121,
         ));
         p.end_with("r", &[("a", 1, "op6"), ("b", 1, "op42")]);
     });
@@ -818,8 +821,8 @@ fn with_known_clocks_a_ttl_hides_a_cell_neither_early_nor_late() {
         parts.run.tables[0].families[0].ttl_micros = Some(150_000);
         parts.plan.wall_clock_micros = Some(-10_000..=10_000);
         parts.operations = vec![
-            put(1, "east", "t", "r", &["a"], (1, 2)),
-            read(2, "east", "t", "r", shown, (ms, ms + 1)),
+            put(1, "east", "t", "r", &["a"], 1..2),
+            read(2, "east", "t", "r", shown, ms..ms + 1),
         ];
         parts.finals.clear();
         !verify(parts).findings.iter().any(|f| f.property == "O6 acknowledged")

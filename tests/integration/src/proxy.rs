@@ -33,8 +33,9 @@ impl Proxy {
         Proxy::balance(vec![target.to_owned()], bytes_per_second).await
     }
 
-    /// Starts forwarding each connection to the next of `targets`, which must not be empty.
+    /// Starts forwarding each connection to the next of `targets`.
     pub async fn balance(targets: Vec<String>, bytes_per_second: u32) -> Result<Proxy> {
+        assert!(!targets.is_empty(), "a proxy needs a target");
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let targets = watch::Sender::new(targets);
         let wire = Arc::new(Wire {

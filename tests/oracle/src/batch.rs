@@ -61,7 +61,7 @@ fn push(entries: &mut Vec<RowEntry>, row: &[u8], mutation: MutationRef<'_>, comm
                     timestamp,
                     ..
                 } => {
-                    !(in_scope(row, &scope, (row, *family, qualifier))
+                    !(in_scope(row, &scope, row, *family, qualifier)
                         && (timestamps.from..=timestamps.to).contains(timestamp))
                 }
                 RowEntry::Tombstone { .. } | RowEntry::Limit(_) => true,

@@ -69,7 +69,12 @@ pub struct Oracle {
 }
 
 /// A column's row, family and qualifier.
-type Column<'a> = (&'a Bytes, FamilyId, &'a Bytes);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Column<'a> {
+    row: &'a Bytes,
+    family: FamilyId,
+    qualifier: &'a Bytes,
+}
 
 impl Oracle {
     /// Creates an empty table.
@@ -165,14 +170,15 @@ impl Oracle {
                 timestamp: *timestamp,
                 value: value.clone(),
             };
-            puts.entry((row, *family, qualifier))
+            let family = *family;
+            puts.entry(Column { row, family, qualifier })
                 .or_default()
                 .push((*commit_ts, put));
         }
         let mut cells = Vec::new();
         for (column, mut steps) in puts {
             steps.extend(others.iter().filter_map(|entry| delete_or_limit(entry, column)));
-            let (row, family, qualifier) = column;
+            let Column { row, family, qualifier } = column;
             for (timestamp, (commit_ts, value)) in replay::replay(steps).into_iter().rev() {
                 cells.push(VisibleCell {
                     row: row.clone(),
@@ -187,7 +193,7 @@ impl Oracle {
         cells
     }
 
-    /// What a read returns. The ranges must be sorted and disjoint, as in a normalised spec.
+    /// Returns the cells that a read returns. The order of the ranges does not matter, and they may overlap.
     ///
     /// A value that makes a numeric filter fail with `TYPE_MISMATCH` is left out; that error is tested elsewhere.
     pub fn read(&self, spec: &ReadSpec, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
@@ -211,9 +217,12 @@ impl Oracle {
         });
         let mut cells = Oracle { entries }.visible(schema, now_micros);
         cells.retain(|cell| {
-            let mut steps = deletes
-                .iter()
-                .filter_map(|entry| delete_or_limit(entry, (&cell.row, cell.family, &cell.qualifier)));
+            let column = Column {
+                row: &cell.row,
+                family: cell.family,
+                qualifier: &cell.qualifier,
+            };
+            let mut steps = deletes.iter().filter_map(|entry| delete_or_limit(entry, column));
             steps.any(|(at, step)| {
                 at > cell.commit_ts && matches!(step, Step::Delete(range) if range.contains(cell.timestamp))
             })
@@ -257,7 +266,8 @@ fn is_expiry(entry: &RowEntry) -> bool {
 }
 
 /// The step of a tombstone or a limit entry, if it applies to the column.
-fn delete_or_limit(entry: &RowEntry, (row, family, qualifier): Column<'_>) -> Option<(CommitTs, Step)> {
+fn delete_or_limit(entry: &RowEntry, column: Column<'_>) -> Option<(CommitTs, Step)> {
+    let Column { row, family, qualifier } = column;
     match entry {
         RowEntry::Cell { .. } => None,
         RowEntry::Tombstone {
@@ -265,7 +275,7 @@ fn delete_or_limit(entry: &RowEntry, (row, family, qualifier): Column<'_>) -> Op
             scope,
             timestamps,
             commit_ts,
-        } => in_scope(at, scope, (row, family, qualifier)).then_some((*commit_ts, Step::Delete(*timestamps))),
+        } => in_scope(at, scope, row, family, qualifier).then_some((*commit_ts, Step::Delete(*timestamps))),
         RowEntry::Limit(limit) => {
             let applies = limit.family == family && filter::in_range(&limit.rows, row);
             applies.then_some((limit.commit_ts, Step::Limit(limit.max_versions)))
@@ -274,7 +284,7 @@ fn delete_or_limit(entry: &RowEntry, (row, family, qualifier): Column<'_>) -> Op
 }
 
 /// R9: whether the scope of a delete at row `at` includes the column.
-fn in_scope(at: &[u8], scope: &OwnedScope, (row, family, qualifier): (&[u8], FamilyId, &[u8])) -> bool {
+fn in_scope(at: &[u8], scope: &OwnedScope, row: &[u8], family: FamilyId, qualifier: &[u8]) -> bool {
     match scope {
         OwnedScope::Column {
             family: f,

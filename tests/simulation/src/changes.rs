@@ -30,8 +30,14 @@ const LONG_LOG: Duration = Duration::from_secs(24 * 3_600);
 /// Shorter than most faults.
 const SHORT_LOG: Duration = Duration::from_secs(2);
 
-/// Row, family, qualifier and timestamp.
-type Coordinate = (Bytes, Arc<str>, Bytes, Timestamp);
+/// Identifies a cell.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Coordinate {
+    row: Bytes,
+    family: Arc<str>,
+    qualifier: Bytes,
+    timestamp: Timestamp,
+}
 
 /// Turns on the logs of the tables that the regions share from the start. Only the failover client's is never trimmed.
 pub(crate) async fn turn_on(scenario: &Scenario, client: &Client) -> turmoil::Result {
@@ -154,7 +160,7 @@ impl Reader {
             }
         }
         let is_surplus = |(cell, puts): &(&Coordinate, &BTreeMap<CommitTs, Put>)| {
-            *cell.1 == *FAMILY && !scanned.contains_key(*cell) && puts.values().any(|put| !put.is_doubtful)
+            *cell.family == *FAMILY && !scanned.contains_key(*cell) && puts.values().any(|put| !put.is_doubtful)
         };
         let (surplus, _) = live.iter().find(is_surplus)?;
         Some(format!("the reader has missed the delete of {surplus:?}"))
@@ -169,12 +175,12 @@ impl Reader {
                 deletes.push(change);
                 continue;
             };
-            let coordinate = (
-                change.row.clone(),
-                cell.family.clone(),
-                cell.qualifier.clone(),
-                cell.timestamp,
-            );
+            let coordinate = Coordinate {
+                row: change.row.clone(),
+                family: cell.family.clone(),
+                qualifier: cell.qualifier.clone(),
+                timestamp: cell.timestamp,
+            };
             let put = puts.entry(coordinate).or_default().entry(change.commit).or_default();
             put.snapshot = put.snapshot.max(change.snapshot);
             put.value = cell.value.clone();
@@ -194,7 +200,13 @@ struct Put {
     is_doubtful: bool,
 }
 
-fn hides(delete: &Change, (row, family, qualifier, timestamp): &Coordinate, commit: CommitTs, snapshot: u64) -> bool {
+fn hides(delete: &Change, cell: &Coordinate, commit: CommitTs, snapshot: u64) -> bool {
+    let Coordinate {
+        row,
+        family,
+        qualifier,
+        timestamp,
+    } = cell;
     let has_time = |range: &TimestampRange| {
         range.start.is_none_or(|start| start <= *timestamp) && range.end.is_none_or(|end| *timestamp < end)
     };
@@ -220,10 +232,13 @@ async fn scan(table: &Table) -> Result<BTreeMap<Coordinate, Bytes>, ClientError>
     let mut rows = table.scan(ScanRequest::all());
     while let Some(row) = rows.try_next().await? {
         for cell in row.cells {
-            cells.insert(
-                (row.key.clone(), cell.family, cell.qualifier, cell.timestamp),
-                cell.value,
-            );
+            let coordinate = Coordinate {
+                row: row.key.clone(),
+                family: cell.family,
+                qualifier: cell.qualifier,
+                timestamp: cell.timestamp,
+            };
+            cells.insert(coordinate, cell.value);
         }
     }
     Ok(cells)

@@ -187,7 +187,7 @@ fn run_with_history(scenario: &Rc<Scenario>, options: &Options, trace: &Trace, o
     let control = Control::new(Recorder::new(buffer.clone()), trace.clone());
     let ledger = Ledger::of(scenario, verify::clock_margin(&scenario.shape, &scenario.plan()), trace);
     let owned = dr::Ledger::of(scenario, trace);
-    let driven = drive(scenario, options, &control, (ledger.clone(), owned.clone()), outcome);
+    let driven = drive(scenario, options, &control, ledger.clone(), owned.clone(), outcome);
     control
         .marks()
         .into_iter()
@@ -265,9 +265,6 @@ pub(crate) fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a
     sim
 }
 
-/// The records of the tables that only some seeds have.
-type Ledgers = (Option<Ledger>, Option<dr::Ledger>);
-
 /// A task of a host.
 type Task = Pin<Box<dyn Future<Output = turmoil::Result>>>;
 
@@ -295,10 +292,12 @@ async fn admin_tasks(
     scenario: Rc<Scenario>,
     control: Control,
     sites: Vec<Arc<Site>>,
-    (ledger, owned): Ledgers,
+    ledger: Option<Ledger>,
+    owned: Option<dr::Ledger>,
     crashes: Crashes,
 ) -> turmoil::Result {
-    let (seed, regions) = (scenario.shape.seed, scenario.shape.regions);
+    let seed = scenario.shape.seed;
+    let regions = scenario.shape.regions;
     audit::setup(&scenario).await?;
     control.enter(Stage::Begin);
     let mut tasks: Vec<Task> = Vec::new();
@@ -329,11 +328,14 @@ fn drive(
     scenario: &Rc<Scenario>,
     options: &Options,
     control: &Control,
-    (ledger, owned): Ledgers,
+    ledger: Option<Ledger>,
+    owned: Option<dr::Ledger>,
     outcome: &mut Outcome,
 ) -> Result<Vec<NodeLog>> {
-    let (shape, plan) = (&scenario.shape, &scenario.plan());
-    let (seed, regions) = (shape.seed, shape.regions);
+    let shape = &scenario.shape;
+    let plan = &scenario.plan();
+    let seed = shape.seed;
+    let regions = shape.regions;
     let _directory = enter_new_directory()?;
     let sites = sites(shape, &scenario.topology, &control.trace);
     control.recorder.write(&Record::Run(Run {
@@ -347,12 +349,12 @@ fn drive(
     control.recorder.write(&Record::Retention(retention::first_limit()));
     let mut sim = build_simulation(shape, &sites);
     let crashes = Crashes::default();
-    let ledgers = (ledger.clone(), owned.clone());
     let admin = admin_tasks(
         scenario.clone(),
         control.clone(),
         sites.clone(),
-        ledgers,
+        ledger.clone(),
+        owned.clone(),
         crashes.clone(),
     );
     sim.client(workload::ADMIN_HOST, admin);

@@ -265,11 +265,11 @@ impl Worker {
 
     /// Writes one cell at a fixed coordinate of the row.
     pub(crate) async fn put_one(&mut self, table: &Table, row: &str) {
-        self.put_cell(table, row, (FAMILY, "q0", 1)).await;
+        self.put_cell(table, row, FAMILY, "q0", 1).await;
     }
 
     /// Writes one cell, and returns whether that was acknowledged.
-    async fn put_cell(&mut self, table: &Table, row: &str, (family, qualifier, timestamp): (&str, &str, i64)) -> bool {
+    async fn put_cell(&mut self, table: &Table, row: &str, family: &str, qualifier: &str, timestamp: i64) -> bool {
         let id = self.recorder.next_id();
         let value = self.value(id, 0);
         let mutations = vec![Mutation::put(family, qualifier, timestamp, &value)];

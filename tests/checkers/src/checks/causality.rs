@@ -46,13 +46,14 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     for (table, name, row) in evidence.writes.rows() {
         let authors = row.authors();
         let reads = reads.get(&(table, name)).map_or(&[][..], |reads| reads);
-        check_row(evidence, (table, name), row, &authors, reads, report);
+        check_row(evidence, table, name, row, &authors, reads, report);
     }
 }
 
 fn check_row<'a>(
     evidence: &Evidence<'a>,
-    (table, name): (&str, &Octets),
+    table: &str,
+    name: &Octets,
     row: &RowWrites<'a>,
     authors: &Authors<'a, '_>,
     reads: &[RowRead<'a>],
@@ -77,8 +78,8 @@ fn check_row<'a>(
         if superseded.is_empty() {
             continue;
         }
-        let place = format!("{table} {name:?} {}:{:?}@{}", at.0, at.1, at.2);
-        check_finals(evidence, (table, name), at, authors, &superseded, &place, report);
+        let place = describe_place(table, name, at);
+        check_finals(evidence, table, name, at, authors, &superseded, report);
         check_reads(seen, &superseded, &place, report);
     }
 }
@@ -128,15 +129,20 @@ fn superseded<'w>(
     all
 }
 
+fn describe_place(table: &str, name: &Octets, at: &Coordinate<'_>) -> String {
+    format!("{table} {name:?} {}:{:?}@{}", at.0, at.1, at.2)
+}
+
 fn check_finals(
     evidence: &Evidence<'_>,
-    (table, name): (&str, &Octets),
+    table: &str,
+    name: &Octets,
     at: &Coordinate<'_>,
     authors: &Authors<'_, '_>,
     superseded: &BTreeMap<u64, Superseded<'_>>,
-    place: &str,
     report: &mut Report,
 ) {
+    let place = describe_place(table, name, at);
     for state in evidence.finals {
         let rows = state.tables.iter().filter(|t| t.table == table).flat_map(|t| &t.rows);
         let cells = rows.filter(|row| row.row == *name).flat_map(|row| &row.cells);

@@ -43,7 +43,9 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
         }
         for pair in states.windows(2) {
             report.count("pairs of regions compared", 1);
-            compare(pair[0], pair[1], report);
+            let (east, a) = pair[0];
+            let (west, b) = pair[1];
+            compare(&east.region, a, &west.region, b, report);
         }
         if let Some((state, shown)) = states.first() {
             compare_with_oracle(evidence, &table.name, state, shown, report);
@@ -52,9 +54,10 @@ pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     }
 }
 
-fn compare((east, a): (&FinalState, &TableState), (west, b): (&FinalState, &TableState), report: &mut Report) {
-    let (names, table) = ((&east.region, &west.region), &a.table);
-    let (rows_a, rows_b) = (rows(a), rows(b));
+fn compare(region_a: &str, a: &TableState, region_b: &str, b: &TableState, report: &mut Report) {
+    let table = &a.table;
+    let rows_a = rows(a);
+    let rows_b = rows(b);
     let keys: BTreeSet<&Octets> = rows_a.keys().chain(rows_b.keys()).copied().collect();
     report.count("rows compared between regions", keys.len() as u64);
     for key in keys {
@@ -64,16 +67,15 @@ fn compare((east, a): (&FinalState, &TableState), (west, b): (&FinalState, &Tabl
             cells.sort();
             cells
         };
-        let (left, right) = (cells(&rows_a), cells(&rows_b));
+        let left = cells(&rows_a);
+        let right = cells(&rows_b);
         let differs = left.iter().zip(&right).find(|(l, r)| !same(l, r));
         if left.len() != right.len() || differs.is_some() {
             let only = left.iter().find(|l| !right.iter().any(|r| same(l, r)));
             let other = right.iter().find(|r| !left.iter().any(|l| same(l, r)));
             let what = format!(
-                "{table} {key:?} differs: {} has {}, {} has {}",
-                names.0,
+                "{table} {key:?} differs: {region_a} has {}, {region_b} has {}",
                 shown(only),
-                names.1,
                 shown(other)
             );
             report.add_finding(PROPERTY, what, []);
@@ -86,10 +88,7 @@ fn compare((east, a): (&FinalState, &TableState), (west, b): (&FinalState, &Tabl
         if let (Some(left), Some(right)) = (a, b) {
             report.count("digests compared", 1);
             if left != right {
-                let what = format!(
-                    "{table}: the {name} digests of {} and {} differ: {left}, {right}",
-                    names.0, names.1
-                );
+                let what = format!("{table}: the {name} digests of {region_a} and {region_b} differ: {left}, {right}");
                 report.add_finding(PROPERTY, what, []);
             }
         }

@@ -11,7 +11,6 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use tidemark_decoders::Decoder;
 use tidemark_node::identity::Identity;
 
 /// Mutated inputs per target. All targets together take seconds.
@@ -22,6 +21,13 @@ const INPUT_BYTES_MAX: usize = 4_096;
 const REQUEST_BYTES_MAX: usize = 128 << 10;
 /// The same for HBase's filters. Compiling any regular expression with a Unicode class takes a table of fixed size.
 const FILTER_REQUEST_BYTES_MAX: usize = 1 << 20;
+
+struct Decoder {
+    /// The folder of the corpus that has the decoder's inputs.
+    target: &'static str,
+    name: &'static str,
+    decode: fn(&[u8]) -> bool,
+}
 
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
@@ -40,7 +46,8 @@ fn files(target: &str) -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Runs a decoder. A failure prints the input, so that it can be added to the corpus.
-fn reads((target, name, decode): &Decoder, input: &[u8]) -> bool {
+fn reads(decoder: &Decoder, input: &[u8]) -> bool {
+    let Decoder { target, name, decode } = decoder;
     let (read, allocated) = memory::watch(|| catch_unwind(AssertUnwindSafe(|| decode(input))));
     let allowed = match *target {
         "hbase-filter" => FILTER_REQUEST_BYTES_MAX,
@@ -58,17 +65,17 @@ fn reads((target, name, decode): &Decoder, input: &[u8]) -> bool {
 /// The library's decoders plus the identity file's. That one is plain serde_json and is not fuzzed, because the fuzzer
 /// would have to compile the whole node.
 fn decoders() -> Vec<Decoder> {
-    let identity: Decoder = ("identity", "file", |b| serde_json::from_slice::<Identity>(b).is_ok());
     let mut all = tidemark_decoders::decoders();
-    all.push(identity);
-    all
+    all.push(("identity", "file", |b| serde_json::from_slice::<Identity>(b).is_ok()));
+    let named = |(target, name, decode)| Decoder { target, name, decode };
+    all.into_iter().map(named).collect()
 }
 
 /// The decoders by target.
 fn targets() -> BTreeMap<&'static str, Vec<Decoder>> {
     let mut targets: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for decoder in decoders() {
-        targets.entry(decoder.0).or_default().push(decoder);
+        targets.entry(decoder.target).or_default().push(decoder);
     }
     targets
 }
@@ -82,7 +89,7 @@ fn every_decoder_has_an_example_that_it_reads() {
         good.retain(|file, _| file.starts_with("good-"));
         for decoder in decoders {
             if !good.values().any(|bytes| reads(decoder, bytes)) {
-                missing.push(format!("{target}, {}", decoder.1));
+                missing.push(format!("{target}, {}", decoder.name));
             }
         }
         for (file, bytes) in good {
@@ -119,7 +126,7 @@ fn mutations_of_the_corpus_never_panic() {
                 *read += u64::from(reads(decoder, &input));
             }
         }
-        for ((_, name, _), read) in decoders.iter().zip(read) {
+        for (Decoder { name, .. }, read) in decoders.iter().zip(read) {
             assert!(
                 read < MUTATIONS,
                 "{target}, {name}, accepts every input, so it validates nothing"

@@ -41,7 +41,7 @@ impl Worker {
         let period = current.saturating_sub(u64::from(self.rng.random_ratio(1, 4)));
         let row = format!("r-0{}/{period:03}", 1 + 2 * self.rng.random_range(0..3));
         match self.rng.random_range(0..100) {
-            0..30 => return self.put_cell(table, &row, (FAMILY, "q0", 1)).await,
+            0..30 => return self.put_cell(table, &row, FAMILY, "q0", 1).await,
             30..45 => self.put(table, &row).await,
             45..60 => self.step_versions(table, &row).await,
             60..67 => self.delete_column(table, &row).await,

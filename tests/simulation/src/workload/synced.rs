@@ -40,7 +40,7 @@ impl Worker {
         match self.rng.random_range(0..100) {
             0..12 => self.put(table, &kept).await,
             12..55 => self.put(table, deletable).await,
-            55..60 => drop(self.put_cell(table, deletable, (EXPIRING, "q", days_ago(1))).await),
+            55..60 => drop(self.put_cell(table, deletable, EXPIRING, "q", days_ago(1)).await),
             60..72 => self.step_versions(table, &format!("mixed/{:02}", n % 3)).await,
             72..89 => {
                 // The read proves which cells the region had, and those must never return.
@@ -52,7 +52,7 @@ impl Worker {
             }
             89 => self.delete_rows(table, &mixed, &format!("mixed/{:02}", n + 3)).await,
             // This timestamp is in another block of a series.
-            90..94 => drop(self.put_cell(table, deletable, (FAMILY, "q0", 5_000_000)).await),
+            90..94 => drop(self.put_cell(table, deletable, FAMILY, "q0", 5_000_000).await),
             _ => self.scan(table).await,
         }
     }

@@ -23,7 +23,7 @@ impl Worker {
             0..50 => self.step_versions(table, &row).await,
             50..72 => {
                 let timestamp = days_ago(1 + 2 * self.rng.random_range(0..4)) + self.rng.random_range(0..3);
-                self.put_cell(table, &row, (EXPIRING, QUALIFIER, timestamp)).await;
+                self.put_cell(table, &row, EXPIRING, QUALIFIER, timestamp).await;
             }
             72..78 => self.delete_newest(table, &row, EXPIRING).await,
             _ => {
@@ -38,7 +38,7 @@ impl Worker {
         match self.rng.random_range(0..100) {
             0..65 => {
                 let timestamp = self.rng.random_range(1..=6);
-                self.put_cell(table, row, (VERSIONS, QUALIFIER, timestamp)).await;
+                self.put_cell(table, row, VERSIONS, QUALIFIER, timestamp).await;
             }
             65..92 => self.delete_newest(table, row, VERSIONS).await,
             _ => self.delete_versions(table, row, VERSIONS, None).await,
@@ -50,8 +50,7 @@ impl Worker {
     pub(crate) async fn backfill(&mut self, days: u32) -> bool {
         let Some(table) = self.shared.clone() else { return false };
         let (row, qualifier) = (self.retention_row(), format!("b{}", self.recorder.next_id()));
-        self.put_cell(&table, &row, (BACKFILL, &qualifier, days_ago(days)))
-            .await
+        self.put_cell(&table, &row, BACKFILL, &qualifier, days_ago(days)).await
     }
 
     /// Usually a current row, and sometimes an earlier one, which GC may have swept.
