@@ -11,7 +11,7 @@ use tidemark_client::LoadBatch;
 /// A batch is sent once its cells have this size or this number.
 const CELLS_BYTES: usize = 2 << 20;
 const CELLS: usize = 20_000;
-/// Or once its blocks have this size. Those of one partition become one file.
+/// A batch is also sent once its blocks have this size. The blocks of one partition become one file.
 const BLOCKS_BYTES: usize = 8 << 20;
 /// Constant readings take almost no bytes, and the server decodes at most 64 Mi cells for a request.
 const BLOCK_CELLS: u64 = 16 << 20;

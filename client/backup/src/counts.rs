@@ -11,7 +11,7 @@ use tidemark_client::{Filter, ScanRequest, Table, Timestamp};
 pub(crate) struct Counted {
     pub(crate) rows: u64,
     pub(crate) cells: u64,
-    /// Those of the cells that the backup's TTLs would hide.
+    /// How many of `cells` the backup's TTLs would hide.
     pub(crate) expired_cells: u64,
     /// The first difference from the backup.
     pub(crate) mismatch: Option<String>,

@@ -46,7 +46,7 @@ pub struct Created {
     pub manifest: Manifest,
     /// Which backups it has resumed, and why more than the changes was copied, if that is unexpected.
     pub notes: Vec<String>,
-    /// Set if the region was a standby with a large or unknown RPO when the backup started.
+    /// The region's lag, if the region was a standby with a large or unknown RPO when the backup started.
     pub lag: Option<StandbyLag>,
 }
 
@@ -220,7 +220,8 @@ struct Job<'a> {
     table: Table,
     info: TableInfo,
     store: &'a Store,
-    /// Its marks are sent for a full backup too, to learn whether the region has lost writes since.
+    /// The previous backup. Its marks are sent even for a full backup, to learn whether the region has lost writes
+    /// since.
     previous: Option<&'a Manifest>,
     /// The previous backup, unless this is a full one.
     base: Option<&'a Manifest>,

@@ -45,7 +45,7 @@ pub(crate) struct Day {
 /// Collects blocks that arrive in row order.
 #[derive(Default)]
 pub(crate) struct Days {
-    /// By [`Day::before`]: the blocks, and their first and last row.
+    /// The blocks of each open day with their first and last row, keyed by [`Day::before`].
     open: BTreeMap<i64, (BlocksBuilder, Bytes, Vec<u8>)>,
     pub(crate) bytes: u64,
 }

@@ -10,8 +10,9 @@ use tidemark_base::RowRange;
 pub(crate) struct Index {
     /// The size of each object, by name.
     pub(crate) objects: BTreeMap<String, u64>,
-    /// Oldest first. All but the last were adopted from interrupted backups. The pieces of a layer follow each other
-    /// from the part's first row, and those of the last layer of a finished part reach its end.
+    /// The layers, oldest first. All layers but the last were adopted from interrupted backups. The pieces of a layer
+    /// follow each other from the part's first row. In a finished part, the pieces of the last layer reach the part's
+    /// end.
     pub(crate) layers: Vec<Vec<Piece>>,
     /// The pages with the series blocks of all layers. Those of a layer and a day are in row order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -33,13 +34,14 @@ pub(crate) struct Piece {
     pub(crate) full: bool,
     /// Cells that had expired at this time are not part of the backup, although older layers may hold them.
     pub(crate) expiry_micros: i64,
-    /// Its last page names rows that it replaces.
+    /// Whether the piece's last page names rows that the piece replaces.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) replaces: bool,
     /// The cells in `pages` and in the pages of days.
     pub(crate) cells: u64,
     pub(crate) count: Count,
-    /// They have the cells outside blocks, and in older backups the blocks too. Only a large row has more than one.
+    /// The pages that hold the cells outside blocks, and in older backups the blocks too. Only a large row has more
+    /// than one page.
     pub(crate) pages: Vec<FileRef>,
 }
 

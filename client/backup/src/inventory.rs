@@ -14,20 +14,21 @@ const CONCURRENCY: usize = 8;
 /// What is known about a backup without reading its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It has a manifest, and all files of its chain exist with the right sizes and without known damage.
+    /// The backup has a manifest, and all files of its chain exist with the right sizes and without known damage.
     Complete,
-    /// Like `Complete`, but the region's copy of the table was incomplete. It is restored only by its ID.
+    /// The backup is like a `Complete` one, but the region's copy of the table was incomplete. Such a backup is
+    /// restored only by its ID.
     Partial,
-    /// It has no manifest, and was active in the last 15 minutes. It may still finish.
+    /// The backup has no manifest, and was active in the last 15 minutes. The backup may still finish.
     Running,
-    /// It has no manifest, and has failed or stopped.
+    /// The backup has no manifest, and has failed or stopped.
     Incomplete,
     /// Another release took it, or is taking it.
     Unsupported {
         /// The file that this release cannot read.
         file: String,
     },
-    /// It has a manifest, but cannot be restored.
+    /// The backup has a manifest, but cannot be restored.
     Damaged {
         /// The first file that is missing or damaged. It may belong to an earlier backup of the chain.
         file: String,
@@ -53,17 +54,17 @@ impl State {
 /// A backup in a location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
-    /// Its ID.
+    /// The backup's ID.
     pub id: BackupId,
-    /// Its state.
+    /// The backup's state.
     pub state: State,
-    /// Its manifest, if that is readable.
+    /// The backup's manifest, if the manifest is readable.
     pub manifest: Option<Manifest>,
     /// The earlier backups that it builds on, oldest first.
     pub chain: Vec<BackupId>,
-    /// Its table, if its manifest or its lease is readable.
+    /// The table that was backed up, if the backup's manifest or lease is readable.
     pub source: Option<Source>,
-    /// Its [`Manifest::sequence`]; 0 without a source.
+    /// The backup's [`Manifest::sequence`], or 0 if `source` is `None`.
     pub sequence: u64,
     /// A restore of it was active in the last 15 minutes.
     pub is_being_restored: bool,
@@ -107,7 +108,7 @@ pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
     list_at(store, table, None, now_ms()).await
 }
 
-/// Like [`list`], with one more history, and with leases judged at `now_ms`.
+/// Lists the backups like [`list`], but also includes the backups of `history`, and judges the leases at `now_ms`.
 pub(crate) async fn list_at(
     store: &Store,
     table: Option<&str>,

@@ -47,7 +47,7 @@ impl Wanted<'_> {
 /// The layers of a chain, for some rows.
 pub(crate) struct Layers<'a> {
     store: &'a Store,
-    /// Oldest first. The position is the layer's number.
+    /// The layers, oldest first. A layer's position is its number.
     layers: Vec<Layer<'a>>,
     windows: Vec<Window>,
     /// The newest backup's own pieces that overlap the rows.
@@ -56,7 +56,7 @@ pub(crate) struct Layers<'a> {
 
 struct Layer<'a> {
     id: &'a BackupId,
-    /// In row order. There are gaps where a run was interrupted.
+    /// The layer's pieces, in row order. There are gaps where a run was interrupted.
     pieces: Vec<Piece>,
     days: Vec<DayPage>,
 }
@@ -65,7 +65,7 @@ struct Window {
     rows: RowRange,
     /// The layers that count, newest first, each with the position of its piece. The last piece is a full one.
     pieces: Vec<(usize, usize)>,
-    /// That of the newest piece.
+    /// The `expiry_micros` of the newest piece.
     expiry_micros: i64,
 }
 

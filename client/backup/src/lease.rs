@@ -45,7 +45,7 @@ impl Lease {
         Ok(Lease::load_held(store, id, &Files::new(), 0).await?.0)
     }
 
-    /// Also tells from the backup's `files` whether the lease is held at `now_ms`.
+    /// Loads the backup's lease, and tells from the backup's `files` whether the lease is held at `now_ms`.
     pub(crate) async fn load_held(
         store: &Store,
         id: &BackupId,

@@ -60,7 +60,7 @@ pub struct Manifest {
     pub(crate) max_future_ms: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) millisecond_precision: bool,
-    /// Sorted by name.
+    /// The table's families, sorted by name.
     pub(crate) families: Vec<StoredFamily>,
     /// The tablets at the start, in order.
     pub(crate) parts: Vec<Part>,
@@ -74,7 +74,8 @@ pub(crate) struct Part {
     pub(crate) index: FileRef,
     /// How many cells the tablet had in the rows, if the backup has counted all of them.
     pub(crate) table_cells: Option<u64>,
-    /// They partition the rows. More than one if the tablet split during the backup, or a page got no mark.
+    /// The spans that partition the part's rows. There is more than one span if the tablet split during the backup, or
+    /// if a page got no mark.
     pub(crate) spans: Vec<Span>,
 }
 
@@ -101,7 +102,7 @@ impl Span {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileRef {
     pub(crate) name: String,
-    /// Present for a page.
+    /// The page's offset in the object, or `None` for a whole file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) offset: Option<u64>,
     pub(crate) bytes: u64,
@@ -116,14 +117,14 @@ pub(crate) struct StoredFamily {
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) max_versions: Option<u32>,
     compression: String,
-    /// Present for the series layout.
+    /// The length of a block, if the family has the series layout.
     pub(crate) block_ms: Option<u64>,
     value_type: String,
-    /// By qualifier, in hexadecimal.
+    /// The types of the columns, keyed by the qualifier in hexadecimal.
     column_types: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     added_types: BTreeMap<String, String>,
-    /// Those of them that no operator has chosen.
+    /// The qualifiers in `added_types` whose types no operator has chosen.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     inferred_types: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -295,7 +296,7 @@ pub(crate) fn frame_checked(json: &[u8]) -> Vec<u8> {
 pub(crate) enum Unreadable {
     /// The text completes a sentence about the file.
     Damaged(String),
-    /// Its checksum is valid, and its format or one of its fields is unknown.
+    /// The file's checksum is valid, but its format or one of its fields is unknown.
     Unsupported,
 }
 

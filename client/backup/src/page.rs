@@ -38,7 +38,7 @@ const PAGE_BYTES_MAX: usize = 64 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Replaced {
     pub(crate) ranges: Vec<RowRange>,
-    /// Ascending.
+    /// The buckets whose rows are replaced, in ascending order. `bucket_of` gives a row's bucket.
     pub(crate) buckets: Vec<u32>,
 }
 

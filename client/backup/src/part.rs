@@ -36,7 +36,8 @@ const COPIES_AT_A_TIME: usize = 8;
 /// The unfinished backups that a new one can resume.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Interrupted {
-    /// Newest first. Each may have stopped before it adopted all parts of the next.
+    /// The IDs of the backups, newest first. Each backup may have stopped before it adopted all parts of the next in
+    /// the list.
     pub(crate) ids: Vec<BackupId>,
     /// The bounds of their parts.
     pub(crate) parts: Vec<PartRows>,
@@ -88,7 +89,7 @@ pub(crate) struct PartWriter<'a> {
     /// The pages of the next object.
     pages: Vec<Bytes>,
     pages_bytes: u64,
-    /// Its blocks that are not in pages yet.
+    /// The next object's blocks that are not in pages yet.
     days: Days,
     /// How many files of progress it has written, and how many objects the last one has.
     progress_files: usize,

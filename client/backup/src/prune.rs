@@ -22,7 +22,7 @@ pub enum Retention {
     Policy {
         /// How many complete backups to keep. At least one is kept.
         newest: usize,
-        /// Also keep those that started at or after this time, in milliseconds since the Unix epoch.
+        /// Also keep the backups that started at or after this time, in milliseconds since the Unix epoch.
         since_ms: Option<i64>,
     },
     /// All but these, even if one of them is a table's last backup.
@@ -45,7 +45,7 @@ pub struct PrunePlan {
 pub struct Pruned {
     /// The backups that are gone, newest first.
     pub removed: Vec<BackupId>,
-    /// Those that an immutable container still protects, wholly or in part. A later prune removes them.
+    /// The backups that an immutable container still protects, wholly or in part. A later prune removes them.
     pub immutable: Vec<BackupId>,
 }
 

@@ -36,9 +36,9 @@ pub(crate) struct Listed {
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
     root: Path,
-    /// As the user wrote it, without a trailing slash.
+    /// The URL as the user wrote it, without a trailing slash.
     url: String,
-    /// Set for a local location.
+    /// The directory, if the location is local.
     directory: Option<PathBuf>,
 }
 
@@ -239,7 +239,7 @@ impl Store {
         Ok(())
     }
 
-    /// Like [`Store::read`], without the note.
+    /// Reads a file like [`Store::read`], but writes no note of damage.
     pub(crate) async fn read_checked(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
         let found = match file.offset {
             Some(offset) => {

@@ -18,13 +18,15 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// What a command needs of its region.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Need<'a> {
-    /// It can create or change this table. A region that has the table and knows its owner comes first.
+    /// The region can create or change this table. A region that has the table and knows the table's owner comes first.
     Schema(&'a str),
-    /// It is the region of this name, and it knows the owners of these tables; with no names, of all tables.
+    /// The region has this name, and knows the owners of these tables. If `tables` is empty, the region knows the
+    /// owners of all tables.
     Region { name: &'a str, tables: &'a [String] },
-    /// It has these tables and knows their owners; with no names, all that the other regions replicate with it.
+    /// The region has these tables and knows their owners. An empty list stands for all tables that the other regions
+    /// replicate with the region.
     Tables(&'a [String]),
-    /// It has a complete and current copy of this table.
+    /// The region has a complete and current copy of this table.
     Copy(&'a str),
 }
 
@@ -34,9 +36,9 @@ struct Seen {
     name: String,
     /// `None` if it could not list them.
     tables: Option<Vec<TableInfo>>,
-    /// Only for [`Need::Copy`].
+    /// Whether the region's copy of the table is incomplete. This is determined only for [`Need::Copy`].
     is_incomplete: bool,
-    /// Only for [`Need::Copy`].
+    /// Whether the region's copy of the table is stale. This is determined only for [`Need::Copy`].
     is_stale: bool,
 }
 
@@ -53,7 +55,7 @@ enum Objection {
     // A copy that is slow to respond is better than none, which a backup would take for an empty table.
     Unavailable,
     Lacks(String),
-    /// Like `Unavailable`, for a command that needs the catalog's quorum.
+    /// The region does not report its tables, as with `Unavailable`, and the command needs the catalog's quorum.
     CannotCommit,
 }
 

@@ -14,7 +14,7 @@ pub(crate) struct Profiles {
     /// The profile for commands that name neither a profile nor an address.
     pub(crate) default: Option<String>,
     pub(crate) profiles: BTreeMap<String, Settings>,
-    /// Empty if the environment has no place for the file.
+    /// The path of the profiles file. The path is empty if the environment has no place for the file.
     #[serde(skip)]
     pub(crate) path: PathBuf,
 }

@@ -17,7 +17,8 @@ pub(crate) fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin>
     ))
 }
 
-/// Like [`stop_requests`], and also yields for SIGHUP and SIGQUIT, for a command that must undo its work first.
+/// Yields like [`stop_requests`], and also for SIGHUP and SIGQUIT. Use this function in a command that must undo its
+/// work before it exits.
 pub(crate) fn stop_requests_and_hangups() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
     #[cfg(unix)]
     let (mut hangup, mut quit) = {

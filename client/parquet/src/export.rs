@@ -82,9 +82,9 @@ impl Target {
 pub struct Exported {
     /// Parquet files.
     pub files: u64,
-    /// Their total size.
+    /// The total size of the files.
     pub bytes: u64,
-    /// Their records.
+    /// The number of records in the files.
     pub records: u64,
     /// The cells in the records.
     pub cells: u64,

@@ -17,9 +17,9 @@ pub(crate) fn wait<F: Future>(future: F) -> F::Output {
 pub(crate) struct Location {
     pub(crate) objects: Arc<dyn ObjectStore>,
     pub(crate) path: Path,
-    /// For messages.
+    /// The location's URL, for use in messages.
     pub(crate) url: String,
-    /// Set for a local location.
+    /// The path in the file system, if the location is local.
     pub(crate) local: Option<PathBuf>,
 }
 

@@ -29,7 +29,7 @@ pub struct ConnectionString {
     pub ca: Option<PathBuf>,
     /// The client certificate.
     pub cert: Option<PathBuf>,
-    /// Its key. Default: its path with `.key`.
+    /// The client certificate's private key. The default is the certificate's path with the extension `.key`.
     pub key: Option<PathBuf>,
     /// See [`ClientOptionsBuilder::token_file`].
     pub token_file: Option<PathBuf>,
@@ -142,7 +142,8 @@ fn region(text: &str) -> Result<RegionEndpoints> {
     Ok(RegionEndpoints::new(name, addresses.split(',')))
 }
 
-/// It never quotes the string, into which someone may have put a password.
+/// Returns the error for an invalid connection string. The error never quotes the string, into which someone may have
+/// put a password.
 fn invalid(problem: &str) -> ClientError {
     ClientError::new(
         ErrorKind::InvalidArgument,

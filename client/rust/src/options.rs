@@ -184,8 +184,9 @@ impl ClientOptionsBuilder {
         self.endpoints(RegionEndpoints::new(Some(name.into()), addresses))
     }
 
-    /// Like [`region`](Self::region), for whichever region responds at these addresses first. If they lead to several
-    /// clusters, [`Client::connect`](crate::Client::connect) fails with [`Reason::WrongCluster`].
+    /// Adds a region like [`region`](Self::region), but takes whichever region responds at these addresses first. If
+    /// the addresses lead to several clusters, [`Client::connect`](crate::Client::connect) fails with
+    /// [`Reason::WrongCluster`].
     ///
     /// Unless a [cluster](Self::cluster) is named, the client also remembers the cluster's ID, so it must be restarted
     /// after the region was rebuilt. The default name `local` counts as no name in this respect.
@@ -193,7 +194,7 @@ impl ClientOptionsBuilder {
         self.endpoints(RegionEndpoints::new(None, addresses))
     }
 
-    /// Like [`region`](Self::region), for a [`RegionEndpoints`] value.
+    /// Adds a region like [`region`](Self::region), from a [`RegionEndpoints`] value.
     pub fn endpoints(mut self, region: RegionEndpoints) -> Self {
         self.options.regions.push(region);
         self
@@ -223,9 +224,9 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// Like [`token`](Self::token), for a file that holds the token. The client reads it again every second,
-    /// and when a server rejects the token. If the token has changed, the rejected request is retried, and a scan
-    /// continues.
+    /// Sets the token like [`token`](Self::token), but from a file that holds the token. The client reads the file
+    /// again every second, and when a server rejects the token. If the token has changed, the rejected request is
+    /// retried, and a scan continues.
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.options.token = Some(TokenSource::File(path.into()));
         self

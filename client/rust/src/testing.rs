@@ -48,7 +48,7 @@ impl TestServer {
         TestServer::start_program(std::env::var_os("TIDEMARKD").unwrap_or_else(|| "tidemarkd".into())).await
     }
 
-    /// Like [`TestServer::start`], for the `tidemarkd` at this path.
+    /// Starts a server like [`TestServer::start`], but runs the `tidemarkd` at this path.
     pub async fn start_program(program: impl Into<PathBuf>) -> Result<TestServer> {
         let (address, admin_address) = free_addresses().map_err(not_started)?;
         let mut server = TestServer {
@@ -62,7 +62,7 @@ impl TestServer {
         Ok(server)
     }
 
-    /// For a service that creates its own client.
+    /// Returns the server's connection string, for a service that creates its own client.
     pub fn connection_string(&self) -> String {
         format!("tidemark://{}", self.address)
     }

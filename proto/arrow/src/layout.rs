@@ -136,7 +136,7 @@ pub struct Families {
 }
 
 impl Families {
-    /// From the name and types of every family, including hidden ones.
+    /// Creates the list from the name and types of every family, including hidden families.
     pub fn new(mut families: Vec<(String, ColumnTypes)>) -> Families {
         families.sort_by(|a, b| a.0.cmp(&b.0));
         Families {

@@ -87,8 +87,8 @@ impl FamilyId {
         FamilyId::derive_typed(name, generation, &ColumnTypes::default())
     }
 
-    /// Like [`FamilyId::derive`]. Unless the family is untyped, `type u8 | (qualifier slice, type u8)*` is appended to
-    /// the hashed bytes. These are the initial types.
+    /// Derives the ID like [`FamilyId::derive`]. Unless the family is untyped, `type u8 | (qualifier slice, type u8)*`
+    /// is appended to the hashed bytes. The appended types are the initial types.
     ///
     /// INV-33: cells carry only the ID, so a peer or client that assumes other types sees an unknown family and cannot
     /// misread them.

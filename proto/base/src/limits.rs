@@ -30,8 +30,8 @@ pub const DROPPED_FAMILIES_MAX: usize = 3 * FAMILIES_EVER_MAX;
 pub const TYPE_OVERRIDES_MAX: usize = 1_024;
 /// The qualifiers of all such columns of one table, in bytes, plus 4 for each. Every tablet and client holds them.
 pub const TYPE_OVERRIDES_BYTES_MAX: usize = 64 << 10;
-/// The same for the types that were added to a table's families in all regions together. One region adds at most
-/// [`TYPE_OVERRIDES_BYTES_MAX`].
+/// The limit on the types that were added to a table's families in all regions together, counted as the bytes of their
+/// qualifiers plus 4 for each. One region adds at most [`TYPE_OVERRIDES_BYTES_MAX`].
 pub const ADDED_TYPES_BYTES_MAX: usize = 8 * TYPE_OVERRIDES_BYTES_MAX;
 /// A name of a table, family, region or peer, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -65,15 +65,15 @@ pub const REQUEST_ID_BYTES: usize = 16;
 pub const TABLETS_AT_CREATE_MAX: usize = 1_024;
 /// Default for how far a client's timestamp may be ahead of the leader's clock (R8): one day.
 pub const MAX_FUTURE_MICROS_DEFAULT: i64 = 24 * 3600 * 1_000_000;
-/// The same for a new table with a series family: ten minutes. A reading from the future is its device's latest value
-/// until its time has come.
+/// The default for how far a client's timestamp may be ahead of the leader's clock in a new table with a series family:
+/// ten minutes. A reading from the future is its device's latest value until the reading's time has come.
 pub const MAX_FUTURE_MICROS_OF_READINGS: i64 = 600 * 1_000_000;
 /// The groups that one pass of an aggregation yields for each tablet: about 40,000.
 pub const AGGREGATE_PASS_BYTES_MAX: usize = 16 << 20;
 /// Tablets that one aggregation, count or digest reads concurrently, for each node that serves it. Each occupies a
 /// blocking thread.
 pub const AGGREGATE_TABLETS_PER_NODE: usize = 4;
-/// The same for all nodes together.
+/// The most tablets that one aggregation, count or digest reads concurrently on all nodes together.
 pub const AGGREGATE_TABLETS_MAX: usize = 64;
 /// A read with bounded staleness sees every write that was acknowledged this long before it (INV-130).
 pub const READ_STALENESS_MAX: std::time::Duration = std::time::Duration::from_secs(5);

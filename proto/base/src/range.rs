@@ -163,8 +163,8 @@ impl TimestampRange {
     /// No timestamp.
     pub const NONE: TimestampRange = TimestampRange { from: 1, to: 0 };
 
-    /// In a delete within one row: every timestamp up to the leader's time. No other inverted range is valid
-    /// there, and this one only until the leader has [resolved](TimestampRange::resolve) it.
+    /// Every timestamp up to the leader's time, for a delete within one row. No other inverted range is valid in such a
+    /// delete, and this range is valid only until the leader has [resolved](TimestampRange::resolve) it.
     pub const THROUGH_SERVER_TIME: TimestampRange = TimestampRange { from: 0, to: -1 };
 
     /// The start of a resolved range. No cell has a negative timestamp, so it is as good as unbounded.
@@ -192,7 +192,8 @@ impl TimestampRange {
         })
     }
 
-    /// Like [`TimestampRange::for_delete`], but `[0, -1)` gives [`TimestampRange::THROUGH_SERVER_TIME`].
+    /// Creates a range like [`TimestampRange::for_delete`], but `[0, -1)` gives
+    /// [`TimestampRange::THROUGH_SERVER_TIME`].
     pub fn for_delete_in_row(start: Option<i64>, end: Option<i64>) -> Result<TimestampRange> {
         match (start, end) {
             (Some(0), Some(-1)) => Ok(TimestampRange::THROUGH_SERVER_TIME),

@@ -30,7 +30,7 @@ pub enum QualifierFilter {
     Range {
         /// First qualifier.
         start: Bytes,
-        /// Exclusive end; `None` = unbounded.
+        /// The exclusive end of the range, or `None` if the range is unbounded.
         end: Option<Bytes>,
     },
     /// Qualifiers that fully match the regular expression (on raw bytes).
@@ -76,7 +76,8 @@ pub enum ValueFilter {
     Any,
     /// Values for which `value op operand` holds, compared lexicographically.
     Compare(CompareOp, Bytes),
-    /// The same, compared numerically. A value of an untyped column must be decimal text, or the read fails.
+    /// Values for which `value op operand` holds, compared numerically. A value of an untyped column must be decimal
+    /// text, or the read fails.
     Number(CompareOp, Number),
     /// Numbers for which both comparisons hold, such as those of a range.
     Both([(CompareOp, Number); 2]),

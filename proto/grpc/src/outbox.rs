@@ -47,7 +47,7 @@ pub trait Route {
 pub enum Reply {
     /// The result of a call of its own, or the refusal of the shared one.
     Call(Result<Response<WriteResponse>, Status>),
-    /// Its response in the shared call.
+    /// The write's response in the shared call.
     Shared(WriteStreamResponse),
     /// The shared call has ended without its response, perhaps with an error. The write may have been applied, whatever
     /// that error says.

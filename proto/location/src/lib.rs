@@ -30,7 +30,7 @@ use url::Url;
 pub struct Location {
     /// The store that contains it.
     pub objects: Arc<dyn ObjectStore>,
-    /// Its path in `objects`.
+    /// The location's path in `objects`.
     pub root: Path,
     /// The absolute path of a local location.
     pub directory: Option<PathBuf>,

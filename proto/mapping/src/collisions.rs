@@ -16,7 +16,7 @@ const ENTRY_BYTES: usize = 64;
 pub(crate) struct Collisions {
     /// The row, time and column of each cell, and its value.
     cells: Vec<(u64, u64)>,
-    /// By row and time, the cells that are not in `values` yet.
+    /// The ranges of `cells` that are not in `values` yet, keyed by the hash of their row and time.
     places: HashMap<u64, Range<usize>>,
     values: HashMap<u64, u64>,
 }

@@ -226,7 +226,8 @@ impl PointReader {
         Ok(())
     }
 
-    /// Like [`PointReader::fill`], but sets only the row key and the time. The readings stay in the point.
+    /// Fills the record like [`PointReader::fill`], but sets only the row key and the time. The readings stay in the
+    /// point.
     pub(crate) fn locate<E: From<MappingError>>(
         &self,
         point: &mut ParsedPoint<'_>,

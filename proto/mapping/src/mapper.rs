@@ -40,7 +40,7 @@ pub struct Point<'a> {
     pub row: &'a [u8],
     /// Microseconds since 1970, not negative.
     pub timestamp: i64,
-    /// At least one cell. They may belong to several families.
+    /// The point's cells, of which there is at least one. The cells may belong to several families.
     pub cells: &'a [Cell<'a>],
 }
 
@@ -182,9 +182,9 @@ impl Mapper {
         }
     }
 
-    /// Like [`Mapper::map`], for a caller with a memory budget of its own. Before each record, `admit` gets the total
-    /// of bytes that mapping may use until the next call, apart from what `each` keeps. If it returns false, mapping
-    /// breaks with the record's line.
+    /// Maps like [`Mapper::map`], for a caller with a memory budget of its own. Before each record, `admit` gets the
+    /// total of bytes that mapping may use until the next call, apart from what `each` keeps. If `admit` returns false,
+    /// mapping breaks with the record's line.
     pub fn map_within(
         &mut self,
         payload: &[u8],
@@ -275,7 +275,7 @@ struct Converter {
     schema: Schema,
     numbers: Numbers,
     cache: ColumnCache,
-    /// Always empty. It keeps the memory for a point's cells.
+    /// A vector that is always empty, and only keeps the memory for a point's cells.
     cells: Vec<Cell<'static>>,
     collisions: Collisions,
     allows_updates: bool,

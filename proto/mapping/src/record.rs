@@ -13,18 +13,18 @@ pub enum Notation {
         /// `--literal`.
         is_literal: bool,
     },
-    /// With a decimal point and without escapes.
+    /// The text has a decimal point and no escapes.
     Plain,
-    /// As `export` writes it: strings and untyped values are escaped, unless `--literal`.
+    /// The text is as `export` writes it: strings and untyped values are escaped, unless `--literal` is given.
     Exported {
         /// `--literal`.
         is_literal: bool,
         /// True for a JSON string; CSV does not tell.
         is_string: bool,
     },
-    /// Like `Plain`, and the file states the type. Bytes are escaped.
+    /// The text is written as for `Plain`, and the file states the type. Bytes are escaped.
     Declared(ValueType),
-    /// Not a value, but an array of objects that the mapping does not cover.
+    /// The reading is not a value, but an array of objects that the mapping does not cover.
     Records,
 }
 
@@ -41,7 +41,7 @@ impl Notation {
 /// One value and the column it belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading<'a> {
-    /// Empty if the file does not state it.
+    /// The column's family. The name is empty if the file does not state the family.
     pub family: &'a str,
     /// The qualifier, or `FAMILY:QUALIFIER` if `family` is empty.
     pub name: &'a [u8],

@@ -12,10 +12,10 @@ use tidemark_base::value::{ColumnTypes, Value, ValueType, retype_command};
 
 /// The family that `--create` uses without `--family`.
 pub const DEFAULT_FAMILY: &str = "m";
-/// As the family of a reading: the default one, although the name has a colon.
+/// A reading with this family belongs to the default family, even though the reading's name has a colon.
 pub(crate) const DEFAULT_ONLY: &str = ":";
-/// These mean "no reading" in a column of numbers or booleans. In other columns and in exports they are text, and so
-/// are quoted ones where a column keeps odd values.
+/// The texts that mean "no reading" in a column of numbers or booleans. In other columns and in exports they are
+/// ordinary text. They are also ordinary text if they are quoted and the column keeps odd values.
 const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
 
 /// A reading that is ready to be written.
@@ -130,8 +130,8 @@ impl Schema {
         })
     }
 
-    /// Like [`Schema::cell`], for a reading from an export. A value that its column cannot hold keeps its type, if the
-    /// column had that type earlier.
+    /// Converts a reading from an export, like [`Schema::cell`]. A value that its column cannot hold keeps its type, if
+    /// the column had that type earlier.
     pub fn exported_cell<'a>(&'a self, reading: &Reading<'a>, numbers: &Numbers) -> Result<Option<Cell<'a>>> {
         let converted = self.cell(reading, numbers);
         // An export writes no bool as 0 or 1.
@@ -165,7 +165,8 @@ impl Schema {
         converted
     }
 
-    /// Like [`Schema::cell`], for a caller that may remember the column. A missing reading needs none.
+    /// Converts a reading like [`Schema::cell`], for a caller that may remember the column. A missing reading needs no
+    /// column.
     #[inline]
     pub(crate) fn cell_in<'a>(
         &'a self,
@@ -308,7 +309,8 @@ fn is_binary(text: &str) -> bool {
     text.contains('\\') && unescape_field(text).is_ok_and(|bytes| std::str::from_utf8(&bytes).is_err())
 }
 
-/// Like [`value`]. A reading that cannot be converted keeps its own type, if the column takes that.
+/// Converts a reading like [`value`]. A reading that cannot be converted keeps its own type, if the column takes that
+/// type.
 fn value_or_own(reading: &Reading<'_>, target: (ColumnType, ValueType), numbers: &Numbers) -> Result<Option<Value>> {
     let (column, value_type) = target;
     match value(reading, value_type, numbers) {

@@ -31,7 +31,7 @@ pub struct ConnectionInfo {
     pub remote: Option<SocketAddr>,
     /// The client's certificate, verified against the CA file.
     pub certificate: Option<Arc<Certificate>>,
-    /// Set once a request on the connection has authenticated.
+    /// Whether a request on the connection has authenticated.
     pub trusted: Arc<AtomicBool>,
     /// Notified when the certificate has expired or been revoked. The listener then closes the connection gracefully.
     pub reconnect: Arc<tokio::sync::Notify>,

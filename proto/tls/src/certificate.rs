@@ -55,7 +55,7 @@ impl FromStr for Fingerprint {
 /// A parsed certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Set if the certificate has exactly one `tidemark://` URI, and that is well formed.
+    /// The certificate's identity, if the certificate has exactly one `tidemark://` URI and that URI is well formed.
     pub identity: Option<Identity>,
     /// Identifies the certificate in revocations.
     pub fingerprint: Fingerprint,
@@ -69,7 +69,7 @@ pub struct Certificate {
     pub issuer: String,
     /// The DNS names and IP addresses for which it is valid.
     pub hosts: Vec<String>,
-    /// Its `tidemark://` URIs, well formed or not.
+    /// The certificate's `tidemark://` URIs, well formed or not.
     pub uris: Vec<String>,
     /// Whether it may sign certificates.
     pub is_ca: bool,

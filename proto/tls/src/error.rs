@@ -24,7 +24,7 @@ pub enum TlsError {
     /// The server has a valid certificate of another cluster, region or role.
     #[error("expected {expected}, but the server's certificate names {}", describe_identity(.found.as_ref()))]
     WrongServer {
-        /// For example, `a node of region east in cluster prod`.
+        /// A description of the expected server, for example `a node of region east in cluster prod`.
         expected: String,
         /// The identity in its certificate.
         found: Option<Identity>,

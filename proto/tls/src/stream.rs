@@ -71,7 +71,7 @@ pub struct TlsStream<S> {
     /// The revision of the material against which the other side was last verified.
     revision: u64,
     own_not_after: i64,
-    /// Set while the CA file lacks the other side's CA.
+    /// The time at which the stream closes. The time is set while the CA file lacks the other side's CA.
     closes_at: Option<Instant>,
 }
 

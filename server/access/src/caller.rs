@@ -32,7 +32,7 @@ pub struct Caller(pub(crate) Option<Arc<Authenticated>>);
 
 #[derive(Debug)]
 pub(crate) struct Authenticated {
-    /// As in grants, such as `cert:ingest`.
+    /// The caller's name as grants spell it, such as `cert:ingest`.
     pub(crate) name: String,
     pub(crate) role: Role,
     pub(crate) credential: Credential,

@@ -178,7 +178,7 @@ impl AccessControl {
         Err(self.deny(caller, table, action, error))
     }
 
-    /// Like [`AccessControl::require`], on the current view and without an audit record.
+    /// Checks the caller's access like [`AccessControl::require`], but on the current view and without an audit record.
     pub fn check(&self, caller: &Caller, need: Need, table: Option<&str>) -> Result<()> {
         let Some(enforcer) = &self.0 else { return Ok(()) };
         let policy = enforcer.policy();
@@ -197,7 +197,7 @@ impl AccessControl {
         self.meets(caller, Need::Permission(permission), table)
     }
 
-    /// Like [`AccessControl::allows`], for any need.
+    /// Returns true if the caller meets `need`. This is [`AccessControl::allows`] for any need.
     pub fn meets(&self, caller: &Caller, need: Need, table: Option<&str>) -> bool {
         let meets = |enforcer: &Arc<Enforcer>| caller.meets(&enforcer.policy(), need, table);
         self.0.as_ref().is_none_or(meets)

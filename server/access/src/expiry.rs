@@ -52,7 +52,7 @@ struct Key {
 /// What a node knows about one credential. It contains no secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedCredential {
-    /// As in the audit log, such as `token:ingest`.
+    /// The name of the credential's holder as the audit log spells it, such as `token:ingest`.
     pub name: String,
     /// When it was issued, and when it expires.
     pub validity: Validity,

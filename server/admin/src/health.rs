@@ -22,7 +22,7 @@ const SETTLE_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct Survey {
     pub(crate) health: v1::ClusterHealthResponse,
     pub(crate) observed: Observations,
-    /// Empty if their status could not be determined.
+    /// The status of each link. The list is empty if the status could not be determined.
     pub(crate) links: Vec<LinkStatus>,
 }
 

@@ -49,7 +49,7 @@ pub enum MergeMode {
 pub struct NewTable {
     /// The families of the coordinator's table.
     pub families: TableFamilies,
-    /// As in [`Command::CreateTable`].
+    /// The row keys at which the new table is split, as in [`Command::CreateTable`].
     #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
     pub split_at: Vec<Bytes>,
 }
@@ -58,7 +58,7 @@ pub struct NewTable {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RoundStep {
-    /// These members, by region name, have frozen. Enables the new links.
+    /// These members, keyed by region name, have frozen. This step enables the new links.
     Copy(BTreeMap<String, FrozenTable>),
     /// Every tablet has copied its entries to every member.
     Copied,
@@ -103,7 +103,7 @@ pub enum LinkChange {
     SetCopyRate(Option<u64>),
     /// Removes the link, as the peer does too. No effect if there is none.
     Remove,
-    /// Like `Remove`, but the peer has not been told.
+    /// Removes the link like `Remove`, but the peer has not been told.
     Abandon,
 }
 
@@ -127,14 +127,14 @@ pub enum Command {
         id: NodeId,
         /// `host:port` of its gRPC listener.
         address: String,
-        /// Its availability zone.
+        /// The node's availability zone.
         zone: String,
         /// The release that it runs, at most 128 bytes.
         version: String,
         /// The cluster versions of that release, which must include that of the region.
         #[serde(default, skip_serializing_if = "serde_adapter::is_default", with = "serde_adapter")]
         supported: VersionRange,
-        /// Its wall clock, in milliseconds since the Unix epoch.
+        /// The node's wall clock, in milliseconds since the Unix epoch.
         now_ms: u64,
         /// See [`crate::NodeRecord::incarnation`]; at most 64 bytes.
         #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -148,7 +148,7 @@ pub enum Command {
         id: NodeId,
         /// `host:port` of its gRPC listener.
         address: String,
-        /// Its availability zone.
+        /// The node's availability zone.
         zone: String,
         /// The release that it runs.
         version: String,
@@ -160,7 +160,7 @@ pub enum Command {
     },
     /// Creates a table and places its tablets. Returns [`CommandOutput::Table`].
     CreateTable {
-        /// The same in every retry.
+        /// The request's ID, which is the same in every retry.
         #[serde(rename = "request")]
         request_id: RequestId,
         /// Unique in the region.
@@ -185,7 +185,7 @@ pub enum Command {
     },
     /// Atomically changes a table's families: drops, then sets, then adds. Returns [`CommandOutput::Table`].
     AlterTable {
-        /// The same in every retry.
+        /// The request's ID, which is the same in every retry.
         #[serde(rename = "request")]
         request_id: RequestId,
         /// The table.
@@ -259,7 +259,7 @@ pub enum Command {
         /// The table.
         #[serde(with = "serde_adapter")]
         table: TableId,
-        /// Its new name.
+        /// The table's new name.
         name: String,
     },
     /// Adds a bookmark to a table's [`crate::Timeline`].
@@ -458,7 +458,7 @@ pub(crate) struct Envelope {
     pub(crate) request: RequestId,
     /// The issuer's wall clock, in milliseconds since the Unix epoch.
     pub(crate) now_ms: u64,
-    /// Present only with [`Command::Bootstrap`].
+    /// The configuration to bootstrap with. It is present only with [`Command::Bootstrap`].
     pub(crate) bootstrap: Option<BootstrapConfig>,
     pub(crate) command: Command,
 }

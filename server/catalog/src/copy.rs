@@ -25,11 +25,11 @@ use tidemark_base::{CopyState, CopyUse, Error, ErrorKind, Reason, RegionId, Repl
 pub enum Gap {
     /// The link has ended while others remained. The remaining regions may have different parts of its writes.
     Departed,
-    /// Its rows are being copied here, beside this region's own.
+    /// The other region's rows are being copied here, beside this region's own.
     Merging,
-    /// Its feed has lost writes before they arrived, or they were discarded here.
+    /// The other region's feed has lost writes before they arrived, or the writes were discarded here.
     Missed,
-    /// It has data that this region never had or has lost, and the copy has not ended.
+    /// The other region has data that this region never had or has lost, and the copy has not ended.
     Partial,
     /// An operator has promoted this region in spite of the gap.
     Accepted,
@@ -41,7 +41,7 @@ pub enum Gap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Membership {
-    /// It is linked.
+    /// The region is linked.
     Linked,
     /// The link with this token was removed without telling the region, which may return.
     Abandoned(u64),

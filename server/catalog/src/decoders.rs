@@ -22,7 +22,7 @@ pub const DECODERS: &[Decoder] = &[
     ("catalog-state", "state", |b| Stored::decode(b).is_ok()),
 ];
 
-/// Also checks that a decoded command survives a round trip.
+/// Returns true if the bytes decode as a command, and checks that the decoded command survives a round trip.
 fn command(bytes: &[u8]) -> bool {
     let Ok(envelope) = codec::decode_envelope(bytes) else {
         return false;
@@ -32,14 +32,14 @@ fn command(bytes: &[u8]) -> bool {
     true
 }
 
-/// Also checks that valid families can be merged.
+/// Returns true if the bytes decode as valid families, and checks that such families can be merged.
 fn families(bytes: &[u8]) -> bool {
     let is_json = codec::decode_families(bytes).is_ok();
     let merged = TableFamilies::decode(bytes).map(|theirs| TableFamilies::default().merge(&theirs));
     is_json && merged.is_ok()
 }
 
-/// Also checks that whatever a peer sends can be merged.
+/// Decodes an access policy, and checks that whatever a peer sends can be merged.
 fn access(bytes: &[u8]) -> bool {
     let (Ok(_), Ok(policy)) = (codec::decode_access(bytes), SharedPolicy::decode(bytes)) else {
         return false;

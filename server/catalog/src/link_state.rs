@@ -8,17 +8,17 @@ use crate::record::{LinkPhase, LinkRecord, RolledBack, TableRecord};
 /// What a link does now, from the best state to the gravest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkState {
-    /// It ships the feed, and accepts the peer's batches.
+    /// The link ships the feed, and accepts the peer's batches.
     Enabled,
     /// An operator has paused shipping from this region. It still accepts the peer's batches.
     Paused,
-    /// It writes the feed, and waits for the members of its round to freeze.
+    /// The link writes the feed, and waits for the members of its round to freeze.
     Preparing,
     /// This side has lost data that the other has seen. The link keeps its feed, and needs a resync (INV-46).
     RolledBack(RolledBack),
-    /// It has given up its feed, and needs a resync.
+    /// The link has given up its feed, and needs a resync.
     Expired {
-        /// It expired here only because the peer had expired it.
+        /// The link expired here only because the peer had expired it.
         by_peer: bool,
         /// The side that was rolled back as well, which decides where the resync must run.
         rolled_back: Option<RolledBack>,

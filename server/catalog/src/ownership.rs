@@ -20,7 +20,7 @@ pub struct Ownership {
     /// The primary or home region.
     #[serde(with = "serde_adapter")]
     pub owner: RegionId,
-    /// Its name.
+    /// The name of the owner region.
     pub owner_name: String,
     /// Increases with every change of owner or mode; see [`next_epoch`].
     pub epoch: u32,

@@ -22,7 +22,7 @@ use tidemark_base::NodeId;
 pub struct Candidate {
     /// The node.
     pub node: NodeId,
-    /// Its availability zone.
+    /// The node's availability zone.
     pub zone: String,
     /// Replicas that it holds, all tables.
     pub replicas: usize,

@@ -40,7 +40,7 @@ impl Witness {
         Some(&self.regions[1 - at])
     }
 
-    /// The same store for these two regions.
+    /// Returns a witness that uses the same store for the regions `one` and `other`.
     pub fn between(&self, one: &str, other: &str) -> Witness {
         let mut regions = [one.to_owned(), other.to_owned()];
         regions.sort();
@@ -73,7 +73,7 @@ pub struct FailoverReport {
     pub cause: String,
     /// When the new owner was promoted, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// Since the old owner was last known to serve; `None` for an operator's failover.
+    /// The time from when the old owner was last known to serve until the promotion; `None` for an operator's failover.
     pub duration_ms: Option<u64>,
     /// The new owner had all earlier writes of the old one; 0 if unknown.
     pub complete_through_ms: u64,
@@ -108,7 +108,7 @@ pub struct WitnessRecord {
 pub struct Claim {
     /// The region's name.
     pub region: String,
-    /// Its [`Protection::serial`] in [`Phase::Claiming`].
+    /// The claiming region's [`Protection::serial`] in [`Phase::Claiming`].
     pub serial: u64,
 }
 
@@ -123,7 +123,7 @@ pub enum Phase {
     Bounded,
     /// The owner is fenced for a drill.
     Yielding,
-    /// It has shipped everything, and reports that it cannot write.
+    /// The owner has shipped everything, and reports that it cannot write.
     Yielded,
     /// An operator has promoted this region without the witness. It needs no lease until it can get one.
     Forced,
@@ -148,7 +148,7 @@ impl Phase {
 pub struct Protection {
     /// The ownership epoch to which the phase and the cause belong.
     pub epoch: u32,
-    /// Likewise, the [`Ownership::witness_version`].
+    /// The [`Ownership::witness_version`] to which the phase and the cause belong.
     pub witness_version: u64,
     /// Increases with each change of the phase, and is the condition of the next one.
     pub serial: u64,

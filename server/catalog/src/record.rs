@@ -53,10 +53,11 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// `host:port` of its gRPC listener. Empty from the detaching of a copy until the node registers there.
     pub address: String,
-    /// Its last confirmed address. A copy of the node's disks runs elsewhere, which keeps it off the links (INV-45).
+    /// The node's last confirmed address. A copy of the node's disks runs at another address, which keeps the copy off
+    /// the links (INV-45).
     #[serde(rename = "home", default, skip_serializing_if = "Option::is_none")]
     pub confirmed_address: Option<String>,
-    /// Its availability zone. Replicas of a tablet go to distinct zones if there are enough.
+    /// The node's availability zone. Replicas of a tablet go to distinct zones if there are enough.
     pub zone: String,
     /// The release that it runs.
     pub version: String,
@@ -157,14 +158,14 @@ pub struct LinkRecord {
     /// `None` again once the peer is known to have been rebuilt.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub peer_table: Option<TableId>,
-    /// Set once either side is known to have lost data that the other has seen. Such a link ships and accepts nothing,
-    /// and keeps its feed, until a resync replaces it (INV-46).
+    /// The side that is known to have lost data that the other side has seen, if any. Such a link ships and accepts
+    /// nothing, and keeps its feed, until a resync replaces it (INV-46).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolled_back: Option<RolledBack>,
     /// The ID of the sync round that created the link; the same in both regions. Every message carries it, so one of an
     /// earlier link is rejected.
     pub token: u64,
-    /// The same in both regions. Without it, clients cannot resend rows.
+    /// The link's signing key, which is the same in both regions. Without the key, clients cannot resend rows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<SigningKey>,
     /// The link has given up its feed, and ships and accepts nothing until a resync replaces it. Tablets do not see it.
@@ -192,7 +193,7 @@ pub enum RolledBack {
 }
 
 impl RolledBack {
-    /// The same side, as the peer sees it.
+    /// Returns the same side as the peer sees it: `Here` becomes `Peer`, and the reverse.
     pub fn opposite(self) -> RolledBack {
         match self {
             RolledBack::Here => RolledBack::Peer,
@@ -207,12 +208,12 @@ pub struct TableRecord {
     /// The table's id in this region; never reused.
     #[serde(with = "serde_adapter")]
     pub id: TableId,
-    /// Its name, unique in the region.
+    /// The table's name, which is unique in the region.
     pub name: String,
     /// Identifies its data: 32 hex digits, the same in all regions that replicate it (INV-87).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub history: String,
-    /// It was restored or created under another name, so its data may be an old copy of another region's table.
+    /// The table was restored or created under another name, so its data may be an old copy of another region's table.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renamed: bool,
     /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers,
@@ -258,7 +259,7 @@ pub struct TableRecord {
     /// When `changes_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub changes_stamp: Stamp,
-    /// Set if the nodes fill the table with the statistics of another.
+    /// The rollup definition, if the nodes fill this table with the statistics of another table.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub rollup: Option<Rollup>,
     /// When `rollup` was last changed, in any region.
@@ -273,11 +274,11 @@ pub struct TableRecord {
     /// What this copy may lack, by the name of the region that has it. Ask [`TableRecord::state`] instead.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gaps: BTreeMap<String, Gap>,
-    /// It has taken conditional writes that no peer has acknowledged, at a time when it could not have noticed a
-    /// rollback or a successor. If there was one, they rest on old values (INV-99).
+    /// This copy has taken conditional writes that no peer has acknowledged, at a time when it could not have noticed a
+    /// rollback or a successor. If there was a rollback or a successor, those writes rest on old values (INV-99).
     #[serde(default, skip_serializing_if = "is_default")]
     pub unchecked_writes: bool,
-    /// Since when this copy has lost no write.
+    /// Records since when this copy has lost no write.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timeline: Timeline,
     /// The latest sync round; `None` if the table was never linked.
@@ -292,7 +293,8 @@ pub struct TableRecord {
     /// The formats that its tablets may use.
     #[serde(default, skip_serializing_if = "is_default", with = "serde_adapter")]
     pub versions: TableVersions,
-    /// Set from its creation until a restore has loaded it.
+    /// The state of the table's restore. It is present from the table's creation until the restore has loaded the
+    /// table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<crate::RestoreRecord>,
     /// The newest backup that was taken in this region. Ask [`TableRecord::last_backup`] instead.
@@ -303,15 +305,15 @@ pub struct TableRecord {
 /// A complete backup, as the client that took it has reported it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRecord {
-    /// Its ID.
+    /// The backup's ID.
     pub id: String,
     /// Where it is stored.
     pub location: String,
     /// The table's history when it was taken.
     pub history: String,
-    /// It has the writes that the region had at this time, in milliseconds since the Unix epoch.
+    /// The backup has the writes that the region had at this time, in milliseconds since the Unix epoch.
     pub data_ms: u64,
-    /// It has since been removed, or found damaged.
+    /// The backup has since been removed, or found damaged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
 }

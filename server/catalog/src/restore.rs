@@ -9,7 +9,7 @@ use tidemark_base::{Error, ErrorKind, Reason, Restore, Result};
 pub struct RestoreRecord {
     /// The name with which the table was created.
     pub temporary_name: String,
-    /// It never rises.
+    /// Everything from this timestamp on has been loaded. The value never rises.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loaded_from_micros: Option<i64>,
 }

@@ -39,7 +39,7 @@ impl SyncPhase {
 /// A table's latest sync round. It stays after the round has ended, so that the next one gets a greater ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncRecord {
-    /// The same in all regions; see [`SyncRecord::next_id`].
+    /// The round's ID, which is the same in all regions; see [`SyncRecord::next_id`].
     pub id: u64,
     /// The region that started the round.
     #[serde(with = "serde_adapter")]
@@ -112,17 +112,18 @@ impl RoundPlan {
 pub struct RoundMember {
     /// The region's name.
     pub name: String,
-    /// Its region ID.
+    /// The member's region ID.
     #[serde(with = "serde_adapter")]
     pub region: RegionId,
-    /// Its cluster.
+    /// The ID of the member's cluster.
     pub cluster_id: String,
     /// When its copy counts as incomplete.
     pub role: MemberRole,
     /// What it had when the round was planned.
     #[serde(default, skip_serializing_if = "is_default")]
     pub found: FoundCopy,
-    /// It gives up its links before it joins, so that its own changes of retention are purged instead of copied.
+    /// The member gives up its links before it joins, so that its own changes of retention are purged instead of
+    /// copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unlinks_first: bool,
     /// The tokens of the links that it keeps, by peer. Its links with all other members are new.
@@ -134,9 +135,9 @@ pub struct RoundMember {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FoundCopy {
-    /// Its history; empty if it had no table.
+    /// The history of the member's copy; empty if the member had no table.
     pub history: String,
-    /// It had rows, or could not tell.
+    /// The member had rows, or could not tell whether it had any.
     pub has_rows: bool,
     /// Another member knows that it has lost data.
     pub lost_data: bool,
@@ -146,11 +147,11 @@ pub struct FoundCopy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
-    /// Never: the region is on the good side of a resync.
+    /// The member never counts as incomplete, because it is on the good side of a resync.
     Source,
     /// Once the peer has frozen with rows. The region may be serving clients, which must not leave for nothing.
     Merging,
-    /// From the start, if the peer has rows.
+    /// The member counts as incomplete from the start, if the peer has rows.
     Joining,
 }
 

@@ -242,7 +242,7 @@ enum LayoutJson {
     Series { block_micros: i64 },
 }
 
-/// For `skip_serializing_if`.
+/// Returns true if `value` is its type's default. It is meant for `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -12,12 +12,12 @@ use tidemark_base::{NodeId, RowRange, TableId, TabletId};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It holds its share of the replicas.
+    /// The node holds its share of the replicas.
     #[default]
     Active,
-    /// Its replicas move to other nodes.
+    /// The node's replicas move to other nodes.
     Draining,
-    /// Like `Draining`, and it is removed permanently once it holds none.
+    /// The node's replicas move as in `Draining`, and the node is removed permanently once it holds none.
     Decommissioning,
 }
 
@@ -25,12 +25,13 @@ pub enum NodeState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeLiveness {
-    /// It responds.
+    /// The node responds.
     #[default]
     Live,
-    /// It has been silent for a few seconds. It keeps its replicas and gets no new ones.
+    /// The node has been silent for a few seconds. It keeps its replicas and gets no new ones.
     Down,
-    /// It has been silent for `cluster.dead_node_timeout`, or another node has its address. Its replicas are replaced.
+    /// The node has been silent for `cluster.dead_node_timeout`, or another node has its address. Its replicas are
+    /// replaced.
     Dead,
 }
 
@@ -55,9 +56,10 @@ pub enum Origin {
     /// The tablet's `replicas` are still those that it was created with, and initialize its Raft group.
     #[default]
     Founded,
-    /// As a clone of this parent, where the node has it. Otherwise it waits for a leader.
+    /// The replica starts as a clone of this parent if the node has the parent. Otherwise the replica waits for a
+    /// leader.
     Split(#[serde(with = "serde_adapter")] TabletId),
-    /// It waits for a leader.
+    /// The replica waits for a leader.
     Moved,
 }
 
@@ -126,9 +128,9 @@ pub struct TabletRecord {
     pub id: TabletId,
     /// The table.
     pub table: TableId,
-    /// Its rows. The tablets of a table cover every row exactly once.
+    /// The tablet's rows. The tablets of a table cover every row exactly once.
     pub range: RowRange,
-    /// Its voters as of the last finished move; the first is the preferred leader.
+    /// The tablet's voters as of the last finished move. The first is the preferred leader.
     pub replicas: Vec<NodeId>,
     /// Increases with each change of this record. A change that was planned for another revision is rejected.
     pub revision: u64,

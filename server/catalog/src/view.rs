@@ -266,7 +266,7 @@ pub(crate) fn truncate_name(name: &str) -> String {
     }
 }
 
-/// At most three names that start with `name` or are within an edit distance of two.
+/// Returns at most three names that start with `name` or are within an edit distance of two.
 fn similar<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Vec<&'a str> {
     if name.is_empty() || name.len() > tidemark_base::limits::NAME_BYTES_MAX {
         return Vec::new();

@@ -97,7 +97,7 @@ fn snapshot_end(bytes: &[u8]) -> bool {
     !matches!(ended, Err(SnapshotError::Malformed(_)))
 }
 
-/// Also checks that the decoded state round-trips.
+/// Returns true if the bytes decode as an applied state, and checks that the decoded state survives a round trip.
 fn applied_state(bytes: &[u8]) -> bool {
     let Ok(state) = AppliedState::decode(bytes) else {
         return false;

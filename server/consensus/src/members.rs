@@ -18,11 +18,11 @@ use tidemark_base::NodeId;
 pub struct Members {
     /// The leader.
     pub leader: NodeId,
-    /// Its term.
+    /// The leader's term.
     pub term: u64,
     /// The last membership entry in its log.
     pub position: Option<LogPosition>,
-    /// That entry is committed.
+    /// The last membership entry in the leader's log is committed.
     pub is_committed: bool,
     /// The voters; in a joint configuration, the new ones.
     pub voters: BTreeSet<NodeId>,
@@ -45,7 +45,7 @@ pub struct MemberTarget {
     pub voters: BTreeSet<NodeId>,
     /// Other nodes that may remain learners.
     pub learners: BTreeSet<NodeId>,
-    /// Those of `voters` that may take over from a leader that leaves, best first.
+    /// The members of `voters` that may take over from a leader that leaves, best first.
     pub successors: Vec<NodeId>,
 }
 

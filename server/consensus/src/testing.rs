@@ -396,7 +396,8 @@ impl FaultyDisk {
         self.faults.no_space.store(full, Ordering::SeqCst);
     }
 
-    /// Like [`FaultyDisk::set_no_space`] with `true`, but a write of at most `bytes` still succeeds.
+    /// Makes the disk full like [`FaultyDisk::set_no_space`] with `true`, but a write of at most `bytes` still
+    /// succeeds.
     pub fn set_free_bytes(&self, bytes: u64) {
         self.faults.free_bytes.store(bytes, Ordering::SeqCst);
         self.faults.no_space.store(true, Ordering::SeqCst);

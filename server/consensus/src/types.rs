@@ -68,7 +68,7 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// The same promise, without the claim that `node` leads.
+    /// Returns the same vote without the claim that `node` leads.
     pub(crate) fn uncommitted(self) -> Vote {
         Vote {
             committed: false,
@@ -106,9 +106,9 @@ impl Payload {
 /// One entry of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its position in the log.
+    /// The entry's position in the log.
     pub position: LogPosition,
-    /// Its content.
+    /// The entry's content.
     pub payload: Payload,
 }
 

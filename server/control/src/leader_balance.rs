@@ -28,7 +28,7 @@ pub(crate) struct LeaderBalancer {
     healthy_since_ms: BTreeMap<NodeId, u64>,
     /// The number of consecutive slow returns to each node, and when the next may be tried.
     slow_returns: BTreeMap<NodeId, (usize, u64)>,
-    /// Since when every node that responds has reported this one as unreachable.
+    /// The time since which every node that responds has reported this node as unreachable.
     unreachable_since_ms: Option<u64>,
 }
 

@@ -46,11 +46,11 @@ pub struct Pong {
     pub error: String,
     /// The groups that the node leads.
     pub leading: Vec<LeadingGroup>,
-    /// It rejects writes for lack of disk space.
+    /// The node rejects writes for lack of disk space.
     pub disk_low: bool,
-    /// Its replicas with damaged files.
+    /// The node's replicas that have damaged files.
     pub damaged: Vec<TabletId>,
-    /// Its replicas that were reset and do not vote yet.
+    /// The node's replicas that were reset and do not vote yet.
     pub catching_up: Vec<TabletId>,
     /// What the health checks need to know besides.
     pub health: NodeHealth,
@@ -59,7 +59,7 @@ pub struct Pong {
 /// A node's report on itself, for [`crate::health`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeHealth {
-    /// It is shutting down.
+    /// The node is shutting down.
     pub stopping: bool,
     /// Why it cannot use its disk: the Raft log is poisoned, or the disk makes no progress. Empty if it can.
     pub disk_error: String,
@@ -71,9 +71,9 @@ pub struct NodeHealth {
     pub disk_backlog: String,
     /// The nodes that did not respond to its latest ping.
     pub unreachable: Vec<NodeId>,
-    /// Its replicas that have stopped, cannot start or make no progress, with their errors.
+    /// The node's replicas that have stopped, cannot start or make no progress, with their errors.
     pub failed: BTreeMap<GroupId, String>,
-    /// Its replicas that know no leader, have not started, or are retired.
+    /// The node's replicas that know no leader, have not started, or are retired.
     pub leaderless: BTreeSet<GroupId>,
     /// The revision of its view of the catalog.
     pub catalog_revision: u64,
@@ -85,7 +85,7 @@ pub struct NodeHealth {
     pub certificate_warning: String,
     /// The nodes whose latest ping failed because of a certificate, with the error.
     pub tls_errors: BTreeMap<NodeId, String>,
-    /// Its free disk space beyond the reserve.
+    /// The node's free disk space beyond the reserve.
     pub disk_spare_bytes: u64,
     /// The groups whose snapshots it has rejected for lack of space.
     pub lacks_space_for: Vec<GroupId>,
@@ -95,13 +95,14 @@ pub struct NodeHealth {
     pub expiring_credentials: Vec<ExpiringCredential>,
     /// The newest credentials that it has seen, by a hash of their holder. They replace those that other nodes saw.
     pub newest_credentials: BTreeMap<u64, Validity>,
-    /// Its disk has been too slow to commit in time, and has not recovered yet.
+    /// The node's disk has been too slow to commit in time, and has not recovered yet.
     pub disk_slow: bool,
     /// The linked peer regions that have responded to it recently.
     pub reached_peers: BTreeSet<String>,
-    /// Those that it has failed to reach while other nodes did, until it has recovered.
+    /// The linked peer regions that the node has failed to reach while other nodes did. A peer stays listed until the
+    /// node has recovered.
     pub lost_peers: BTreeSet<String>,
-    /// Its most urgent outage budgets.
+    /// The node's most urgent outage budgets.
     pub budgets: NodeBudgets,
     /// The tables with a witness whose writes have stopped, as far as it sees.
     pub stopped_writes: Vec<tidemark_catalog::WriteStop>,
@@ -112,7 +113,7 @@ pub struct NodeHealth {
 /// A credential that is in use, and expires soon or has expired.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiringCredential {
-    /// Its holder, such as `token:ingest`.
+    /// The credential's holder, such as `token:ingest`.
     pub principal: String,
     /// When it expires, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
@@ -127,7 +128,7 @@ pub struct ExpiringCredential {
 /// One node as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeObservation {
-    /// Its response in the latest round; `None` if there was none.
+    /// The node's response in the latest round; `None` if there was none.
     pub pong: Option<Arc<Pong>>,
     /// How long it has responded in every round, or in none. At most the time since this node began to ping it.
     pub unchanged_for: Duration,
@@ -263,7 +264,7 @@ impl RegionState {
         self.0.read().observations.clone()
     }
 
-    /// Their age at the monotonic time `now`.
+    /// Returns the age of the observations at the monotonic time `now`.
     pub fn age(&self, now: Duration) -> Duration {
         now.saturating_sub(self.0.read().observed_at.unwrap_or(now))
     }
@@ -308,7 +309,7 @@ mod tests {
         assert_eq!(seconds, [Some(0), Some(1), None, Some(0)]);
     }
 
-    /// Otherwise the tablet would count as empty, and move back to a full disk to even out the counts.
+    /// A tablet that lost its size would count as empty, and move back to a full disk to even out the counts.
     #[test]
     fn a_tablet_keeps_its_size_while_a_new_leader_has_not_flushed() {
         let round = |before: &Observations, disk_bytes| {

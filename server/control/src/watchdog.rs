@@ -23,7 +23,8 @@ use tidemark_catalog::CatalogView;
 
 /// The time between two rounds.
 pub const INTERVAL: Duration = Duration::from_millis(500);
-/// By then, the other nodes have reported a stall that began at the same time.
+/// How long only this node must have a fault before it counts as unfit. By then, the other nodes have reported a stall
+/// that began at the same time.
 pub(crate) const CONFIRMATION: Duration = Duration::from_millis(2_500);
 const DISK_STALL: Duration = Duration::from_secs(4);
 /// Longer than for the disk, because apply also waits for compactions.
@@ -75,7 +76,7 @@ pub enum Activity {
 pub enum Reach {
     /// This node.
     Here,
-    /// Only others.
+    /// The peer has responded only to other nodes.
     Elsewhere,
     /// None: the link or the peer is down.
     Nowhere,
@@ -115,7 +116,7 @@ pub struct Verdict {
     pub lost_peers: BTreeSet<String>,
     /// Why the node should get no requests.
     pub unfit: Option<String>,
-    /// It should exit, for the same reason.
+    /// The node should exit, for the reason in `unfit`.
     pub must_exit: bool,
 }
 

@@ -130,7 +130,7 @@ pub(crate) fn read_rows(key: &[u8]) -> Result<(RowRange, FamilyId, &[u8]), Malfo
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RangeEntries {
     pub(crate) tombstones: BTreeSet<RangeTombstone>,
-    /// In [`replay_order`].
+    /// The version limits, in [`replay_order`].
     limits: Vec<VersionLimit>,
 }
 

@@ -45,7 +45,7 @@ fn find(query: &str, wanted: &str) -> Option<String> {
     found.map(|(_, value)| value.into_owned())
 }
 
-/// Not a 400, after which an agent would discard its readings although they are valid.
+/// Converts a mapping error to a 404. After a 400, an agent would discard its readings although they are valid.
 pub(crate) fn wrong_mapping(error: MappingError) -> HttpError {
     HttpError::new(StatusCode::NOT_FOUND, for_http(&error.to_string()))
 }

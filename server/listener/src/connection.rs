@@ -26,7 +26,7 @@ use tidemark_runtime::CancellationToken;
 pub(crate) struct Budget {
     pub(crate) limit: usize,
     used: AtomicUsize,
-    /// Set when a trusted connection is refused memory.
+    /// True if a trusted connection has been refused memory.
     refused: AtomicBool,
 }
 

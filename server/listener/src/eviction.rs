@@ -10,7 +10,7 @@ const SLOW_DIVISOR: u64 = 16;
 /// What a connection has shown so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// It has not authenticated or, without TLS, sent a request.
+    /// The connection has not authenticated or, without TLS, has not sent a request.
     Anonymous,
     /// A client without an open request.
     Idle,
@@ -18,7 +18,7 @@ pub(crate) enum Standing {
     Busy,
     /// A node of this region or of a peer.
     Member,
-    /// It has been asked to close.
+    /// The connection has been asked to close.
     Closing,
 }
 

@@ -30,7 +30,7 @@ pub trait Protocol: Send + Sync + 'static {
     fn drain_timeout(&self) -> Duration;
 }
 
-/// Like `TcpListener::bind`, with a longer queue of connections to accept.
+/// Binds like `TcpListener::bind`, but with a longer queue of connections to accept.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

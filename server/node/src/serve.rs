@@ -163,8 +163,8 @@ impl Node {
         Node::start_in(settings, env).await
     }
 
-    /// Like [`Node::start`], in the given environment. A new node that is not a seed first joins its region, which it
-    /// tries for up to five minutes.
+    /// Starts a node like [`Node::start`], in the given environment. A new node that is not a seed first joins its
+    /// region, which it tries for up to five minutes.
     pub async fn start_in(mut settings: Settings, env: Env) -> Result<Node> {
         let Env {
             clock,
@@ -421,7 +421,7 @@ mod tests {
         node.stop("the test has ended").await.unwrap();
     }
 
-    /// Otherwise a node that voted and then lost its log would look new and vote again.
+    /// If a group ran earlier, a node that voted and then lost its log would look new and vote again.
     #[tokio::test]
     async fn no_group_runs_before_log_begun_is_durable() {
         let root = tempfile::tempdir().unwrap();

@@ -24,7 +24,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 struct Location {
     objects: Arc<dyn ObjectStore>,
     root: Path,
-    /// The same as `objects`, if the witness is a directory.
+    /// The store in `objects` as a file system, if the witness is a directory.
     directory: Option<LocalFileSystem>,
     requests: Arc<Semaphore>,
 }

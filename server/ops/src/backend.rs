@@ -80,7 +80,7 @@ pub enum Query {
         row: String,
         /// The family's name and the qualifier.
         column: (String, String),
-        /// In microseconds since the Unix epoch.
+        /// The time range, in microseconds since the Unix epoch.
         time: std::ops::Range<i64>,
     },
 }

@@ -37,7 +37,7 @@ const COMMIT_AGE_MS_MAX: u64 = 11 * 60_000;
 pub struct Receipt {
     /// The table.
     pub table: TableId,
-    /// Its commit epoch before the writes.
+    /// The table's commit epoch before the writes.
     pub epoch: u32,
     /// See [`Tablet::wait_for_peers`].
     pub owner_epoch: u32,
@@ -45,7 +45,8 @@ pub struct Receipt {
     pub link: u64,
     /// When the first of the writes had completed.
     pub issued_ms: u64,
-    /// It also stands for writes of any age before that, so it is not confirmed while a peer lacks discarded rows.
+    /// The receipt also stands for writes of any age before `issued_ms`, so it is not confirmed while a peer lacks
+    /// discarded rows.
     pub covers_earlier: bool,
     /// Row ranges that cover the writes.
     pub ranges: Vec<RowRange>,

@@ -52,13 +52,14 @@ pub struct FamilyQuery {
 pub struct PeerIdentity {
     /// The responding region.
     pub region: RegionIdentity,
-    /// Its software version, for display.
+    /// The responding region's software version, for display.
     pub version: String,
     /// The version that it has finalized.
     pub cluster_version: tidemark_base::ClusterVersion,
     /// True if the caller is registered there as a peer with exactly this identity.
     pub knows_caller: bool,
-    /// Its links with the caller that are broken, or whose table has further peers or other families.
+    /// The responding region's links with the caller that are broken, or whose table has further peers or other
+    /// families.
     pub links: Vec<LinkNote>,
 }
 
@@ -165,7 +166,7 @@ pub struct Ship {
     /// clocks. The value is early by that response's transit time. It is 0, and `lag_exact` is false, until the first
     /// response.
     pub lag_at_ms: u64,
-    /// Like `lag_ms`, but without the rows in the peer's quarantine.
+    /// The stream's lag as in `lag_ms`, but without the rows in the peer's quarantine.
     pub unacked_lag_ms: u64,
 }
 
@@ -208,7 +209,7 @@ pub trait PeerLink: Send + Sync {
         0
     }
 
-    /// Like [`PeerLink::call`], at the node that serves `lane`.
+    /// Calls the peer like [`PeerLink::call`], at the node that serves `lane`.
     async fn call_on_lane(&self, _lane: usize, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
         self.call(from, call).await
     }
@@ -216,7 +217,8 @@ pub trait PeerLink: Send + Sync {
     ///
     /// Fails with `INTERRUPTED` if the peer makes no progress for `timeout`. A slow transfer does not time out.
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped>;
-    /// Like [`PeerLink::ship`], for an entry batch of a copy. It shares the bandwidth fairly with the table's feed.
+    /// Sends an entry batch of a copy, as [`PeerLink::ship`] sends a batch of the feed. The copy shares the bandwidth
+    /// fairly with the table's feed.
     async fn ship_copy(&self, entry_batch: ShipCopy, timeout: Duration) -> Result<()>;
 }
 

@@ -232,7 +232,8 @@ impl Replicator {
         self.inner.node_report(&self.inner.leaders.sample())
     }
 
-    /// Like [`Replicator::node_report`], after the leaders of quiescent tablets have asked their quorums.
+    /// Returns a report like [`Replicator::node_report`], after the leaders of quiescent tablets have asked their
+    /// quorums.
     pub async fn confirmed_node_report(&self) -> NodeReport {
         self.inner.node_report(&self.inner.leaders.confirm().await)
     }
@@ -254,8 +255,8 @@ impl Replicator {
         Ok(links)
     }
 
-    /// Like [`Replicator::status`], but asks the peers for their families instead of relying on the last poll. A link
-    /// whose peer does not respond is CONNECTING.
+    /// Returns the links' status like [`Replicator::status`], but asks the peers for their families instead of relying
+    /// on the last poll. A link whose peer does not respond is CONNECTING.
     pub async fn confirmed_status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkStatus>> {
         // The peers are asked second, so they report every schema change that preceded an acknowledgement counted here.
         let (view, mut links) = self.merge_streams(table, with_tablets).await?;

@@ -21,7 +21,7 @@ const CELL_OVERHEAD_BYTES: usize = 64;
 pub struct ListEntry {
     /// A cell or a tombstone.
     pub entry: RowEntry,
-    /// It is a cell that a read returns now.
+    /// The entry is a cell that a read returns now.
     pub visible: bool,
 }
 

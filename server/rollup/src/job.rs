@@ -56,7 +56,7 @@ pub(crate) struct Retention {
     pub(crate) source_from: i64,
     /// In the source, by the shorter TTLs that it has had.
     pub(crate) raised_from: i64,
-    /// In the rollup.
+    /// The first bucket that retention has left whole in the rollup.
     pub(crate) kept_from: i64,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Retention {
 pub(crate) struct Received {
     /// When the tablets had replied.
     pub(crate) at: i64,
-    /// By then, the source had every write that any region committed before this time; 0 if that is unknown.
+    /// By the time `at`, the source had every write that any region committed before this time; 0 if that is unknown.
     pub(crate) complete_until: i64,
     /// No reading that was committed since the given time belongs to an earlier bucket.
     pub(crate) oldest_bucket: Option<i64>,
@@ -144,7 +144,8 @@ impl Job {
         Ok((table, tables))
     }
 
-    /// As of now, by this node's view. Refresh that first if it matters.
+    /// Returns the first buckets that retention has left whole as of now, by this node's view of the catalog. Refresh
+    /// the view first if it matters.
     pub(crate) fn retention(&self) -> Result<Retention> {
         let view = self.context.catalog.view();
         let (_, tables) = self.tables(&view)?;
@@ -259,7 +260,7 @@ impl Job {
         request
     }
 
-    /// The same for the rollup's own cells.
+    /// Returns a request for the totals of each bucket and column of the rollup's own cells.
     pub(crate) fn rollup_request(&self, times: &Range<i64>) -> v1::AggregateRequest {
         v1::AggregateRequest {
             table: self.assignment.table.clone(),

@@ -16,7 +16,7 @@ const REPAIR_RANGES_MAX: usize = 64;
 #[derive(Clone, Debug)]
 struct Stale {
     bucket: Compared,
-    /// It has included everything up to this time.
+    /// The bucket has included everything up to this time.
     since: i64,
     /// The metadata has changed, which its totals cannot show.
     needs_regrouping: bool,
@@ -25,7 +25,7 @@ struct Stale {
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     status: Status,
-    /// By the start of the bucket.
+    /// The stale buckets, keyed by their start.
     stale: BTreeMap<i64, Stale>,
     /// The start of the last comparison, and the hash of the metadata that it saw.
     compared_at: i64,

@@ -88,7 +88,8 @@ async fn serve(job: Job, reports: Reports, turns: Arc<Semaphore>) {
     tokio::join!(work, report(&job, reports));
 }
 
-/// It reads the status from the table, so a standby notices that no region does the work.
+/// Keeps reporting the rollup's status as metrics. The status is read from the table, so a standby notices that no
+/// region does the work.
 async fn report(job: &Job, reports: Reports) {
     let name = &job.assignment.table;
     let lag = reports.lag.hold(&[name]);

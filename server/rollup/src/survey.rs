@@ -56,7 +56,7 @@ pub(crate) fn split_suffix(qualifier: &[u8]) -> Option<(&[u8], usize)> {
 struct Bucket {
     cells: u64,
     columns: BTreeMap<Bytes, Totals>,
-    /// Its columns did not fit.
+    /// The bucket's columns did not fit into the survey's memory limit.
     is_truncated: bool,
 }
 

@@ -10,7 +10,7 @@ const POLLS_MAX: usize = 12;
 /// The links of a lost region never end at quite the same time.
 const LOST_LAG_MICROS_MIN: i64 = 60_000_000;
 
-/// By peer, the time up to which this region has its writes to a table.
+/// The time up to which this region has each peer's writes to a table, keyed by peer.
 pub(crate) type Watermarks = BTreeMap<String, i64>;
 
 /// Fails while a peer's deletes in the source may have arrived without the buckets that preceded them.

@@ -56,14 +56,14 @@ pub(crate) struct Worker<'a> {
     step_buckets: usize,
     /// The end of the buckets whose window is over.
     final_until: i64,
-    /// On the monotonic clock.
+    /// When the watermark is next read, on the monotonic clock.
     next_watermark: Duration,
     next_comparison: Duration,
     next_audit: Duration,
 }
 
 impl<'a> Worker<'a> {
-    /// Never returns.
+    /// Does the job's work in a loop, and never returns.
     pub(crate) async fn run(job: &'a Job, turns: &Semaphore) {
         let mut worker: Option<Worker> = None;
         let mut backoff = BACKOFF;

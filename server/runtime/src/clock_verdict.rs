@@ -46,12 +46,12 @@ pub struct Holdback {
 /// How a wall clock relates to its own past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClockState {
-    /// It has never been trusted.
+    /// The clock has never been trusted.
     #[default]
     New,
-    /// It is within the maximum offset of the current time.
+    /// The clock is within the maximum offset of the current time.
     Steady(Holdback),
-    /// It has moved further, and the step has not been accepted.
+    /// The clock has moved further than the maximum offset, and the step has not been accepted.
     Stepped,
 }
 

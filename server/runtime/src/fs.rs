@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// Why [`replace_file`] failed, and what that means for the file on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceError {
-    /// It failed before the rename. The old content is intact, and the call may be retried.
+    /// The call failed before the rename. The old content is intact, and the call may be retried.
     #[error("the file was not replaced: {0}")]
     NotReplaced(io::Error),
     /// The rename or the directory's fsync failed. Either content may survive a crash, so the caller can rely on

@@ -42,8 +42,8 @@ impl HlcClock {
         self.last = self.last.max(hlc);
     }
 
-    /// Like `observe`, but rejects a value more than `offset_max` ahead of the wall clock (R8). One node with a clock
-    /// far in the future must not drag all other clocks with it.
+    /// Observes `hlc` like `observe`, but rejects a value more than `offset_max` ahead of the wall clock (R8). One node
+    /// with a clock far in the future must not drag all other clocks with it.
     pub fn observe_within(&mut self, hlc: Hlc, offset_max: Duration) -> Result<(), TooFarAhead> {
         let offset_max_ms = u64::try_from(offset_max.as_millis()).unwrap_or(u64::MAX);
         let ahead_ms = hlc.ms().saturating_sub(self.clock.now_ms());

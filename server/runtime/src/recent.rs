@@ -49,7 +49,7 @@ impl<T: Default> Window<T> {
 /// A histogram of operations. Bucket `n` starts at 2^(n/8) microseconds; nodes exchange these numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Durations {
-    /// By bucket.
+    /// The number of operations in each bucket, keyed by the bucket's number.
     pub counts: BTreeMap<u32, u64>,
     /// How many of them failed.
     pub failed: u64,
@@ -95,7 +95,7 @@ impl RecentDurations {
         step.failed += u64::from(has_failed);
     }
 
-    /// Their histogram.
+    /// Returns the histogram of the operations that ended in the last minute.
     pub fn get(&self, now: Duration) -> Durations {
         let mut sum = Durations::default();
         self.0.lock().values(now).for_each(|step| sum.merge(step));

@@ -73,7 +73,8 @@ impl Tasks {
         self.spawn_boxed(name.into(), Box::pin(future));
     }
 
-    /// Not generic, so that tokio's task code is compiled once instead of for every caller.
+    /// Spawns a boxed task. The function is not generic, so that tokio's task code is compiled once instead of for
+    /// every caller.
     fn spawn_boxed(&self, name: String, future: BoxedTask) {
         let id = self.register(&name);
         // Removes the task from the set however it ends: completion, panic, abort or runtime shutdown.

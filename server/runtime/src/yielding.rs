@@ -41,7 +41,7 @@ const SPILL_WAIT_PER_RUN: u32 = 9;
 /// How long after urgent work more of it is expected.
 const URGENT_WORK_EXPECTED: Duration = Duration::from_millis(30);
 
-/// They count urgent work, and are process-wide because the cores are.
+/// These counters count urgent work. They are process-wide because the cores are.
 static WRITES: AtomicU64 = AtomicU64::new(0);
 static SMALL_READS: AtomicU64 = AtomicU64::new(0);
 
@@ -139,22 +139,23 @@ pub struct Yielder {
 }
 
 impl Yielder {
-    /// For a read of many cells.
+    /// Returns a yielder for a read of many cells.
     pub fn for_scan() -> Yielder {
         Yielder::new(Work::Scan)
     }
 
-    /// For work that no request waits for. It does not pause for writes, because it would then fall behind them.
+    /// Returns a yielder for work that no request waits for. Such work does not pause for writes, because it would then
+    /// fall behind them.
     pub fn for_background() -> Yielder {
         Yielder::new(Work::Background)
     }
 
-    /// For background work that frees the memory that writes need.
+    /// Returns a yielder for background work that frees the memory that writes need.
     pub fn for_spill() -> Yielder {
         Yielder::new(Work::Spill)
     }
 
-    /// For a read of the latest values of a few rows.
+    /// Returns a yielder for a read of the latest values of a few rows.
     pub fn for_small_read() -> Yielder {
         Yielder::new(Work::SmallRead)
     }

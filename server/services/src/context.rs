@@ -35,7 +35,7 @@ pub trait TabletDirectory: Send + Sync {
     fn scrubber(&self) -> Option<&tidemark_control::Scrubber> {
         None
     }
-    /// Their eraser, if there is one.
+    /// Returns the eraser of the local replicas, if there is one.
     fn eraser(&self) -> Option<&tidemark_control::Eraser> {
         None
     }

@@ -44,7 +44,7 @@ pub fn serve(
     ))
 }
 
-/// Like [`serve`], for any stream of accepted connections, such as a simulated network's.
+/// Serves like [`serve`], from any stream of accepted connections, such as a simulated network's.
 pub async fn serve_connections<S: Socket>(
     accepted: impl Stream<Item = std::io::Result<(S, Option<SocketAddr>)>>,
     listener: Listener,

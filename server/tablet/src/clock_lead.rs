@@ -21,7 +21,7 @@ pub(crate) fn prefix(lead_ms: u64, bytes: Bytes) -> Bytes {
     prefixed(ClusterVersion::FIRST, lead_ms, &bytes).unwrap_or(bytes)
 }
 
-/// Like [`prefix`], in the format of `version`. `None` if no prefix is needed.
+/// Prefixes `bytes` like [`prefix`], in the format of `version`. Returns `None` if no prefix is needed.
 pub(crate) fn prefixed(version: ClusterVersion, lead_ms: u64, bytes: &[u8]) -> Option<Bytes> {
     let kind = match lead_ms {
         _ if release::has_test_formats(version) => TEST_KIND,

@@ -12,7 +12,7 @@ pub struct TabletDescriptor {
     pub table: TableId,
     /// The table's name, for messages and metric labels.
     pub table_name: String,
-    /// Its key range.
+    /// The tablet's key range.
     pub range: RowRange,
 }
 

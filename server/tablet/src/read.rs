@@ -94,7 +94,7 @@ pub async fn spawn_scan<T: Send + 'static>(
     spawn(Yielder::for_scan, held, work).await
 }
 
-/// Like [`spawn_scan`], for a read of the latest values. It never pauses, because scans pause for it.
+/// Runs a read of the latest values, as [`spawn_scan`] runs a scan. The read never pauses, because scans pause for it.
 pub async fn spawn_latest_read<T: Send + 'static>(
     held: impl Send + 'static,
     work: impl FnOnce(CancelCheck<'_>) -> tidemark_base::Result<T> + Send + 'static,

@@ -29,8 +29,8 @@ pub struct TabletSettings {
     pub write_timeout_ms: u64,
     /// Milliseconds without a local write after which the leader of a replicated tablet proposes a closed timestamp.
     pub closed_timestamp_interval_ms: u64,
-    /// The same once the tablet has had no local or remote rows for a few seconds. It bounds how far the log clock and
-    /// the GC safe point of an idle tablet lag.
+    /// Replaces `closed_timestamp_interval_ms` once the tablet has had no local or remote rows for a few seconds. This
+    /// interval bounds how far the log clock and the GC safe point of an idle tablet lag.
     pub idle_closed_timestamp_interval_ms: u64,
     /// Maximum bytes of quarantined remote rows; beyond it their stream is paused. The largest peer message (20 MiB)
     /// must fit. Each entry is charged at least 1 KiB and uses about 100 bytes of memory per replica, so the default

@@ -6,19 +6,20 @@
 
 /// The applied position and membership: an `AppliedState` of the consensus layer, packed.
 pub(crate) const KEY_APPLIED: &[u8] = b"a";
-/// Followed by `order u64`. A batch request ID, packed (apply/batch_request_ids.rs).
+/// The key continues with `order u64`. The value is a batch request ID, packed (apply/batch_request_ids.rs).
 pub(crate) const PREFIX_BATCH_REQUEST_ID: &[u8] = b"b";
-/// Followed by a stream ID. A `StreamCursor`.
+/// The key continues with a stream ID. The value is a `StreamCursor`.
 pub(crate) const PREFIX_CURSOR: &[u8] = b"c";
 /// The quarantine key at which the replay resumes, as it is.
 pub(crate) const KEY_REPLAY: &[u8] = b"d";
 /// `Backups`: the backups that have read the tablet.
 pub(crate) const KEY_BACKUPS: &[u8] = b"e";
-/// Followed by `period u64` and a request ID. Empty: the ID's response has been evicted (apply/idempotency.rs).
+/// The key continues with `period u64` and a request ID, whose response has been evicted. The value is empty
+/// (apply/idempotency.rs).
 pub(crate) const PREFIX_EVICTED: &[u8] = b"f";
 /// The `ChangeLog`, once the table has had one.
 pub(crate) const KEY_CHANGES: &[u8] = b"g";
-/// Followed by `region u16`. An `Ack`.
+/// The key continues with `region u16`. The value is an `Ack`.
 pub(crate) const PREFIX_ACK: &[u8] = b"k";
 /// `RowsElsewhere`, in a child of a split.
 pub(crate) const KEY_ROWS_ELSEWHERE: &[u8] = b"l";
@@ -28,17 +29,18 @@ pub(crate) const KEY_APPLY_STATE: &[u8] = b"m";
 pub(crate) const KEY_OLDEST_CELLS: &[u8] = b"o";
 /// `Deletes`: those that were at or below the purge horizon at a freeze.
 pub(crate) const KEY_PURGED: &[u8] = b"p";
-/// Followed by a stream ID and `seq u64`. A `QuarantineEntry`.
+/// The key continues with a stream ID and `seq u64`. The value is a `QuarantineEntry`.
 pub(crate) const PREFIX_QUARANTINE: &[u8] = b"q";
-/// Followed by a stream ID. A `RetentionReport`.
+/// The key continues with a stream ID. The value is a `RetentionReport`.
 pub(crate) const PREFIX_REPORT: &[u8] = b"r";
 /// The `TableSchema`.
 pub(crate) const KEY_SCHEMA: &[u8] = b"s";
-/// Followed by the 16 bytes of a request ID. Its response, packed (apply/idempotency.rs).
+/// The key continues with the 16 bytes of a request ID. The value is the request's response, packed
+/// (apply/idempotency.rs).
 pub(crate) const PREFIX_REQUEST_ID: &[u8] = b"t";
-/// Followed by `number u64`. An entry batch of late cells and tombstones.
+/// The key continues with `number u64`. The value is an entry batch of late cells and tombstones.
 pub(crate) const PREFIX_LATE: &[u8] = b"u";
-/// Followed by `number u64`. An entry batch of salvaged cells.
+/// The key continues with `number u64`. The value is an entry batch of salvaged cells.
 pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
 /// The `LateList`.
 pub(crate) const KEY_LATE: &[u8] = b"w";

@@ -51,10 +51,11 @@ pub struct Restored {
     pub rows: u64,
     /// Cells loaded.
     pub cells: u64,
-    /// Those of them that have expired since the backup, which only [`RestoreOptions::without_ttl`] keeps visible.
-    /// `None` if the table had its TTLs before it was counted; `rows` and `cells` then count what is visible.
+    /// How many of the loaded cells have expired since the backup. Only [`RestoreOptions::without_ttl`] keeps those
+    /// cells visible. The value is `None` if the table had its TTLs before it was counted; `rows` and `cells` then
+    /// count what is visible.
     pub expired_cells: Option<u64>,
-    /// It continued with the temporary table of an earlier run.
+    /// Whether the restore continued with the temporary table of an earlier run.
     pub resumed: bool,
     /// Temporary tables of other restores to this name, which have stopped or are still running.
     pub leftovers: Vec<String>,

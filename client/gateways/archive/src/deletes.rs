@@ -27,7 +27,7 @@ pub struct Delete {
 struct Reach {
     since: Option<i64>,
     until: Option<i64>,
-    /// Only the puts with a greater hlc.
+    /// If set, the delete may hide only the puts whose hlc is greater than this value.
     after_hlc: Option<Hlc>,
 }
 

@@ -7,7 +7,7 @@ pub type Result<T> = std::result::Result<T, ArchiveError>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// It has its own next step.
+    /// The Tidemark client failed. The client's error states its own next step.
     #[error(transparent)]
     Tidemark(#[from] ClientError),
     #[error("cannot {doing}: {cause}; {ACCESS_ACTION}")]
@@ -51,7 +51,7 @@ impl From<anyhow::Error> for ArchiveError {
     }
 }
 
-/// For `map_err`: what was being done with the archive's files.
+/// Returns a function for `map_err` that adds to an error what was being done with the archive's files.
 pub fn cannot<E: std::error::Error>(doing: &'static str) -> impl Fn(E) -> ArchiveError {
     move |error| ArchiveError::Store {
         doing,

@@ -33,7 +33,7 @@ pub struct Transfer<'a> {
 /// When a transfer is done.
 #[derive(Clone, Copy)]
 pub enum Goal<'a> {
-    /// Never.
+    /// The transfer is never done, and keeps following the changes.
     Follow,
     /// At the end of the stream's snapshot, which fills in the time before this archiver began.
     Backfill(&'a Progress),

@@ -28,7 +28,8 @@ pub async fn statement(view: &View) -> String {
     format!("CREATE OR REPLACE {kind} {} AS\n{query}", view.name)
 }
 
-/// Only the query engine may know the URL. The view of the wrong format is safe, because it names a missing column.
+/// Returns the archive's format, or assumes `ByDay` if the archive cannot be read: the query engine may be the only one
+/// that knows the URL. A view of the wrong format is safe, because the view names a missing column.
 async fn format_of(view: &View) -> Format {
     let read = async { Archive::open(&view.from)?.latest(&Job::default()).await };
     if let Ok(Ok(version)) = tokio::time::timeout(FORMAT_TIMEOUT, read).await {

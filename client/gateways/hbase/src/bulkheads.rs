@@ -33,7 +33,7 @@ struct Bulkhead {
 }
 
 impl Bulkheads {
-    /// Like [`Bulkheads::enter`]. `hbase:meta` needs no place.
+    /// Takes a place for a call to `target`, like [`Bulkheads::enter`]. A call to `hbase:meta` needs no place.
     pub(crate) async fn enter_for(&self, target: &Target, kind: CallKind) -> Result<Option<OwnedSemaphorePermit>> {
         match target {
             Target::Meta => Ok(None),

@@ -15,7 +15,7 @@ pub(crate) enum Status {
     Unreachable {
         problem: String,
     },
-    /// It denies every identity. Clients are still served, so that they learn why.
+    /// Tidemark denies every identity. Clients are still served, so that they learn why.
     Denied {
         problem: String,
     },

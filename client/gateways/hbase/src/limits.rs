@@ -199,7 +199,7 @@ pub(crate) const META_PAGE_ROWS_MAX: usize = 1_024;
 pub(crate) const READ_DROPPED_BYTES_MAX: usize = 4 << 20;
 /// The open scanners of one identity.
 pub(crate) const SCANNERS_MAX: usize = 4_096;
-/// Their estimated memory between calls.
+/// The limit on the estimated memory that the open scanners of one identity hold between calls.
 pub(crate) const SCANNERS_BYTES_MAX: usize = 1 << 30;
 /// How long an unused scanner is kept. It is the default of `hbase.client.scanner.timeout.period`.
 pub(crate) const SCANNER_LEASE: Duration = Duration::from_secs(60);

@@ -33,7 +33,7 @@ struct Rejection {
     count: u64,
 }
 
-/// By the message's index in the chunk.
+/// The rejections, keyed by the message's index in the chunk.
 #[derive(Default)]
 struct Rejections(BTreeMap<usize, Rejection>);
 

@@ -18,11 +18,11 @@ pub(crate) enum Failure {
     FamiliesChanged,
     /// A batch of one of these partitions is corrupt. They are at these offsets.
     Corrupt(Positions),
-    /// It may end by itself.
+    /// The failure may end by itself.
     Transient(String),
-    /// It needs an operator. This ends a process that has yet to start its first run, and is retried otherwise.
+    /// The failure needs an operator. A process that has yet to start its first run ends; any other process retries.
     Setup(String),
-    /// It ends the process.
+    /// The failure ends the process.
     Fatal(String),
 }
 

@@ -18,7 +18,7 @@ const CONFIG: &str = "sasl.oauthbearer.config";
 /// The poll loop waits for a request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// For an issuer that does not tell.
+/// The lifetime that is assumed for a token whose issuer does not state a lifetime.
 const LIFETIME_DEFAULT_SECONDS: u32 = 300;
 const ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
 

@@ -29,8 +29,8 @@ pub(crate) fn connect(config: &ClientConfig) -> KafkaResult<BaseConsumer<Log>> {
     Ok(consumer)
 }
 
-/// Those of `positions` at which the next batch is corrupt. The `rdkafka` crate does not name the partition of an
-/// error, so each gets a queue of its own. Blocks.
+/// Returns the entries of `positions` at which the next batch is corrupt. The `rdkafka` crate does not name the
+/// partition of an error, so each partition gets a queue of its own. This function blocks.
 pub(crate) fn find_corrupt(config: &ClientConfig, positions: &Positions) -> KafkaResult<Positions> {
     let mut config = config.clone();
     let consumer = Arc::new(connect(

@@ -41,7 +41,7 @@ const FIXED: [(&str, &str); 6] = [
     ("statistics.interval.ms", "2000"),
 ];
 
-/// Set by a flag, or another name for a fixed property.
+/// The reserved properties. Each is either set by a flag, or is another name for a fixed property.
 const RESERVED: [&str; 5] = [
     "bootstrap.servers",
     "metadata.broker.list",

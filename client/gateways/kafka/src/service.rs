@@ -154,9 +154,10 @@ struct Service {
     dead_letter_config: ClientConfig,
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
-    /// They outlive the runs, so that a topic that is replaced between two of them is reported too.
+    /// The IDs of the topics. The IDs outlive the runs, so that a topic that is replaced between two runs is reported
+    /// too.
     topic_ids: Arc<TopicIds>,
-    /// It outlives the runs, because it knows the highest epoch.
+    /// The Tidemark client. The client outlives the runs, because it knows the highest epoch.
     client: Option<Client>,
     /// Whether a run has passed its checks.
     has_started: bool,

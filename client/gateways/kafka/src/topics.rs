@@ -22,7 +22,7 @@ pub(crate) fn check<C: ClientContext>(client: &Client<C>, flag: &str, topic: &st
     count_partitions(client, flag, topic).map(drop)
 }
 
-/// Like [`check`], and returns the number of the topic's partitions.
+/// Checks the topic like [`check`], and returns the number of the topic's partitions.
 pub(crate) fn count_partitions<C: ClientContext>(
     client: &Client<C>,
     flag: &str,

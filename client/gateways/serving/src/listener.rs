@@ -33,7 +33,7 @@ impl Accepted {
 
 /// Sockets that share a protocol and a cap.
 pub struct Listener {
-    /// Its name in the log.
+    /// The listener's name in the log.
     pub name: &'static str,
     /// Made by [`bind`].
     pub sockets: Vec<TcpListener>,
@@ -45,7 +45,7 @@ pub struct Listener {
     pub refused: Counter,
 }
 
-/// Like `TcpListener::bind`, with a longer queue of connections to accept.
+/// Binds like `TcpListener::bind`, but with a longer queue of connections to accept.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

@@ -33,7 +33,8 @@ impl Watchdog {
         })
     }
 
-    /// For a part of the request that blocks its thread.
+    /// Runs `work` until it ends, or until the request is cancelled or times out. Use this method for a part of the
+    /// request that blocks its thread.
     pub async fn interruptible<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let request = self.0.lock().clone();
         let Some(request) = request else { return work.await };
@@ -45,7 +46,7 @@ impl Watchdog {
         }
     }
 
-    /// For work that may go on for long without yielding.
+    /// Fails if the request's time is up. Call this method in work that may go on for long without yielding.
     pub fn check(&self) -> Result<()> {
         match &*self.0.lock() {
             Some(request) if Instant::now() >= request.ends_at => Err(request.error()),

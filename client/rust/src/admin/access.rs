@@ -100,9 +100,9 @@ impl fmt::Display for Privilege {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ImportedGrants {
-    /// They stay effective. For a region that is lost or retired.
+    /// The grants stay effective. Choose this for a region that is lost or retired.
     Keep,
-    /// They lose their effect. For a region that is no longer trusted.
+    /// The grants lose their effect. Choose this for a region that is no longer trusted.
     Drop,
 }
 
@@ -111,7 +111,8 @@ pub enum ImportedGrants {
 pub enum GrantEffect {
     /// All of it.
     Full,
-    /// Only a part, because the regions that it came from hold no more. Lists the first few privileges that apply.
+    /// Only a part of the grant applies, because the regions that the grant came from hold no more. The list has the
+    /// first few privileges that apply.
     Partial(Vec<Privilege>),
     /// Nothing, for the same reason or because its token has expired.
     None,
@@ -143,9 +144,9 @@ pub struct TokenInfo {
     pub created_ms: u64,
     /// When it expires, in milliseconds since the Unix epoch.
     pub expires_ms: Option<u64>,
-    /// It has expired by the server's clock.
+    /// Whether the token has expired by the server's clock.
     pub is_expired: bool,
-    /// It has been revoked.
+    /// Whether the token has been revoked.
     pub is_revoked: bool,
     /// The regions that it was imported from; empty if it was created in this region.
     pub via: Vec<String>,
@@ -157,7 +158,8 @@ pub struct TokenInfo {
 pub struct RevokedCertificate {
     /// The SHA-256 of the certificate's public key.
     pub fingerprint: Vec<u8>,
-    /// It has no effect here on a node or admin certificate, because it came from a region without cluster admin.
+    /// If true, the revocation has no effect here on a node or admin certificate, because the revocation came from a
+    /// region without cluster admin.
     pub clients_only: bool,
     /// The regions that it was imported from; empty if it was revoked in this region.
     pub via: Vec<String>,
@@ -244,7 +246,7 @@ impl Admin {
         self.revoke_with(principal, permissions, table, None).await
     }
 
-    /// Like [`Admin::revoke`], and decides what happens to the grants imported from a region.
+    /// Revokes like [`Admin::revoke`], and decides what happens to the grants imported from a region.
     pub async fn revoke_with(
         &self,
         principal: &str,

@@ -206,8 +206,8 @@ impl Admin {
         self.set_failback(table, epoch, Drill::Manual).await
     }
 
-    /// Like [`Admin::begin_drill`], for a protected table. The owner then stops writing, ships everything and acts as
-    /// if it had failed. It resumes after 20 s unless the standby has taken over.
+    /// Begins a drill like [`Admin::begin_drill`], but for a protected table. The owner then stops writing, ships
+    /// everything and acts as if it had failed. The owner resumes after 20 s unless the standby has taken over.
     pub async fn begin_automatic_drill(&self, table: &str, epoch: u32) -> Result<()> {
         self.set_failback(table, epoch, Drill::Automatic).await
     }

@@ -95,11 +95,12 @@ pub struct TableInfo {
     pub peers: Vec<String>,
     /// The owner. `None` if every write is allowed because the table is not replicated.
     pub ownership: Option<Ownership>,
-    /// Set while a restore is loading the table. A read of timestamps that it lacks fails with `COPY_INCOMPLETE`.
+    /// The restore that is loading the table, if any. A read of timestamps that the table still lacks fails with
+    /// `COPY_INCOMPLETE`.
     pub restore: Option<tidemark_base::Restore>,
     /// The names of the rollups that read this table.
     pub rollups: Vec<String>,
-    /// Set if the nodes fill the table with the statistics of another.
+    /// The rollup's definition, if the nodes fill this table with the statistics of another table.
     pub rollup: Option<crate::Rollup>,
 }
 
@@ -151,7 +152,8 @@ impl Admin {
         self.in_region_at(self.shared.region_index(region)?)
     }
 
-    /// Like [`Admin::in_region`], for a position in the client's list of regions. 0 is the preferred region.
+    /// Selects a region like [`Admin::in_region`], but by its position in the client's list of regions. 0 is the
+    /// preferred region.
     pub fn in_region_at(&self, index: usize) -> Result<Admin> {
         Ok(Admin {
             region: Some(self.shared.region_at(index)?),
@@ -177,7 +179,8 @@ impl Admin {
         self.list_tables_with(Consistency::Linearizable).await
     }
 
-    /// Like [`Admin::list_tables`]. With [`Consistency::Local`] it needs no quorum, and the list may be stale.
+    /// Lists the tables like [`Admin::list_tables`], with the given consistency. With [`Consistency::Local`] the call
+    /// needs no quorum, and the list may be stale.
     pub async fn list_tables_with(&self, consistency: Consistency) -> Result<Vec<TableInfo>> {
         let consistency = consistency.to_wire();
         let list = |t: Target, r| async move { Ok(t.tables().list_tables(t.request(r)).await?.into_inner()) };
@@ -430,7 +433,7 @@ impl Admin {
         self.execute_longer(Duration::ZERO, idempotency, request, rpc).await
     }
 
-    /// Like [`Admin::execute`], for a request that may take `longer` than the others.
+    /// Runs a request like [`Admin::execute`], but gives the request the extra time `longer`.
     async fn execute_longer<R, T, F, Fut>(
         &self,
         longer: Duration,

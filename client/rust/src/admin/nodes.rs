@@ -30,8 +30,8 @@ impl Admin {
         self.set_node_state(node, v1::NodeState::Active).await
     }
 
-    /// Like [`Admin::drain_node`], and the node is then removed permanently: it appears in `removed` of the list, and
-    /// its process exits. The node may be dead.
+    /// Drains the node like [`Admin::drain_node`], and then removes the node permanently: the node appears in `removed`
+    /// of the list, and its process exits. The node may be dead.
     pub async fn decommission_node(&self, node: u64) -> Result<()> {
         self.set_node_state(node, v1::NodeState::Decommissioning).await
     }

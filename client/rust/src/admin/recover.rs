@@ -31,9 +31,9 @@ pub struct Recovery {
 pub struct RecoveredTablet {
     /// The tablet's ID.
     pub id: u64,
-    /// Its table.
+    /// The table that the tablet belongs to.
     pub table: String,
-    /// Its rows.
+    /// The tablet's row range.
     pub range: RowRange,
     /// The node from which it continues.
     pub node: u64,

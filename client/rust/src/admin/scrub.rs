@@ -28,7 +28,7 @@ pub struct ScrubReport {
     pub verified_bytes: u64,
     /// Bytes of cells compared.
     pub compared_bytes: u64,
-    /// Empty if every replica was checked and is intact.
+    /// The scrub's findings. The list is empty if every replica was checked and is intact.
     pub findings: Vec<ScrubFinding>,
 }
 

@@ -58,7 +58,7 @@ impl Admin {
         self.enable_replication_with(table, peer, LinkOptions::default()).await
     }
 
-    /// Like [`Admin::enable_replication`], with settings for the link.
+    /// Enables replication like [`Admin::enable_replication`], with settings for the link.
     pub async fn enable_replication_with(
         &self,
         table: &str,

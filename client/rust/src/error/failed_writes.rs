@@ -33,7 +33,7 @@ pub struct FailureCount {
 pub struct FailedWrite {
     /// The mutation.
     pub mutation: RowMutation,
-    /// Its own error.
+    /// The error of this particular mutation.
     pub error: Arc<ClientError>,
 }
 

@@ -225,7 +225,7 @@ impl StdError for ClientError {
 /// How far the request of a failed attempt got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// It failed inside the client.
+    /// The request failed inside the client.
     Local,
     /// No connection could be opened, or the request was turned away before a handler saw it.
     Unsent,

@@ -158,9 +158,9 @@ fn suspect_interval(shared: &Shared) -> Duration {
 struct Answers {
     /// The addresses that were asked.
     asked: BTreeSet<Arc<str>>,
-    /// Those that have not answered.
+    /// The addresses that were asked and have not answered.
     silent: BTreeSet<Arc<str>>,
-    /// By node ID, also those that another node has collected.
+    /// The responses, keyed by node ID. They include the responses that another node has collected.
     responses: BTreeMap<u64, v1::ProbeResponse>,
     refusals: Vec<Failure>,
     /// A node responded with another error.

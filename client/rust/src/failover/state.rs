@@ -102,7 +102,7 @@ struct Region {
     tables: BTreeMap<String, TableCopy>,
     /// The start of the first of the consecutive probes that found the region unable or lost.
     unable_since: Option<Instant>,
-    /// The same for probes that found it electing, unable or lost.
+    /// The start of the first of the consecutive probes that found the region electing, unable or lost.
     unserved_since: Option<Instant>,
     serving_since: Option<Instant>,
     stalled_since: Option<Instant>,

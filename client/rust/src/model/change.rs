@@ -12,7 +12,8 @@ use tidemark_base::{CommitTs, RowRange};
 pub struct Change {
     /// The row key, or the first row of a range.
     pub row: Bytes,
-    /// Of two changes to a cell, the one with the greater commit timestamp wins. The order of arrival does not count.
+    /// The commit timestamp. Of two changes to a cell, the change with the greater commit timestamp wins. The order of
+    /// arrival does not count.
     pub commit: CommitTs,
     /// 0 for a change from the log. Otherwise the number of the snapshot: an hlc through which it has every delete that
     /// still counts. A put in it is hidden only by deletes with a greater hlc, or with at least its number. Of the
@@ -53,7 +54,7 @@ pub enum Operation {
         end: Option<Bytes>,
         /// The family.
         family: Arc<str>,
-        /// It leaves out what has expired, so an archive keeps those cells.
+        /// The range of timestamps. The range leaves out what has expired, so an archive keeps the expired cells.
         timestamps: TimestampRange,
     },
 }
@@ -66,7 +67,8 @@ pub struct ChangePage {
     pub changes: Vec<Change>,
     /// The gaps that the stream has passed. A snapshot heals those that are not permanent.
     pub gaps: Vec<ChangeGap>,
-    /// It covers this page and the earlier ones. The first page has one, and then about one page a second.
+    /// A checkpoint that covers this page and the earlier pages. The first page has a checkpoint, and after that about
+    /// one page a second has one.
     pub checkpoint: Option<Checkpoint>,
 }
 
@@ -93,8 +95,8 @@ pub struct Checkpoint {
     pub token: Bytes,
     /// Every change that the region had applied by this time has been delivered, apart from snapshots.
     pub read_through: Timestamp,
-    /// The same for every change that any linked region had committed by this time. It stands still while a peer is
-    /// down, and can be 15 minutes old if a tablet is idle.
+    /// Every change that any linked region had committed by this time has been delivered, apart from snapshots. This
+    /// time stands still while a peer is down, and can be 15 minutes old if a tablet is idle.
     pub complete_through: Timestamp,
     /// The number of row ranges whose snapshot is not complete.
     pub snapshots_pending: u32,

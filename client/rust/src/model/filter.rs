@@ -116,7 +116,8 @@ impl Filter {
         self
     }
 
-    /// Like [`Filter::value`], for numbers that pass two comparisons, such as those of a range.
+    /// Filters like [`Filter::value`], but selects the numbers that pass two comparisons, such as the bounds of a
+    /// range.
     pub fn value_both(mut self, first: (CompareOp, impl Into<Value>), second: (CompareOp, impl Into<Value>)) -> Filter {
         let filter = Some(value_filter::Filter::Both(v1::Both {
             first: Some(comparison(first.0, first.1)),
@@ -162,7 +163,8 @@ impl Filter {
         self.any_of(wire_column(family, qualifier), vec![comparison(op, operand)])
     }
 
-    /// Like [`Filter::attribute`], for a column that must equal one of these values. A filter takes 1 to 1,000 values.
+    /// Filters like [`Filter::attribute`], but the column must equal one of these values. A filter takes 1 to 1,000
+    /// values.
     pub fn attribute_in<V: Into<Value>>(
         self,
         family: impl Into<String>,

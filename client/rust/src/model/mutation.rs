@@ -93,9 +93,9 @@ impl RowMutation {
         RowMutation::with_capacity(row, 0, 0)
     }
 
-    /// Like [`RowMutation::new`], but preallocates for `mutations` operations with `bytes` bytes of qualifiers and
-    /// values in total. Without this, reallocation took more than half the CPU time of a client writing ten-cell rows
-    /// at full speed.
+    /// Creates a mutation like [`RowMutation::new`], but preallocates for `mutations` operations with `bytes` bytes of
+    /// qualifiers and values in total. Without preallocation, reallocation took more than half the CPU time of a client
+    /// writing ten-cell rows at full speed.
     pub fn with_capacity(row: impl AsRef<[u8]>, mutations: usize, bytes: usize) -> RowMutation {
         RowMutation {
             row: Bytes::copy_from_slice(row.as_ref()),

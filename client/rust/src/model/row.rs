@@ -62,8 +62,8 @@ impl Cell {
         }
     }
 
-    /// Like [`Cell::value`], but in an untyped column that has been given a type, the bytes that were written: 4 for an
-    /// `int32`, for example.
+    /// Returns the value's bytes like [`Cell::value`]. In an untyped column that has been given a type, this method
+    /// returns the bytes that were written: 4 for an `int32`, for example.
     pub fn into_stored(self) -> Bytes {
         self.encoded.map_or(self.value, |bytes| *bytes)
     }

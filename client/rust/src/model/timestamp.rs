@@ -34,17 +34,17 @@ impl Timestamp {
         SystemTime::now().into()
     }
 
-    /// From microseconds since the Unix epoch.
+    /// Creates a timestamp from microseconds since the Unix epoch.
     pub const fn from_micros(micros: i64) -> Timestamp {
         Timestamp(micros)
     }
 
-    /// From milliseconds since the Unix epoch.
+    /// Creates a timestamp from milliseconds since the Unix epoch.
     pub const fn from_millis(millis: i64) -> Timestamp {
         Timestamp(millis.saturating_mul(1_000))
     }
 
-    /// From seconds since the Unix epoch.
+    /// Creates a timestamp from seconds since the Unix epoch.
     pub const fn from_secs(seconds: i64) -> Timestamp {
         Timestamp(seconds.saturating_mul(1_000_000))
     }
@@ -64,7 +64,8 @@ impl Timestamp {
         self.0.div_euclid(1_000_000)
     }
 
-    /// From the microseconds of a clock or a date. The last one of 1969 must not turn into [`SERVER_TIMESTAMP`].
+    /// Creates a timestamp from the microseconds of a clock or a date. The last microsecond of 1969 becomes the one
+    /// before, because it must not turn into [`SERVER_TIMESTAMP`].
     pub(crate) fn from_clock(micros: i64) -> Timestamp {
         Timestamp(micros - i64::from(micros == SERVER_TIMESTAMP.0))
     }

@@ -30,9 +30,9 @@ impl TimestampRange {
     /// Every timestamp.
     pub const ALL: TimestampRange = TimestampRange { start: None, end: None };
 
-    /// For a delete in a [`RowMutation`](crate::RowMutation): every timestamp up to the end of the server's current
-    /// millisecond. It covers the earlier puts that the server has stamped, whatever the client's clock shows, and
-    /// spares versions in the future. Anywhere else it is an inverted range.
+    /// Every timestamp up to the end of the server's current millisecond, for a delete in a
+    /// [`RowMutation`](crate::RowMutation). The range covers the earlier puts that the server has stamped, whatever the
+    /// client's clock shows, and spares versions in the future. Anywhere else this value is an inverted range.
     pub const THROUGH_SERVER_TIME: TimestampRange = TimestampRange {
         start: Some(Timestamp::from_micros(0)),
         end: Some(SERVER_TIMESTAMP),
@@ -43,7 +43,7 @@ impl TimestampRange {
         (timestamp..=timestamp).into()
     }
 
-    /// From a range of microseconds since the Unix epoch.
+    /// Creates a timestamp range from a range of microseconds since the Unix epoch.
     pub fn from_micros(range: impl RangeBounds<i64>) -> TimestampRange {
         let start = match range.start_bound() {
             Bound::Included(&start) => Some(start),
@@ -77,7 +77,8 @@ impl TimestampRange {
         tidemark_base::TimestampRange::for_delete(start, end)
     }
 
-    /// Like [`TimestampRange::for_delete`], but also takes [`TimestampRange::THROUGH_SERVER_TIME`].
+    /// Converts the range like [`TimestampRange::for_delete`], but also accepts
+    /// [`TimestampRange::THROUGH_SERVER_TIME`].
     pub(crate) fn for_delete_in_row(self) -> tidemark_base::Result<tidemark_base::TimestampRange> {
         let [start, end] = self.micros();
         tidemark_base::TimestampRange::for_delete_in_row(start, end)

@@ -188,7 +188,7 @@ impl SerializeMap for Fields {
 enum Scalar {
     Absent,
     Value(Value),
-    /// Only of the time field. Elsewhere a timestamp is text.
+    /// The value of the time field. In any other field, a timestamp is text.
     Time(Timestamp),
 }
 

@@ -32,8 +32,8 @@ impl Drop for WritePermit<'_> {
 }
 
 impl Shared {
-    /// Like [`Shared::routing`], but the wait ends when the route is lost. If the active region lacks the table or some
-    /// of its data, the request also waits until the client has looked for a better one.
+    /// Returns the routing like [`Shared::routing`], but the wait ends when the route is lost. If the active region
+    /// lacks the table or some of its data, the request also waits until the client has looked for a better region.
     pub(crate) async fn request_routing(
         &self,
         route: Route,

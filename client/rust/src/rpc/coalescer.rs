@@ -77,7 +77,7 @@ type Collected = Arc<Mutex<Option<Merged>>>;
 /// A request that still takes rows.
 struct Merged {
     address: Arc<str>,
-    /// That of the first row.
+    /// The request of the first row.
     request: v1::WriteRequest,
     rows: Vec<Member>,
 }

@@ -99,7 +99,7 @@ impl CommitDeadline {
         self.node.time.estimate(at).or_else(|| self.region.estimate(at))
     }
 
-    /// Like [`CommitDeadline::run`], for a unary RPC.
+    /// Runs a unary RPC in the same way as [`CommitDeadline::run`].
     pub(crate) async fn send<T, Fut>(
         &self,
         timeout: Duration,

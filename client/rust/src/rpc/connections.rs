@@ -36,11 +36,13 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 const NODES_MAX: usize = 4_096;
 /// How long other nodes are preferred over one that was unreachable.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
-/// The same for a node whose certificate or cluster was wrong, which lasts until someone corrects it.
+/// How long other nodes are preferred over a node whose certificate or cluster was wrong. Such a fault lasts until
+/// someone corrects it.
 const REFUSED_FOR: Duration = Duration::from_secs(5);
 /// The interval between background probes of an address that has responded before, and so is likely to return.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for any other address. It is also the timeout of such a probe.
+/// The interval between background probes of an address that has never responded, or that was refused. The interval is
+/// also the timeout of such a probe.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long channels are kept despite failures. It limits the handshakes that an outage causes.
 const RETIRE_AFTER: Duration = Duration::from_secs(1);

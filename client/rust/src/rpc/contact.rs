@@ -29,7 +29,7 @@ pub(crate) struct Question<'a> {
 /// One node's reaction to a probe.
 pub(crate) struct Probed {
     pub(crate) address: Arc<str>,
-    /// Also present if the node responded with an error.
+    /// The node's identity, which is present even if the node responded with an error.
     identity: Option<Identity>,
     pub(crate) outcome: Result<v1::ProbeResponse, Failure>,
 }

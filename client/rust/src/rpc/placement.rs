@@ -29,9 +29,9 @@ const HANDOVER_MAX: Duration = Duration::from_secs(2);
 pub(crate) enum Via {
     /// The caller chose it.
     Pinned,
-    /// It is the active region.
+    /// The region is the active region.
     Active,
-    /// It is the primary that serves a read, or the weights chose it. Another region can take over.
+    /// The region is the primary that serves a read, or the weights chose the region. Another region can take over.
     Preferred,
     /// No other region takes the write.
     Owner { mode: ReplicationMode, is_hint: bool },
@@ -126,7 +126,8 @@ impl TablePolicy {
 }
 
 impl Shared {
-    /// Like [`Shared::placement`], but marks the table as in use, and first waits for the probes that cover it.
+    /// Returns the placement like [`Shared::placement`], but marks the table as in use, and first waits for the probes
+    /// that cover the table.
     pub(crate) async fn probed_placement(
         &self,
         table: &str,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// Over how many connections a probe tries to reach a region whose seeds may be load balancers.
+/// The number of connections over which a probe tries to reach a region whose seeds may be load balancers.
 const PROBE_CONNECTIONS: usize = 4;
 
 /// One region's addresses, connections and routing cache.

@@ -40,7 +40,7 @@ pub(crate) struct RoutingView {
     /// Increases with each refresh, so that a caller can identify the view that it found stale.
     pub(crate) revision: u64,
     pub(crate) table: String,
-    /// Sorted by start key.
+    /// The table's tablets, sorted by start key.
     pub(crate) tablets: Vec<TabletView>,
     /// At most 64, so a linear search is as fast as a map.
     pub(crate) families: Vec<FamilyView>,
@@ -116,7 +116,8 @@ impl RoutingView {
         self.outdated.load(Ordering::Relaxed)
     }
 
-    /// Like [`RoutingView::is_outdated`], but true for only one caller, which then refreshes the view.
+    /// Checks the view like [`RoutingView::is_outdated`], but returns true to only one caller, which then refreshes the
+    /// view.
     pub(crate) fn take_outdated(&self) -> bool {
         self.is_outdated() && self.outdated.swap(false, Ordering::Relaxed)
     }

@@ -188,7 +188,7 @@ impl Shared {
         self.update_failover(|failover, now| failover.apply(region, event, now));
     }
 
-    /// Like [`Shared::record_event`], and wakes the requests that wait for a probe.
+    /// Records a probe like [`Shared::record_event`], and wakes the requests that wait for a probe.
     pub(crate) fn record_probe(&self, region: usize, probe: Event) {
         let known = self.failover_obstacle();
         let stale_table = || self.read_failover(|failover, now| failover.stale_table_in_use(now).map(str::to_owned));
@@ -440,7 +440,7 @@ impl Shared {
         self.target_of(region, view, tablet, timeout)
     }
 
-    /// Like [`Shared::target`], for a tablet's index in the view.
+    /// Returns the target like [`Shared::target`], but takes the tablet's index in the view.
     pub(crate) fn target_of(
         &self,
         region: usize,

@@ -89,8 +89,8 @@ impl AggregateRequest {
         self
     }
 
-    /// Like [`AggregateRequest::count_records`], and also computes the statistics of these qualifiers from the same
-    /// snapshot. No qualifier may be empty.
+    /// Counts the records like [`AggregateRequest::count_records`], and also computes the statistics of these
+    /// qualifiers from the same snapshot. No qualifier may be empty.
     pub fn count_records_with(mut self, qualifiers: impl IntoIterator<Item = Bytes>) -> AggregateRequest {
         self.with_statistics = qualifiers.into_iter().collect();
         self.count_records()

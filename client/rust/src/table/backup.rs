@@ -47,7 +47,8 @@ pub struct BackupPageOptions {
     pub full: bool,
     /// The previous page's mark, if its `mark_range` contains the start of the range.
     pub previous: Option<BackupMark>,
-    /// As in [`Filter::as_of`](crate::Filter::as_of). The page then has all cells, and no mark.
+    /// The time as of which to read, as in [`Filter::as_of`](crate::Filter::as_of). If the time is set, the page has
+    /// all cells, and no mark.
     pub as_of: Option<crate::Timestamp>,
     /// The previous page's `inside`.
     pub inside: Option<BackupPosition>,
@@ -111,7 +112,8 @@ pub struct BackupPage {
     pub mark: Option<BackupMark>,
     /// The rows of the tablet that was read.
     pub mark_range: RowRange,
-    /// Set if more pages of the page's only row follow. Pass it with the same range.
+    /// The position within the page's only row, if more pages of that row follow. Pass the position with the same
+    /// range.
     pub inside: Option<BackupPosition>,
 }
 

@@ -62,7 +62,7 @@ impl ChangesRequest {
         self
     }
 
-    /// Only these rows, so that several readers can share a table. A token has its own rows.
+    /// Restricts the stream to these rows, so that several readers can share a table. A resume token has its own rows.
     pub fn rows(mut self, rows: RowRange) -> ChangesRequest {
         self.0.range = Some(wire_range(&rows));
         self

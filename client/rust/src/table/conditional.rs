@@ -56,7 +56,8 @@ pub enum Unchanged {
     Applied {
         /// False if the mutation of that request was empty.
         wrote: bool,
-        /// Its puts with their final timestamps, in the order of a [`Row`], except those that it replaced or deleted.
+        /// The puts of the applied request with their final timestamps, in the order of a [`Row`]. The puts that the
+        /// request itself replaced or deleted are left out.
         cells: Vec<Cell>,
     },
 }
@@ -112,8 +113,8 @@ impl Table {
         Ok(self.send_check(request).await?.matched)
     }
 
-    /// Like [`Table::get_filtered`], but linearizable, and in the region that runs the table's conditional writes. It
-    /// locks nothing.
+    /// Reads a row like [`Table::get_filtered`], but the read is linearizable, and runs in the region that runs the
+    /// table's conditional writes. The read locks nothing.
     pub async fn get_for_update(&self, row: impl AsRef<[u8]>, filter: Filter) -> Result<Option<Row>> {
         let mut table = self.with_consistency(Consistency::Linearizable);
         let placement = self.placement(Idempotency::RequestId, self.shared.deadline()).await;
@@ -241,8 +242,8 @@ impl Table {
         count.ok_or_else(counter_missing)
     }
 
-    /// Like [`Table::increment`], for the counters of HBase and Bigtable: an untyped column holds 8 big-endian bytes,
-    /// and the sum wraps around. Any other length fails with `NOT_A_COUNTER`.
+    /// Increments like [`Table::increment`], but uses the counter format of HBase and Bigtable: an untyped column holds
+    /// 8 big-endian bytes, and the sum wraps around. A value of any other length fails with `NOT_A_COUNTER`.
     pub async fn increment_binary(
         &self,
         row: impl AsRef<[u8]>,

@@ -57,7 +57,7 @@ impl Table {
         self.digest_with_progress(ranges, now, |_| {}).await
     }
 
-    /// Like [`Table::digest`], but calls `progress` with the running total as tablets finish.
+    /// Computes the digest like [`Table::digest`], and calls `progress` with the running total as tablets finish.
     pub async fn digest_with_progress(
         &self,
         ranges: Vec<RowRange>,

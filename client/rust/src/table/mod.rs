@@ -100,7 +100,8 @@ impl Table {
         self.in_region_at(self.shared.region_index(region)?)
     }
 
-    /// Like [`Table::in_region`], for a position in the client's list of regions. 0 is the preferred region.
+    /// Selects a region like [`Table::in_region`], but by its position in the client's list of regions. 0 is the
+    /// preferred region.
     pub fn in_region_at(&self, index: usize) -> Result<Table> {
         Ok(Table {
             region: Some(self.shared.region_at(index)?),
@@ -203,7 +204,7 @@ impl Table {
         self.write_range_delete(range, timestamps.into()).await
     }
 
-    /// Like [`Table::delete_range`], for every row of the table.
+    /// Deletes like [`Table::delete_range`], but in every row of the table.
     pub async fn delete_all_rows(&self, timestamps: impl Into<TimestampRange>) -> Result<Written> {
         self.write_range_delete(RowRange::all(), timestamps.into()).await
     }
@@ -316,7 +317,7 @@ impl Table {
         Scan::start(self.clone(), request)
     }
 
-    /// Like [`Table::scan`], but streams within rows too. Use it for rows with a long history.
+    /// Scans like [`Table::scan`], but streams within rows too. Use this method for rows with a long history.
     ///
     /// ```no_run
     /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {

@@ -40,13 +40,14 @@ pub struct Durable<T> {
 /// Why a region has not confirmed receipts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Doubt {
-    /// It may still do so.
+    /// The region may still confirm the receipts.
     Pending,
-    /// It never will, for example because it has been replaced as the owner, or has no link any more.
+    /// The region will never confirm the receipts, for example because it has been replaced as the owner, or has no
+    /// link any more.
     Permanent,
-    /// Its links have expired, so only a resync can ship the writes.
+    /// The region's links have expired, so only a resync can ship the writes.
     Expired,
-    /// It has restarted or has a new link, and cannot vouch for earlier writes.
+    /// The region has restarted or has a new link, and cannot vouch for earlier writes.
     Forgotten,
 }
 
@@ -68,7 +69,7 @@ struct Origin {
 #[derive(Clone, Debug)]
 struct Written {
     ranges: BTreeSet<(Bytes, Option<Bytes>)>,
-    /// That of the earliest receipt.
+    /// The time at which the earliest receipt was issued.
     issued_ms: u64,
 }
 
@@ -210,7 +211,7 @@ impl Table {
         self.ask_origin(receipts, timeout).await.map_err(|(_, error)| error)
     }
 
-    /// Like [`Table::confirm`], and also says what waiting longer could bring.
+    /// Asks for confirmation like [`Table::confirm`], and also says what waiting longer could bring.
     pub(crate) async fn ask_origin(&self, receipts: Receipts, timeout: Duration) -> Confirmation {
         if receipts.is_incomplete {
             return Err((Doubt::Permanent, self.pending("the server returned no receipt")));

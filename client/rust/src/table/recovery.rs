@@ -32,7 +32,7 @@ pub(super) struct Recovery {
     region: Option<usize>,
     /// The region and revision of the current routing view.
     view: Option<(usize, u64)>,
-    /// The same for the last view that a failure has put in doubt.
+    /// The region and revision of the last routing view that a failure has put in doubt.
     stale: Option<(usize, u64)>,
     interruption: Option<Interruption>,
 }
@@ -40,8 +40,8 @@ pub(super) struct Recovery {
 /// The failures since the last progress.
 struct Interruption {
     failures: u32,
-    /// It runs from the first failure. If it ran from the last progress, it would include the caller's processing time,
-    /// and a slow caller would lose the read at its first interruption.
+    /// The deadline, which runs from the first failure. If the deadline ran from the last progress, it would include
+    /// the caller's processing time, and a slow caller would lose the read at its first interruption.
     deadline: Instant,
     rejected_view: RejectedView,
     last_error: Option<ClientError>,

@@ -60,7 +60,8 @@ pub struct RowChunk {
     pub resume_token: Option<Bytes>,
 }
 
-/// Like [`Scan`], but delivers each row in chunks, so its memory does not depend on the length of rows.
+/// A scan like [`Scan`] that delivers each row in chunks, so that the scan's memory does not depend on the length of
+/// rows.
 ///
 /// After an interruption, the scan resumes after the last cell. A row that is resumed in its middle is not one
 /// snapshot: it may show a write in some columns and not in others.

@@ -30,7 +30,7 @@ pub enum Replicated {
 pub struct WriteTracker {
     /// Pinned to the region.
     table: Table,
-    /// From the latest response.
+    /// The tracker's token from the latest response.
     token: Arc<Mutex<String>>,
 }
 

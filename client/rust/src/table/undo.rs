@@ -27,13 +27,13 @@ impl Undo {
         })
     }
 
-    /// Only in these rows.
+    /// Restricts the undo to these rows.
     pub fn rows(mut self, rows: &RowRange) -> Undo {
         self.0.range = Some(wire_range(rows));
         self
     }
 
-    /// Only in these families, columns and timestamps. A filter with other conditions is refused.
+    /// Restricts the undo to the filter's families, columns and timestamps. A filter with other conditions is refused.
     pub fn filter(mut self, filter: &Filter) -> Undo {
         self.0.filter = Some(filter.to_wire());
         self
@@ -68,7 +68,8 @@ pub struct UndoPage {
     pub rows: Vec<Bytes>,
     /// The number of those cells. It omits those of an attempt whose response was lost.
     pub cells: u64,
-    /// In the last page: why another region may not have all restored cells yet. They are still being replicated.
+    /// The reason why another region may not have all restored cells yet. Only the last page has a reason. The cells
+    /// are still being replicated.
     pub peer_pending: Option<String>,
     /// The span of the changed cells' timestamps. A server of release 0.2.0 does not report it.
     pub timestamps: Option<Range<Timestamp>>,

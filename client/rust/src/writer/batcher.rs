@@ -69,12 +69,12 @@ pub(crate) struct Batcher {
     retries: Vec<Retry>,
     /// Retries that are due, for each tablet of the view. They are sent before new writes.
     due_retries: Vec<VecDeque<Retry>>,
-    /// By region and tablet ID.
+    /// The batches in flight, keyed by region and tablet ID.
     in_flight: BTreeMap<(usize, u64), InFlight>,
     linger: Linger,
     flushes: Flushes,
     pub(super) outcomes: Arc<Mutex<Outcomes>>,
-    /// With `wait_for_peer`: the written rows that the task has not taken yet.
+    /// The written rows that the task has not taken yet. Rows are collected here only with `wait_for_peer`.
     durable: Vec<DurableWrite>,
     /// No batch is due before this time.
     send_at: Option<Instant>,

@@ -9,7 +9,7 @@ use tidemark_base::limits;
 /// [their memory](field@WriterOptions::retained_bytes_max).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WhenFull {
-    /// It forgets the oldest, and counts them as unprotected. The outage of a peer stops no write.
+    /// The writer forgets the oldest rows, and counts them as unprotected. The outage of a peer stops no write.
     #[default]
     Continue,
     /// [`Writer::write`] waits for room, and fails with `RPO_EXCEEDED` at the retry deadline. So writes stop while a

@@ -19,7 +19,7 @@ pub struct WriterStats {
     /// The acknowledged rows that no peer is known to have: usually those of the last second or two. It is always 0 if
     /// the writer keeps no rows, for example because the table has no peer.
     pub rows_at_risk: u64,
-    /// Those of them that the writer no longer has, so that it cannot resend them.
+    /// How many of `rows_at_risk` the writer no longer has, and therefore cannot resend.
     pub rows_unprotected: u64,
     /// The size of those that it has.
     pub retained_bytes: usize,

@@ -149,7 +149,8 @@ fn is_exact_integer(number: f64) -> bool {
 }
 
 impl Scalar<'_> {
-    /// The same value in the type of a column. Fails with `TYPE_MISMATCH` if there is none.
+    /// Converts the scalar to the same value in the type of a column. Fails with `TYPE_MISMATCH` if the type has no
+    /// such value.
     #[inline]
     pub(super) fn convert(self, column: ColumnType, family: &str, qualifier: &[u8]) -> Result<Value> {
         let column = match self {

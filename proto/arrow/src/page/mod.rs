@@ -136,7 +136,7 @@ pub struct PageBuilder {
     buffer_bytes: usize,
     collector: Box<dyn Collector>,
     out: Output,
-    /// Empty before the first row.
+    /// The key of the current row, which is empty before the first row.
     row: Vec<u8>,
     extent: Extent,
     /// The type of the selected column and the cost of each of its cells, if it is needed.
@@ -149,7 +149,7 @@ pub struct PageBuilder {
     work_bytes: usize,
     /// True once a row was declined because the page is full.
     has_declined: Cell<bool>,
-    /// Set if the page has ended within a row, or has failed.
+    /// The position at which the page has ended within a row, or the error with which the page has failed.
     end: Option<Result<Position>>,
 }
 

@@ -47,7 +47,7 @@ impl Position {
         Position::row_start(&[row, &[0]].concat())
     }
 
-    /// The same point, without what was learned about data that may change.
+    /// Returns the same position without the stride, which was learned from data that may change.
     pub fn without_stride(&self) -> Position {
         Position {
             stride: None,

@@ -130,9 +130,10 @@ pub struct Request {
     pub timestamps: TimestampRange,
     /// All of these must hold.
     pub conditions: Vec<Condition>,
-    /// Only the rows whose key matches. The caller has validated it.
+    /// If set, only the rows whose key matches this regular expression are selected. The caller has validated the
+    /// expression.
     pub row_regex: Option<String>,
-    /// Only the newest versions of each column. The conditions apply to those.
+    /// If set, only this many of each column's newest versions are selected. The conditions apply to those versions.
     pub latest: Option<u32>,
 }
 

@@ -153,11 +153,11 @@ pub struct PassResult {
 #[derive(Debug)]
 pub struct Aggregates {
     spec: AggregateSpec,
-    /// In name order.
+    /// The families, sorted by name.
     families: Vec<Family>,
     window: Window,
     table: GroupTable,
-    /// In order. `table` may have more values for the same groups.
+    /// Groups with their statistics, in sorted order. `table` may have more values for the same groups.
     sorted: Vec<(GroupKey, Stats)>,
     bytes_max: usize,
     /// The last timestamps of known buckets, by their start. Every row and column visits the same buckets.
@@ -193,9 +193,9 @@ struct OpenGroup {
 /// Where the open group is in the table.
 #[derive(Clone, Copy, Debug)]
 enum Slot {
-    /// It has not been looked up.
+    /// The group has not been looked up.
     Unknown,
-    /// It is outside the window, or its family is ignored.
+    /// The group is outside the window, or its family is ignored.
     Excluded,
     At(usize),
 }

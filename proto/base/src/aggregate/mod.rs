@@ -36,13 +36,13 @@ use crate::selector::Attribute;
 /// The decoded values of a column, one per timestamp.
 #[derive(Clone, Copy, Debug)]
 pub enum Values<'a> {
-    /// For [`Decoding::Float`].
+    /// The values of a column with [`Decoding::Float`].
     Floats(&'a [f64]),
-    /// For [`Decoding::Integer`].
+    /// The values of a column with [`Decoding::Integer`].
     Integers(&'a [i64]),
-    /// For [`Decoding::Decimal`]; `None` is text that is not a number.
+    /// The values of a column with [`Decoding::Decimal`]. `None` stands for text that is not a number.
     Decimals(&'a [Option<Number>]),
-    /// For [`Decoding::Skip`].
+    /// No values are decoded, because the column has [`Decoding::Skip`].
     Skipped,
 }
 

@@ -17,15 +17,15 @@ pub enum NumberForm {
 /// How the values of one column are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decoding {
-    /// As `float64`.
+    /// The values are decoded as `float64`.
     Float,
-    /// As `int64`.
+    /// The values are decoded as `int64`.
     Integer,
-    /// As `bool`, which counts as 0 or 1.
+    /// The values are decoded as `bool`, and count as 0 or 1.
     Bool,
-    /// With [`Number::from_decimal`].
+    /// The values are decoded with [`Number::from_decimal`].
     Decimal,
-    /// As `string`, which has only a count, a first and a last value.
+    /// The values are decoded as `string`. Such a column has only a count, a first and a last value.
     String,
     /// The values are not needed.
     Skip,

@@ -23,7 +23,7 @@ pub struct RecordCounter {
     has_statistics: bool,
     row: Vec<u8>,
     family: FamilyId,
-    /// Not yet counted, in any order, and possibly repeated.
+    /// The timestamps that have not been counted yet. They are in any order, and may repeat.
     timestamps: Vec<i64>,
     has_overflowed: bool,
 }

@@ -100,16 +100,16 @@ impl Sum {
 /// The value of a [`Sample`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum SampleValue {
-    /// From a numeric or `bool` column.
+    /// A value from a numeric or `bool` column.
     Number(Number),
-    /// From a `string` column.
+    /// A value from a `string` column.
     String(String),
 }
 
 /// A value with its timestamp.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// In microseconds since the Unix epoch.
+    /// The timestamp, in microseconds since the Unix epoch.
     pub timestamp: i64,
     /// The value.
     pub value: SampleValue,
@@ -134,7 +134,7 @@ impl Sample {
 pub struct Summary {
     /// How many numbers there are.
     pub count: u64,
-    /// Their sum.
+    /// The sum of the numbers.
     pub sum: Sum,
     /// The least.
     pub min: Number,

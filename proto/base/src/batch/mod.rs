@@ -46,7 +46,8 @@ use crate::range::{RowRange, TimestampRange};
 use crate::row_entry::Scope;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// As the timestamp of a put: the leader assigns the timestamp from its clock before it proposes the write.
+/// The timestamp that a put carries to make the leader assign the real timestamp. The leader reads its clock before it
+/// proposes the write.
 pub const SERVER_TIMESTAMP: i64 = -1;
 
 const MAGIC: [u8; 2] = [b'T', 2];
@@ -96,7 +97,7 @@ pub enum RowRef<'a> {
     Mutation {
         /// Row key.
         row: &'a [u8],
-        /// Its mutations in order.
+        /// The row's mutations, in order.
         mutations: Mutations<'a>,
     },
     /// A tombstone over a range of rows.
@@ -326,7 +327,7 @@ impl PackedBatch {
         self.with_rows(kept.map(|(_, encoded)| encoded))
     }
 
-    /// Like [`PackedBatch::subset`] for each list of row indexes, in one pass over the batch.
+    /// Computes [`PackedBatch::subset`] for each list of row indexes, in one pass over the batch.
     pub fn subsets<'a>(&self, lists: impl Iterator<Item = &'a [u32]>) -> Vec<Option<PackedBatch>> {
         let rows: Vec<&[u8]> = self.encoded_rows().collect();
         let subset = |list: &[u32]| self.with_rows(list.iter().filter_map(|at| rows.get(*at as usize).copied()));

@@ -18,7 +18,7 @@ const FIRST_CELL_AT: usize = 9;
 /// Puts of eight-byte values into dictionary columns, with one explicit timestamp.
 #[derive(Clone, Copy, Debug)]
 pub struct PointRef<'a> {
-    /// In microseconds.
+    /// The timestamp of the puts, in microseconds.
     pub timestamp: i64,
     first_column: u8,
     cells: &'a [[u8; CELL_BYTES]],

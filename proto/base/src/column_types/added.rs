@@ -63,7 +63,7 @@ impl From<ValueType> for AddedType {
 }
 
 impl AddedType {
-    /// The same with more types in `others`.
+    /// Returns this entry with `types` added to `others`.
     pub fn also(self, types: impl IntoIterator<Item = ValueType>) -> AddedType {
         let all = self.others.iter().chain(types);
         AddedType {

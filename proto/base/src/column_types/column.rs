@@ -155,8 +155,9 @@ impl ColumnType {
         Some(())
     }
 
-    /// Like [`ValueType::convert`]. A column that has become `int64` also takes whole floats, because it may have had
-    /// them before, and a writer that does not know its type yet sends small integers as floats.
+    /// Converts a value like [`ValueType::convert`]. A column that has become `int64` also takes whole floats, because
+    /// the column may have had them before, and a writer that does not know the column's type yet sends small integers
+    /// as floats.
     #[inline]
     fn exact<'a>(self, to: ValueType, own: ValueType, plain: &'a [u8], word: &'a mut [u8; 8]) -> Option<&'a [u8]> {
         if !(self.is_added && (own, to) == (ValueType::Float64, ValueType::Int64)) {

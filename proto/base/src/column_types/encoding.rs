@@ -13,14 +13,15 @@ use strum::{EnumIter, FromRepr};
 
 /// A longer decimal has over 150 digits, and is more likely to be something else.
 const DECIMAL_BYTES_MAX: usize = 64;
-/// The same for the scale. It keeps most text and most doubles from passing for a decimal.
+/// The limit on the absolute value of a decimal's scale. The limit keeps most text and most doubles from passing for a
+/// decimal.
 const DECIMAL_SCALE_MAX: u32 = 1_100;
 
 /// How a number is stored in an untyped column. The discriminant is its code in the schema formats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, EnumIter, FromRepr)]
 #[repr(u8)]
 pub enum Encoding {
-    /// As the column's type is stored elsewhere.
+    /// The number is stored in the same way as the column's type is stored elsewhere.
     #[default]
     Plain = 0,
     /// A Java `float`.
@@ -34,7 +35,8 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// Its name and the type that it is read as. `None` for [`Encoding::Plain`], which suits every type.
+    /// Returns the encoding's name and the type that its values are read as. Returns `None` for [`Encoding::Plain`],
+    /// which suits every type.
     pub fn describe(self) -> Option<(&'static str, ValueType)> {
         match self {
             Encoding::Plain => None,

@@ -46,7 +46,7 @@ pub struct ColumnTypes {
 }
 
 impl ColumnTypes {
-    /// The same type for all columns.
+    /// Returns column types that give all columns the type `default`.
     pub fn all(default: ValueType) -> ColumnTypes {
         ColumnTypes {
             default,
@@ -77,7 +77,8 @@ impl ColumnTypes {
         }
     }
 
-    /// Like [`ColumnTypes::column`], as if no type had been added. That suffices to check or to tag a value.
+    /// Returns a column's type like [`ColumnTypes::column`], but as if no type had been added. That suffices to check
+    /// or to tag a value.
     #[inline]
     pub fn initial(&self, qualifier: &[u8]) -> ColumnType {
         self.overrides.get(qualifier).copied().unwrap_or(self.default).into()
@@ -135,7 +136,7 @@ pub fn name_bytes(qualifier: &[u8]) -> usize {
     qualifier.len() + 4
 }
 
-/// The initial types in the syntax of the command line, for error messages: `type=float64,type.status=string`.
+/// Decodes an access policy, and checks that whatever a peer sends can be merged.
 impl fmt::Display for ColumnTypes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const SHOWN_MAX: usize = 16;

@@ -44,18 +44,19 @@ const DAY: i64 = 86_400 * SECOND;
 pub enum Grouping {
     /// All, in the row [`FLEET_ROW`].
     Fleet,
-    /// Those whose keys start alike. A shorter key is a group of its own.
+    /// The rows whose keys have the same prefix form a group. A key that is shorter than the prefix is a group of its
+    /// own.
     Prefix {
         /// The number of bytes, or of parts if there is a separator.
         length: u32,
         /// The byte that ends each part. The group's key ends with it too.
         separator: Option<u8>,
     },
-    /// Those with the same newest value in a column.
+    /// The rows with the same newest value in a column form a group.
     Column {
         /// The column's family.
         family: String,
-        /// Its qualifier.
+        /// The column's qualifier.
         qualifier: Bytes,
     },
 }
@@ -67,11 +68,11 @@ pub struct Rollup {
     pub source: String,
     /// The family that is read. The statistics go to the family of the same name in the rollup.
     pub family: String,
-    /// Its columns; empty for all.
+    /// The columns of the family that are read. An empty list means all columns.
     pub columns: Vec<Bytes>,
     /// The length of the buckets, from a second to a year.
     pub interval: Interval,
-    /// Their time zone; empty for UTC.
+    /// The time zone of the buckets. An empty name means UTC.
     pub timezone: String,
     /// The groups.
     pub grouping: Grouping,

@@ -74,7 +74,7 @@ pub struct Status {
 /// Buckets that are incomplete or wrong, and that need an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hole {
-    /// From the start of the first bucket to the end of the last one. Buckets in between may be right.
+    /// The times from the start of the first bucket to the end of the last bucket. Buckets in between may be right.
     pub times: Range<i64>,
     /// The readings have expired. Otherwise a refresh repairs the buckets.
     pub is_lost: bool,

@@ -7,7 +7,7 @@ use strum::{Display, EnumString, IntoStaticStr};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, EnumString, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum CopyState {
-    /// It lacks only what its links are about to bring. An unreplicated table is complete.
+    /// The copy lacks only what its links are about to bring. An unreplicated table is complete.
     #[default]
     Complete,
     /// The owner's copy, which lacks writes of a region that it has replaced or lost. It is still the one to use.
@@ -16,13 +16,13 @@ pub enum CopyState {
     Diverged,
     /// A standby without a link with its owner.
     Unlinked,
-    /// It has all its own rows, and is receiving those of another region.
+    /// The copy has all its own rows, and is receiving the rows of another region.
     Merging,
-    /// It has missed writes that no link will bring.
+    /// The copy has missed writes that no link will bring.
     Behind,
-    /// It has only a part of the table: it is being filled or repaired, or that was interrupted.
+    /// The copy has only a part of the table: the copy is being filled or repaired, or that work was interrupted.
     Partial,
-    /// It has lost writes that it had acknowledged.
+    /// The copy has lost writes that it had acknowledged.
     RolledBack,
 }
 

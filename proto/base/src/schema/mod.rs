@@ -53,11 +53,13 @@ pub struct TableSchema {
     pub history_holds: Vec<HistoryHold>,
     /// The change log keeps each change for this many milliseconds (R28).
     pub changes_ms: Option<NonZeroU64>,
-    /// Set while a standby may take over by itself. Restricted writes then need its lease (R27).
+    /// The lease rule, which is set while a standby may take over by itself. Restricted writes then need the standby's
+    /// lease (R27).
     pub lease: Option<LeaseRule>,
     /// The formats that the tablet may use.
     pub versions: crate::TableVersions,
-    /// Set from the table's creation until a restore has loaded it. Tablets keep all tombstones meanwhile.
+    /// The restore that loads the table. The field is set from the table's creation until the restore has loaded the
+    /// table. Tablets keep all tombstones meanwhile.
     pub restore: Option<Restore>,
 }
 
@@ -94,7 +96,7 @@ pub enum Precision {
 /// A round in which all regions of a table copy their row entries to each other (ADR 28).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SyncRound {
-    /// The same in all regions. A later round has a greater ID.
+    /// The round's ID, which is the same in all regions. A later round has a greater ID.
     pub id: u64,
     /// True in the region that started a resync. Its writes are kept even if a peer's purged delete may cover them.
     pub coordinator: bool,

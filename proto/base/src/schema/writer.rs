@@ -37,7 +37,7 @@ pub struct Writer {
     pub mode: ReplicationMode,
     /// The primary or home region.
     pub owner: RegionId,
-    /// Its name, for errors.
+    /// The owner's name, for use in errors.
     pub owner_name: String,
     /// The ownership epoch; see [`next_epoch`]. It increases with every change of owner or mode.
     pub epoch: u32,

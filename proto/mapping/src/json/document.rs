@@ -39,7 +39,7 @@ pub(crate) type NodeId = usize;
 
 #[derive(Debug)]
 pub(crate) struct Node<'a> {
-    /// Empty for the root and for an element of an array.
+    /// The member's name, which is empty for the root and for an element of an array.
     pub(crate) name: Cow<'a, str>,
     /// A string's contents, or any other value as it is written.
     pub(crate) text: Cow<'a, str>,
@@ -89,7 +89,7 @@ pub(crate) fn take<'a, T: Deserialize<'a>>(text: &'a str) -> Option<(T, &'a str)
     Some((value, text.get(values.byte_offset()..)?))
 }
 
-/// Like [`take`] for a string, which is borrowed unless it has escapes.
+/// Takes a string from `text`, like [`take`]. The string is borrowed unless it has escapes.
 #[inline]
 fn take_string(text: &str) -> Option<(Cow<'_, str>, &str)> {
     let inner = text.strip_prefix('"')?;

@@ -33,10 +33,10 @@ impl Pattern {
 #[derive(Debug)]
 pub(super) struct RecordReader {
     row: Pattern,
-    /// Empty if the time is found by its name.
+    /// The references to the record's time. The list is empty if the time is found by its name.
     time: Vec<Reference>,
     column: Option<Pattern>,
-    /// Empty for the whole record.
+    /// The references to the record's values. An empty list means the whole record.
     values: Vec<Reference>,
     pub(super) uses_record_time: bool,
     /// `--force-time-unit`.

@@ -261,7 +261,7 @@ impl Mirror {
     }
 }
 
-/// Only filters see these values, so numbers may be rounded.
+/// Converts a node to a JSON value. Only filters see these values, so numbers may be rounded.
 fn value_of(document: &Document<'_>, id: NodeId) -> Result<Value> {
     let (node, children) = (&document[id], document.children(id));
     Ok(match (node.kind, &*node.text) {

@@ -16,7 +16,7 @@ use crate::options::split_outside_brackets;
 struct Condition {
     is_negated: bool,
     reference: Reference,
-    /// Empty if any value will do.
+    /// The patterns, one of which the value must match. The list is empty if any value will do.
     patterns: Vec<String>,
 }
 
@@ -68,7 +68,8 @@ impl SkipRules {
         self.0.iter().any(|rule| holds(rule, resolver))
     }
 
-    /// For a body that cannot be read. A rule that looks at it does not apply, or `!value` would hide malformed ones.
+    /// Returns whether a rule matches the envelope of a message whose body cannot be read. A rule that looks at the
+    /// body does not apply, or `!value` would hide malformed bodies.
     pub(super) fn matches_envelope(&self, envelope: Envelope<'_>) -> bool {
         let Ok(document) = Document::parse("{}") else {
             return false;

@@ -66,7 +66,7 @@ pub(super) struct Archived<'a> {
     pub(super) body: NodeId,
     pub(super) time_micros: Option<i64>,
     pub(super) key: Option<&'a [u8]>,
-    /// Under the names that the event has in Kafka.
+    /// The event's headers, under the names that they have in Kafka.
     pub(super) headers: Vec<(&'a str, &'a [u8])>,
 }
 

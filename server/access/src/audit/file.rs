@@ -63,7 +63,8 @@ impl AuditFile {
         append(&archive, &actions, true)
     }
 
-    /// Never true for a link or a device, such as /dev/stdout.
+    /// Returns true if `more` bytes would take the file beyond its size limit. A link or a device, such as /dev/stdout,
+    /// is never full.
     fn is_full(&self, path: &Path, more: usize) -> bool {
         fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.len() + more as u64 > self.size)
     }

@@ -95,7 +95,8 @@ impl Record<'_> {
 
 struct Entry {
     line: String,
-    /// Present for an admin action, and dropped once that is on disk.
+    /// The sender that an admin action waits on. It is dropped once the action's record is on disk. Other entries have
+    /// none.
     written: Option<oneshot::Sender<()>>,
 }
 

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 /// A daily backup has been missed, as for the alert `TidemarkJobOverdue`.
 const AGE_MAX_MS: u64 = 36 * 3_600_000;
-/// For all regions and tables together.
+/// The timeout of one survey of the backups, for all regions and tables together.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const TABLES_AT_ONCE: usize = 32;
 
@@ -27,7 +27,7 @@ enum State {
 /// What the regions say about one table.
 #[derive(Default)]
 struct Evidence {
-    /// With the region that took each.
+    /// The table's backups, each with the region that took it.
     backups: Vec<(String, BackupRecord)>,
     unknown_regions: Vec<String>,
 }

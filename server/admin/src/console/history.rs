@@ -18,7 +18,7 @@ const POINTS: u32 = 360;
 /// The worst values of a peer's links, and the sum of their backlogs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Sample {
-    /// On the monotonic clock.
+    /// When the sample was taken, on the monotonic clock.
     at: Duration,
     lag_ms: u64,
     rpo_ms: u64,

@@ -80,7 +80,8 @@ fn of_node(node: u64, report: Option<&ActivityResponse>) -> v1::NodeLoad {
     }
 }
 
-/// Per node, because one that has just started covers less time.
+/// Converts one node's count to a rate per second. Rates are computed per node, because the report of a node that has
+/// just started covers less time.
 fn rate(count: u64, report: &ActivityResponse) -> f64 {
     count as f64 * 1e3 / report.window_ms.max(1) as f64
 }

@@ -26,7 +26,7 @@ pub(super) struct Snapshot {
     pub(super) overview: Value,
     pub(super) tablets: Value,
     pub(super) tables: Value,
-    /// Its row keys are only for callers who may read their table.
+    /// The activity reports. Their row keys may be shown only to callers who may read the row's table.
     pub(super) activity: Reports,
 }
 

@@ -21,9 +21,9 @@ pub enum ImportedGrants {
     /// The revocation is rejected (`IN_USE`) if a principal would lose access.
     #[default]
     Refuse,
-    /// Those imported so far keep their effect.
+    /// The grants imported so far keep their effect.
     Keep,
-    /// They are deleted, so that a later grant to a region of that name does not revive them.
+    /// The imported grants are deleted, so that a later grant to a region of that name does not revive them.
     Drop,
 }
 
@@ -35,14 +35,14 @@ pub enum AccessChange {
     Grant {
         /// Who receives them.
         principal: Principal,
-        /// At least one.
+        /// The privileges to grant. There must be at least one.
         privileges: Vec<Privilege>,
     },
     /// Revokes every known grant of exactly these privileges.
     Revoke {
         /// Who loses them.
         principal: Principal,
-        /// At least one of them must have been granted.
+        /// The privileges to revoke. At least one of them must have been granted.
         privileges: Vec<Privilege>,
         /// Used if the principal is a region.
         #[serde(default)]
@@ -50,7 +50,7 @@ pub enum AccessChange {
     },
     /// Adds a token and its grants.
     CreateToken {
-        /// Its name must differ from those of the tokens that are active when it is created.
+        /// The new token. Its name must differ from the names of the tokens that are active when it is created.
         token: TokenRecord,
         /// May be empty.
         privileges: Vec<Privilege>,

@@ -70,7 +70,7 @@ enum Merged {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Revoked {
     No,
-    /// On the tables that the peer holds.
+    /// The peer has revoked the entry on the tables that the peer holds.
     InPart,
     Entirely,
 }

@@ -79,7 +79,7 @@ pub struct RevokedCertificate {
     /// The SHA-256 of the certificate's public key.
     #[serde(with = "serde_adapter")]
     pub fingerprint: [u8; 32],
-    /// It came through a region without cluster admin, so it does not affect a node or admin certificate.
+    /// The revocation came through a region without cluster admin, so it does not affect a node or admin certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clients_only: bool,
 }
@@ -121,8 +121,8 @@ pub struct Provenance {
     /// Privileges that those peers have lost since. Their revocations keep applying to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     revoked_on: BTreeSet<Privilege>,
-    /// Those revocations leave nothing of the grant or token. It is derived anew after each change: storing it would
-    /// let a peer revoke a token entirely before its grants on other tables have arrived.
+    /// The peers' revocations leave nothing of the grant or token. This flag is derived anew after each change: storing
+    /// it would let a peer revoke a token entirely before the token's grants on other tables have arrived.
     #[serde(skip)]
     is_void: bool,
 }
@@ -184,7 +184,7 @@ impl Records {
 pub enum Effect {
     /// All of it.
     Full,
-    /// Only these privileges.
+    /// Only these privileges of the grant apply.
     Partial(Vec<Privilege>),
     /// Nothing.
     None,

@@ -76,9 +76,9 @@ impl SchemaChange {
 pub struct RetentionScope {
     /// The families that it drops.
     pub drop: Vec<String>,
-    /// Those whose TTL it sets.
+    /// The families whose TTL the command sets.
     pub ttl: Vec<String>,
-    /// Those whose version limit it sets.
+    /// The families whose version limit the command sets.
     pub max_versions: Vec<String>,
 }
 
@@ -112,7 +112,7 @@ impl RetentionScope {
     }
 }
 
-/// In the syntax of `tidemark table alter`.
+/// Formats the change in the syntax of `tidemark table alter`.
 impl fmt::Display for SchemaChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
@@ -151,9 +151,9 @@ pub enum SchemaConflict {
     Types {
         /// The family.
         family: String,
-        /// Its types in the merging table.
+        /// The family's types in the merging table.
         ours: ColumnTypes,
-        /// Its types in the other.
+        /// The family's types in the other table.
         theirs: ColumnTypes,
     },
     /// The family would take the table beyond a limit of the catalog.

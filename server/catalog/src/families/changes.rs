@@ -5,7 +5,7 @@ use crate::view::CatalogView;
 use std::ops::RangeInclusive;
 use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result};
 
-/// From 1 second to 7 days.
+/// The allowed lengths of a change log: from 1 second to 7 days.
 const LENGTH_MICROS: RangeInclusive<i64> = 1_000_000..=7 * 24 * 3_600_000_000;
 
 pub(crate) fn check_length(micros: i64) -> Result<()> {

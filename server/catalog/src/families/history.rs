@@ -5,7 +5,7 @@ use crate::record::TableRecord;
 use std::ops::RangeInclusive;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 
-/// From 1 second to 30 days.
+/// The allowed lengths of a table's history: from 1 second to 30 days.
 const LENGTH_MICROS: RangeInclusive<i64> = 1_000_000..=30 * 24 * 3_600_000_000;
 /// A hold lasts as long as the history, within these bounds. Readers renew it in its second half.
 const HOLD_MS: RangeInclusive<u64> = 30_000..=3_600_000;

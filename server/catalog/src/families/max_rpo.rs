@@ -29,7 +29,7 @@ impl MaxRpo {
     }
 }
 
-/// In the syntax of `tidemark table alter`.
+/// Formats the setting in the syntax of `tidemark table alter`.
 impl fmt::Display for MaxRpo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let micros = i64::try_from(self.ms.saturating_mul(1_000)).unwrap_or(i64::MAX);

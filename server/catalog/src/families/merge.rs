@@ -123,7 +123,8 @@ impl TableFamilies {
         changes
     }
 
-    /// These families, with a fresh stamp on every setting that would otherwise lose against another value in `other`.
+    /// Returns these families with a fresh stamp on every setting that would otherwise lose against another value in
+    /// `other`.
     pub fn overriding(&self, other: &TableFamilies, now: Stamp) -> TableFamilies {
         let mut all = self.clone();
         for FamilyRecord { settings, stamps, .. } in &mut all.live {

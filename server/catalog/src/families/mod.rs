@@ -72,7 +72,7 @@ pub struct TableFamilies {
     /// When `changes_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub changes_stamp: Stamp,
-    /// Set if the nodes fill the table with the statistics of another.
+    /// The rollup definition, if the nodes fill this table with the statistics of another table.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub rollup: Option<Rollup>,
     /// When `rollup` was last changed, in any region.

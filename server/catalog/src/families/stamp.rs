@@ -35,22 +35,22 @@ impl Stamp {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stamps {
-    /// Of the TTL.
+    /// The stamp of the TTL.
     #[serde(skip_serializing_if = "is_default")]
     pub ttl: Stamp,
-    /// Of the version limit.
+    /// The stamp of the version limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_versions: Stamp,
-    /// Of the compression.
+    /// The stamp of the compression.
     #[serde(skip_serializing_if = "is_default")]
     pub compression: Stamp,
-    /// Of whether types are automatic.
+    /// The stamp of the setting that makes types automatic.
     #[serde(skip_serializing_if = "is_default")]
     pub auto_types: Stamp,
-    /// Of whether this is the default family.
+    /// The stamp of the setting that makes this the default family.
     #[serde(skip_serializing_if = "is_default")]
     pub is_default: Stamp,
-    /// Of the last removal of automatic types. Cluster version 3.
+    /// The stamp of the last removal of automatic types. It needs cluster version 3.
     #[serde(skip_serializing_if = "is_default")]
     pub forgot_types: Stamp,
     /// Cells with earlier timestamps may have been lost to a shorter TTL or a lower version limit than the family has

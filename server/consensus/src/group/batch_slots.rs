@@ -26,7 +26,7 @@ struct State {
     last_id: u64,
     /// The tick at which each slot in use was granted, by ID.
     held: BTreeMap<u64, u64>,
-    /// At most one request per group.
+    /// The requests that wait for a slot. Each group has at most one.
     waiting: VecDeque<oneshot::Sender<BatchSlot>>,
 }
 

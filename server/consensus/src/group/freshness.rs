@@ -145,7 +145,8 @@ impl Group {
         Ok(())
     }
 
-    /// Like [`Group::read_index`], but normally without counting as activity, so that the group can quiesce.
+    /// Confirms the leadership like [`Group::read_index`], but normally without counting as activity, so that the group
+    /// can quiesce.
     async fn confirm_quietly(&self) -> Result<(), ReadError> {
         if self.confirm_without_waking(self.leadership().term).await {
             return Ok(());

@@ -29,9 +29,9 @@ impl Group {
         Box::pin(async move { self.propose_inner(command, None).await })
     }
 
-    /// Like [`Group::propose`], but only while this node leads in exactly `term`. A command whose commit timestamp was
-    /// assigned in `term` must not be proposed in a later term of the same node, because other writes may have been
-    /// committed in between.
+    /// Proposes a command like [`Group::propose`], but only while this node leads in exactly `term`. A command whose
+    /// commit timestamp was assigned in `term` must not be proposed in a later term of the same node, because other
+    /// writes may have been committed in between.
     pub fn propose_in_term(&self, term: u64, command: Bytes) -> BoxFuture<'_, Result<Proposed, ProposeError>> {
         Box::pin(async move { self.propose_inner(command, Some(term)).await })
     }
@@ -47,8 +47,8 @@ impl Group {
         self.inner.urgency.raise();
     }
 
-    /// Like [`Group::propose_in_term`], but returns as soon as the command is enqueued. Commands submitted one after
-    /// another reach the log in that order, regardless of when their outcomes are awaited.
+    /// Proposes a command like [`Group::propose_in_term`], but returns as soon as the command is enqueued. Commands
+    /// submitted one after another reach the log in that order, regardless of when their outcomes are awaited.
     ///
     /// This lets a writer keep commit timestamps in log order with many proposals in flight.
     pub fn submit_in_term(&self, term: u64, command: Bytes) -> BoxFuture<'_, Result<Pending, ProposeError>> {

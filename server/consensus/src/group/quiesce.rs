@@ -196,9 +196,9 @@ impl Quiescence {
 /// What a tick requires of a quiescent replica.
 enum TickOutcome {
     Nothing,
-    /// It is a quiescent leader: send a coalesced heartbeat to these nodes.
+    /// The replica is a quiescent leader, and must send a coalesced heartbeat to these nodes.
     SendHeartbeats(Vec<NodeId>),
-    /// It quiesced as leader and no longer leads.
+    /// The replica quiesced as leader and no longer leads.
     LeadershipLost,
     /// The liveness epoch of the leader's node has changed.
     EpochChanged,

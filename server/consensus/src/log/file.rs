@@ -64,8 +64,8 @@ pub struct FileLogOptions {
 pub enum LogWriter {
     /// On a dedicated thread, because syncs block.
     Thread,
-    /// As a task of the runtime that opens the log, which makes the write order deterministic. For disks that do not
-    /// block.
+    /// The writer runs as a task of the runtime that opens the log, which makes the write order deterministic. Use this
+    /// for disks that do not block.
     Task,
 }
 
@@ -96,7 +96,7 @@ pub(crate) enum Operation {
     /// Entries that are already in the group's index, with their sequence numbers.
     Append {
         entries: Vec<(Entry, u64)>,
-        /// By the index of their entry.
+        /// The attached files, keyed by the index of their entry.
         files: BTreeMap<u64, Arc<FileSet>>,
     },
     Vote(Vote),
@@ -108,7 +108,8 @@ pub(crate) enum Operation {
         upto: LogPosition,
         released: Released,
     },
-    /// It changes the index only once it is durable, because a new segment's state records must not anticipate it.
+    /// Resets the group's log. The reset changes the index only once it is durable, because a new segment's state
+    /// records must not anticipate it.
     Reset {
         floor: Option<LogPosition>,
     },

@@ -49,7 +49,7 @@ struct Replay {
     committed: Option<LogPosition>,
     floor: Option<LogPosition>,
     entries: StoredEntries,
-    /// Those of the last entry at each index, which may have been removed since.
+    /// The files attached to the last entry at each index. That entry may have been removed since.
     files: BTreeMap<u64, Arc<FileSet>>,
 }
 

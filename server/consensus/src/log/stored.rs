@@ -50,7 +50,7 @@ pub(crate) struct SegmentUse {
 /// Entries by their index. There may be gaps during recovery, which finds moved entries out of order.
 #[derive(Debug, Default)]
 pub(crate) struct StoredEntries {
-    /// By the index of their first entry. No run is empty.
+    /// The runs of entries, keyed by the index of their first entry. No run is empty.
     runs: BTreeMap<u64, Run>,
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Written {
 /// The writer's state, owned by its thread or task.
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
-    /// Oldest first. The last one is the active segment.
+    /// The log's segments, oldest first. The last one is the active segment.
     pub(super) segments: VecDeque<Arc<Segment>>,
     next_frame: u64,
     cache: VecDeque<Cached>,
@@ -78,7 +78,7 @@ pub(super) fn run(mut writer: Writer) {
     }
 }
 
-/// The same loop as a task, for deterministic simulation. The disk sets the delay between a write and its sync
+/// Runs the writer's loop as a task, for deterministic simulation. The disk sets the delay between a write and its sync
 /// ([`super::LogDisk::sync_latency`]), and a crash may occur between the two.
 pub(super) async fn run_as_task(mut writer: Writer) {
     let mut healthy = Ok(());

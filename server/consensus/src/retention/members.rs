@@ -14,7 +14,8 @@ pub(crate) struct Need {
 /// What one replica knows about the others' logs.
 #[derive(Debug, Default)]
 pub(crate) struct MemberNeeds {
-    /// On the leader. `None` for a member that is waiting for a snapshot, and so has no use for the log.
+    /// The entries that each member needs, as the leader tracks them. The value is `None` for a member that is waiting
+    /// for a snapshot, and so has no use for the log.
     members: BTreeMap<NodeId, Option<Need>>,
     /// The lowest need of any member, except those that wait for a snapshot. A follower learns it from the leader.
     replicated: Need,

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tidemark_base::NodeId;
 use tokio::task::{AbortHandle, JoinHandle};
 
-/// At most one transfer for each target.
+/// The running snapshot transfers. Each target has at most one.
 #[derive(Default)]
 pub(crate) struct Outgoing(Mutex<BTreeMap<NodeId, Running>>);
 

@@ -128,7 +128,7 @@ pub(crate) fn decode_append(body: Bytes) -> Result<AppendEntriesRequest<Types>, 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AppendAck {
     Success,
-    /// Its log lacks the request's previous entry.
+    /// The follower's log lacks the request's previous entry.
     Conflict,
     HigherVote(RaftVote),
 }

@@ -71,16 +71,17 @@ pub struct OutageBudget {
 pub struct NodeBudgets {
     /// The short budgets come first, and then the others by their time. A budget is missing if nothing is written.
     pub outages: Vec<OutageBudget>,
-    /// While the node's change logs exceed their share of its disk: the age to which they must be trimmed.
+    /// The age to which the node's change logs must be trimmed. It is set while the logs exceed their share of the
+    /// node's disk.
     pub changes_age_max: Option<Duration>,
 }
 
 /// A budget of the region, which is that of the node with the least.
 #[derive(Clone, Copy, Debug)]
 pub struct RegionBudget<'a> {
-    /// That node.
+    /// The node with the least budget.
     pub node: NodeId,
-    /// Its budget.
+    /// The budget of `node`.
     pub budget: &'a OutageBudget,
 }
 

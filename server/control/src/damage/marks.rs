@@ -14,11 +14,11 @@ const REVERIFY_INTERVAL: Duration = Duration::from_secs(900);
 pub(crate) enum Stage {
     /// One read failed.
     Suspected,
-    /// Its files are bad.
+    /// The replica's files are damaged.
     Confirmed,
-    /// Its files are intact, but their content differs from the majority's.
+    /// The replica's files are intact, but their content differs from the majority's.
     Diverged,
-    /// Its reseed has begun, and must be finished after a crash.
+    /// The replica's reseed has begun, and must be finished after a crash.
     Discarding,
 }
 

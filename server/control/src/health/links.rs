@@ -7,21 +7,21 @@ use std::collections::BTreeMap;
 /// What the status of a link amounts to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkCondition {
-    /// It ships and has no warning.
+    /// The link ships and has no warning.
     Healthy,
     /// A sync round is running.
     Syncing,
-    /// It ships, but has a warning or quarantined rows.
+    /// The link ships, but has a warning or quarantined rows.
     Degraded,
-    /// It ships, but is far behind.
+    /// The link ships, but is far behind.
     Lagging,
     /// An operator has paused it.
     Paused,
     /// The peer has not confirmed its state.
     Unknown,
-    /// It cannot ship.
+    /// The link cannot ship.
     Blocked,
-    /// It needs a resync.
+    /// The link needs a resync.
     Broken,
 }
 
@@ -46,7 +46,7 @@ pub struct LinkHealth {
     pub table: String,
     /// The peer's name.
     pub peer: String,
-    /// Its condition.
+    /// The link's condition.
     pub condition: LinkCondition,
     /// The age of the oldest write that would be lost if the peer failed, or an upper bound.
     pub rpo_ms: u64,

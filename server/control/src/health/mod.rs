@@ -53,7 +53,7 @@ const OBSERVATIONS_AGE_MAX: Duration = Duration::from_secs(10);
 pub struct Inputs<'a> {
     /// The node that made the observations.
     pub node: NodeId,
-    /// Its view of the catalog.
+    /// The observing node's view of the catalog.
     pub view: &'a CatalogView,
     /// The nodes' responses.
     pub observed: &'a Observations,

@@ -58,7 +58,8 @@ impl Round<'_> {
         }
     }
 
-    /// Only a fully healthy tablet takes the risk of a change that it does not need.
+    /// Returns true if the tablet may be changed for the sake of balance. Only a fully healthy tablet takes the risk of
+    /// a change that it does not need.
     fn may_balance(&self, tablet: &TabletRecord) -> bool {
         !self.loads.is_busy(tablet) && tablet.replicas.iter().all(|node| self.is_healthy(tablet.id, *node))
     }

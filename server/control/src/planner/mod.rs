@@ -151,9 +151,9 @@ struct Round<'a> {
     leaders: BTreeMap<TabletId, (NodeId, &'a LeadingGroup)>,
     /// The nodes that can receive replicas.
     places: Vec<NodeId>,
-    /// As they will be once the running and the planned moves have finished.
+    /// The nodes' loads as they will be once the running and the planned moves have finished.
     loads: Loads,
-    /// Likewise.
+    /// The nodes' disk space as it will be once the running and the planned moves have finished.
     space: Space<'a>,
     commands: Vec<Command>,
 }

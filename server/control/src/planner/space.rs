@@ -35,7 +35,8 @@ impl Disk {
         (self.bytes as f64 + added) / self.capacity.max(1) as f64
     }
 
-    /// By how many bytes this disk would be too full, compared with `other`, after passing `moved` bytes to it.
+    /// Returns by how many bytes this disk would be too full, compared with `other`, after passing `moved` bytes to
+    /// `other`. Returns `None` if the difference is too small to matter.
     fn excess(&self, other: &Disk, moved: f64) -> Option<f64> {
         let (own, others) = (self.fill(-moved), other.fill(moved));
         Some((own - others) * self.capacity as f64)

@@ -45,9 +45,9 @@ pub struct ReplicaReport {
     pub term: u64,
     /// The last entry of its log.
     pub last: Option<LogPosition>,
-    /// It votes for no log below this one (INV-55).
+    /// The replica votes for no log below this position (INV-55).
     pub floor: Option<LogPosition>,
-    /// It is too damaged to start, so it can neither vote nor be continued from.
+    /// The replica is too damaged to start, so it can neither vote nor be continued from.
     pub is_unusable: bool,
     /// The replica runs. The remaining fields are empty otherwise.
     pub is_running: bool,
@@ -66,9 +66,9 @@ pub struct ForceOrder {
     pub group: GroupId,
     /// See [`Forced::term`].
     pub term: u64,
-    /// For the catalog: the nodes to remove.
+    /// The nodes to remove, if the group is the catalog.
     pub lost: Vec<NodeId>,
-    /// For a tablet: the catalog revision that records its recovery.
+    /// The catalog revision that records the recovery, if the group is a tablet.
     pub revision: u64,
 }
 
@@ -78,7 +78,7 @@ pub trait RecoveryRpc: Send + Sync {
     ///
     /// From then on, the nodes in its report can be called too.
     fn inspect(&self, node: NodeId) -> BoxFuture<'_, Result<NodeReport>>;
-    /// Like [`RecoveryRpc::inspect`], for whichever node of this region runs at the address.
+    /// Fetches a report like [`RecoveryRpc::inspect`], from whichever node of this region runs at `address`.
     fn inspect_at<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeReport>>;
     /// Calls [`force`] on the node.
     fn force(&self, node: NodeId, order: ForceOrder) -> BoxFuture<'_, Result<()>>;

@@ -15,7 +15,7 @@ use tidemark_catalog::CatalogView;
 pub struct NodeReport {
     /// The node.
     pub node: NodeId,
-    /// Its replicas.
+    /// The node's replicas.
     pub replicas: BTreeMap<GroupId, ReplicaReport>,
     /// The nodes in its catalog, and the others that have called it.
     pub nodes: BTreeSet<NodeId>,

@@ -32,7 +32,7 @@ enum Parent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     Clone,
-    /// It needs a snapshot.
+    /// The child starts empty, and needs a snapshot.
     Empty,
     NotYet,
 }

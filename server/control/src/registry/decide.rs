@@ -8,13 +8,13 @@ use tidemark_catalog::{CatalogView, Origin, TabletRecord};
 pub(super) struct Local {
     pub(super) node: NodeId,
     pub(super) is_running: bool,
-    /// It has a log, a vote or a tombstone.
+    /// The node has a log, a vote or a tombstone of the tablet.
     pub(super) has_state: bool,
-    /// It runs, but has stopped with an error.
+    /// The replica runs, but has stopped with an error.
     pub(super) has_failed: bool,
-    /// It is damaged, and its reseed has begun.
+    /// The replica is damaged, and its reseed has begun.
     pub(super) is_discarding: bool,
-    /// Only a tombstone is left.
+    /// Only a tombstone is left of the replica.
     pub(super) is_vacated: bool,
 }
 

@@ -17,7 +17,7 @@ const SIZE_ROUNDS: u64 = 8;
 const GROWTH_DIVISOR: u64 = 16;
 /// A follower that is further behind would keep the retired parent around.
 const LAG_ENTRIES_MAX: u64 = 1_024;
-/// Both children keep and read the whole feed.
+/// The largest feed with which a tablet splits automatically. Both children keep and read the whole feed.
 const FEED_BYTES_MAX: u64 = 256 << 20;
 /// The feed must also be below this part of a link's own budget, so that a few splits in a row cannot expire the link.
 const BUDGET_DIVISOR: u64 = 16;
@@ -33,7 +33,7 @@ struct Watched {
     /// The time of the last round that sampled its load, and the rows applied until then.
     last: Option<(Duration, u64)>,
     load: LoadHistory,
-    /// Its size when it last had no split key.
+    /// The tablet's size when it last had no split key.
     searched_bytes: u64,
 }
 

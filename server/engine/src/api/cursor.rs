@@ -11,8 +11,8 @@ pub trait CellCursor: Send {
     fn cell(&self) -> CellRef<'_>;
     /// True if the current cell is the first one returned for its row.
     fn is_row_start(&self) -> bool;
-    /// Under [`crate::Access::Undo`]: true if only the undone deletes hide the current cell. If puts are undone too,
-    /// true for every cell that would be visible.
+    /// Under [`crate::Access::Undo`], returns true if only the undone deletes hide the current cell. If puts are undone
+    /// too, returns true for every cell that would be visible.
     fn is_restorable(&self) -> bool;
     /// The versions of the current column that have counted towards `latest`, including the current cell.
     fn column_versions(&self) -> u32;

@@ -7,7 +7,7 @@ use tidemark_base::{Error, ReadSpec, Reason, Result, RowRange};
 /// Some rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowSet {
-    /// Ascending and disjoint. Neither the list nor a range is empty.
+    /// The ranges of rows, ascending and disjoint. Neither the list nor a range is empty.
     ranges: Vec<RowRange>,
 }
 

@@ -16,7 +16,7 @@ pub enum EngineError {
     /// A row has more tombstones than this number, which is all that the node's reads may hold in memory.
     #[error("a row has over {0} tombstones, more than a read may hold in this node's memory")]
     TooManyTombstones(usize),
-    /// The same memory is taken by other reads.
+    /// Other reads have taken the memory that the node's reads may use for tombstones.
     #[error("other reads of rows with many tombstones hold this node's memory for them")]
     TombstoneMemoryBusy,
     /// A file fails its checksum, is missing or cannot be read. Other replicas are not affected. The message names the

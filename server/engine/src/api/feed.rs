@@ -23,7 +23,7 @@ pub trait Feed {
     /// The size of the feed before compression: its records, and 8 bytes for each.
     fn feed_bytes(&self) -> u64;
 
-    /// Like [`Self::feed_bytes`], for the records from `seq` on. May read from disk.
+    /// Returns the size like [`Self::feed_bytes`], but only of the records from `seq` on. The call may read from disk.
     fn feed_bytes_from(&self, seq: u64) -> u64;
 
     /// The disk space of the feed's files. Does not block.

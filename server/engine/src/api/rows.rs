@@ -12,11 +12,12 @@ use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TimestampRange};
 /// How a read may use storage.
 #[derive(Clone, Copy)]
 pub enum Access<'a> {
-    /// It may wait for the disk, and runs to its end.
+    /// The read may wait for the disk, and runs to its end.
     Blocking,
-    /// The same, but it can be stopped. With a selective filter, a single advance may scan the whole tablet.
+    /// The read may wait for the disk, but can be stopped. With a selective filter, a single advance may scan the whole
+    /// tablet.
     Cancellable(CancelCheck<'a>),
-    /// For threads that must not block on disk I/O. The call or a later advance fails with
+    /// The read uses only memory, for threads that must not block on disk I/O. The call or a later advance fails with
     /// [`EngineError::NotInMemory`] if memtables and caches do not suffice. The cells returned until then are a correct
     /// prefix of the result.
     InMemory,
@@ -47,8 +48,8 @@ pub trait RowReader: Sync {
     /// cache miss in any requested family, visits nothing and returns false.
     fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool;
 
-    /// Like [`Self::read_cached_row`], but reads from storage and caches the row if it is cacheable. `in_memory`
-    /// restricts the read as in [`Access::InMemory`].
+    /// Visits a row's latest cells like [`Self::read_cached_row`], but reads from storage and caches the row if it is
+    /// cacheable. `in_memory` restricts the read as in [`Access::InMemory`].
     fn read_latest_row(&self, row: &RowRequest<'_>, in_memory: bool, each: CellVisitor<'_>) -> Result<(), EngineError>;
 
     /// Adds the cells that [`Self::read`] would return to `out`; see [`tidemark_base::aggregate`]. Row order and
@@ -61,13 +62,13 @@ pub trait RowReader: Sync {
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError>;
 
-    /// Like [`Self::aggregate`], for a thread that must not block. Fails with [`EngineError::NotInMemory`] unless the
-    /// aggregation is small and needs no disk; `out` must then be discarded.
+    /// Aggregates like [`Self::aggregate`], for a thread that must not block. Fails with [`EngineError::NotInMemory`]
+    /// unless the aggregation is small and needs no disk; `out` must then be discarded.
     fn aggregate_in_memory(&self, _spec: &ReadSpec, _now: i64, _out: &mut dyn Accumulator) -> Result<(), EngineError> {
         Err(EngineError::NotInMemory("this engine has no columnar path".to_owned()))
     }
 
-    /// Like [`Access::AsOf`] for whole rows, but leaves series data in its blocks.
+    /// Reads whole rows like [`Access::AsOf`], but leaves series data in its blocks.
     fn read_blocks<'a>(
         &'a self,
         read: &BlockRead,

@@ -91,7 +91,7 @@ impl EntryBatch {
         self.validate_with(&|| {})
     }
 
-    /// Like [`EntryBatch::validate`], and calls `pause` before each record.
+    /// Validates the batch like [`EntryBatch::validate`], and calls `pause` before each record.
     pub fn validate_with(&self, pause: &dyn Fn()) -> Result<(), Malformed> {
         let (mut greatest, mut fits) = (Hlc::MIN, true);
         let mut reader = BlockReader::default();

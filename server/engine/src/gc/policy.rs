@@ -85,7 +85,8 @@ pub(crate) struct GcPolicy {
     column: Vec<u8>,
     /// The timestamp, commit timestamp and outcome of the column's previous cell.
     previous: Option<(i64, CommitTs, GcDecision)>,
-    /// For a compaction under a limit: the versions of the column that it has counted, and the last of them.
+    /// The number of the column's versions that a compaction under a version limit has counted, and the timestamp of
+    /// the last of them.
     counted: (i64, Option<i64>),
     stats: GcStats,
     violations: Vec<String>,

@@ -138,7 +138,8 @@ impl MemoryEngine {
         self.inner.lock().poisoned = Some(reason.to_owned());
     }
 
-    /// After `after` more commits, `commits` of them fail with [`EngineError::NoSpace`] and write nothing; for tests.
+    /// Lets `after` more commits succeed, and then makes `commits` commits fail with [`EngineError::NoSpace`] and write
+    /// nothing. This is for tests.
     pub fn reject_commits(&self, after: u64, commits: u64) {
         self.inner.lock().no_space = (after, commits);
     }

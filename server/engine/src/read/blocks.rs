@@ -39,7 +39,7 @@ pub struct BlockRead {
     pub timestamps: TimestampRange,
     /// Entries that were committed after this are ignored.
     pub cut: CommitTs,
-    /// So are those with a greater hlc (R26).
+    /// Entries with a greater hlc than this are ignored (R26).
     pub as_of: Option<Hlc>,
     /// The time at which TTLs are evaluated.
     pub now_micros: i64,

@@ -72,7 +72,8 @@ pub(crate) trait EntryIterator: Send {
     fn skip_column(&mut self) {}
     /// Allows later moves to omit the cells of the current column that this tombstone deletes.
     fn skip_deleted(&mut self, _tombstone: Covering) {}
-    /// At the first entry of a row's family: an upper bound on the entries of any of its columns that the read needs.
+    /// Returns an upper bound on the entries that the read needs of any column of a row's family. The iterator must be
+    /// at the first entry of that family.
     fn versions_max(&mut self) -> u64 {
         u64::MAX
     }
@@ -92,12 +93,12 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
-    /// Only as its own key-value pair.
+    /// The entry is stored only as its own key-value pair.
     pub(crate) const CELL: Placement = Placement {
         cell: true,
         series: false,
     };
-    /// Only inside a series record.
+    /// The entry is stored only inside a series record.
     pub(crate) const SERIES: Placement = Placement {
         cell: false,
         series: true,

@@ -34,7 +34,7 @@ pub(crate) struct Plan {
 #[derive(Clone)]
 pub(crate) enum Qualifiers {
     Any,
-    /// Sorted and deduplicated.
+    /// Selects exactly these qualifiers, which are sorted and deduplicated.
     Exact(Vec<Bytes>),
     /// `[start, end)`. Prefix filters compile to this too.
     Range {
@@ -42,7 +42,7 @@ pub(crate) enum Qualifiers {
         end: Option<Bytes>,
     },
     Regex(Arc<Pattern>),
-    /// Like `Exact`, per family. Other families are read whole.
+    /// Selects qualifiers like `Exact`, but per family. Other families are read whole.
     Columns(BTreeMap<FamilyId, Vec<Bytes>>),
 }
 

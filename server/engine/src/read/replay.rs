@@ -133,7 +133,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use tidemark_base::{Hlc, TimestampRange};
 
-    /// In the order of the steps at one commit timestamp.
+    /// One step of a replay. The variants are in the order of the steps at one commit timestamp.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     enum Step {
         Limit(u32),

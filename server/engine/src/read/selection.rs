@@ -19,7 +19,7 @@ pub(crate) struct Selection {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Rows<'a> {
     Inside,
-    /// Between ranges. Holds the near bound of the next range.
+    /// The key lies between two ranges. The variant holds the near bound of the next range.
     Gap(&'a [u8]),
     Past,
 }

@@ -25,12 +25,12 @@ use tidemark_base::{CellRef, FamilyId, ReadFilter, ReadSpec, RowRange, TableSche
 
 /// The size of the first batch. Each further batch is twice as large, up to the maximum.
 const BATCH_ROWS_MIN: usize = 16;
-/// At most 8 MiB of row keys.
+/// The most rows in one batch. Their row keys take at most 8 MiB.
 const BATCH_ROWS_MAX: usize = 2_048;
 
 /// Some selected rows.
 struct Batch {
-    /// Ascending. There may be none.
+    /// The ranges of the selected rows, ascending. There may be none.
     ranges: Vec<RowRange>,
     /// The rows that have a value in the grouping column, ascending.
     groups: Vec<RowGroup>,

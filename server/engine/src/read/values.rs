@@ -41,7 +41,7 @@ impl Comparison {
 /// A compiled [`ValueFilter`].
 pub(crate) struct Values {
     filter: ValueFilter,
-    /// Set for [`ValueFilter::Regex`].
+    /// The compiled pattern, if the filter is a [`ValueFilter::Regex`].
     regex: Option<Pattern>,
 }
 

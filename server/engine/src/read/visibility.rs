@@ -18,7 +18,8 @@ pub(crate) struct Visibility {
     ranges: Arc<RangeEntries>,
     /// Later tombstones and limit entries are ignored.
     cut: CommitTs,
-    /// So are those with a greater hlc, except the tombstone of a raised TTL: the cells below it may be gone (R26).
+    /// Tombstones and limit entries with a greater hlc than this are ignored. The tombstone of a raised TTL is the
+    /// exception, because the cells below it may be gone (R26).
     pub(crate) as_of: Hlc,
     /// The deletes that hide nothing in this pass, but go to `undone_tombstones`.
     pub(crate) undone: Option<Undone>,
@@ -75,7 +76,8 @@ impl Visibility {
         commit_ts > self.cut || commit_ts.hlc > self.as_of
     }
 
-    /// The same for a cell, which may also be undone.
+    /// Returns true if a cell with this commit timestamp is to be ignored, like any other entry or because it is
+    /// undone.
     #[inline]
     pub(crate) fn ignores_cell(&self, commit_ts: CommitTs) -> bool {
         self.ignores(commit_ts) || self.undone.is_some_and(|undone| undone.has_cell(commit_ts))

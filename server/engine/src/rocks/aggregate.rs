@@ -25,7 +25,8 @@ use tidemark_base::{CommitTs, FamilyId, Hlc, RowRange, TimestampRange};
 const MEMORY_ROWS_MAX: usize = 16;
 /// The most stored bytes that it may visit. Raw points take many, and little time.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
-/// It gives up once it has decoded this many cells, or at a row with this many tombstones.
+/// An in-memory aggregation gives up once it has decoded `MEMORY_CELLS_MAX` cells, or at a row with
+/// `MEMORY_RECORDS_MAX` tombstones.
 const MEMORY_CELLS_MAX: usize = 32 << 10;
 const MEMORY_RECORDS_MAX: usize = 64;
 
@@ -63,7 +64,7 @@ type RocksSource<'a> = Source<'a, CellIterator<'a>, RocksRowFamilies<'a>>;
 
 /// What a walk reads.
 pub(super) struct WalkScope<'r> {
-    /// Sorted. Empty for all rows.
+    /// The row ranges to read, sorted. An empty list selects all rows.
     pub(super) rows: &'r [RowRange],
     pub(super) timestamps: TimestampRange,
     pub(super) mode: ReadMode,
@@ -83,7 +84,7 @@ impl RocksEngine {
         self.walk_source_with(scope, should_continue, |_, _| ()).0
     }
 
-    /// Also calls `open`, for a further cursor of the same snapshot.
+    /// Opens the source of a walk, and calls `open` to create a further cursor of the same snapshot.
     fn walk_source_with<'a, T>(
         &'a self,
         scope: &WalkScope<'_>,

@@ -175,7 +175,7 @@ impl<'a> RocksBatch<'a> {
 struct Route {
     family: FamilyId,
     cf_index: usize,
-    /// Set for series families.
+    /// The length of a time block, if the family is a series family.
     block_micros: Option<i64>,
 }
 

@@ -94,7 +94,7 @@ pub(super) struct Database {
     pub(super) poisoned: Mutex<Option<String>>,
     /// See [`crate::Engine::take_corruption`].
     pub(super) corrupt: Mutex<Option<String>>,
-    /// Set by `cancel_background_work`.
+    /// True once `cancel_background_work` has been called.
     pub(super) cancelled: AtomicBool,
     /// Counts down to the step that `interrupt_at` has chosen; 0 if there is none.
     #[cfg(any(test, feature = "testing"))]

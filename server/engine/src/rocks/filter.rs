@@ -38,11 +38,12 @@ pub(super) struct Flushed {
 /// are flushed, and cells of unknown families never expire.
 pub(super) struct FilterState {
     dir: PathBuf,
-    /// Set by [`FilterState::set_schemas`].
+    /// The schema that the filters use, as set by [`FilterState::set_schemas`].
     schema: ArcSwapOption<TableSchema>,
     flushed: Mutex<Flushed>,
-    /// Set from a settle until the next full compaction. Old files still hold the entries that sweeps have deleted,
-    /// and a compaction may see them without their deletions. They must not hide older cells that arrive later.
+    /// The filters ignore the purge horizon from a settle until the next full compaction. Old files still hold the
+    /// entries that sweeps have deleted, and a compaction may see them without their deletions. Those entries must not
+    /// hide older cells that arrive later.
     pub(super) ignores_horizon: AtomicBool,
     clock: SharedClock,
     pub(super) cells_dropped: AtomicU64,

@@ -16,7 +16,8 @@ pub(super) struct Keys<'a> {
     has_floor: bool,
     /// How many steps cost less than a seek.
     steps_max: usize,
-    /// Set for sealed blocks. It holds the raw form of the current value if that is a lone point, and is else empty.
+    /// A buffer that exists only for sealed blocks. It holds the raw form of the current value if that value is a lone
+    /// point, and is otherwise empty.
     unpacked: Option<Vec<u8>>,
 }
 

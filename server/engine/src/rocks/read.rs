@@ -34,7 +34,7 @@ pub(super) enum Versions {
 }
 
 impl Versions {
-    /// For a scanner that is given neither a cut nor an undo.
+    /// Returns the versions that `spec` needs, for a scanner that is given neither a cut nor an undo.
     pub(super) fn wanted_by(spec: &ReadSpec) -> Versions {
         if spec.filter.latest == Some(1) && spec.filter.as_of.is_none() {
             Versions::Latest
@@ -138,7 +138,8 @@ impl RocksEngine {
         )
     }
 
-    /// Like [`RocksEngine::full_scan_iterator`], for the cell records of `rows` and the series cells of a target.
+    /// Returns an iterator like [`RocksEngine::full_scan_iterator`], over the cell records of `rows` and the series
+    /// cells of a target.
     pub(super) fn sweep_iterator(
         &self,
         rows: &RowRange,

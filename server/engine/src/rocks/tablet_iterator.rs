@@ -19,7 +19,8 @@ pub(super) enum TabletIterator<'a> {
 }
 
 impl<'a> TabletIterator<'a> {
-    /// Also checks per row family and time block, because one move may pass many that a read does not select.
+    /// Makes the iterator cancellable. It also checks `should_continue` per row family and time block, because one move
+    /// may pass many that a read does not select.
     pub(super) fn cancellable(mut self, should_continue: CancelCheck<'a>) -> Cancellable<'a, Self> {
         if let TabletIterator::Both(both) = &mut self {
             both.second_mut().row_families_mut().should_continue = should_continue;

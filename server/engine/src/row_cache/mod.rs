@@ -93,7 +93,7 @@ impl RowCacheBudget {
 /// The row cache of one tablet.
 pub(crate) struct RowCache {
     stripes: OnceLock<Box<[Mutex<Stripe>]>>,
-    /// Set by the first fill attempt. From then on, write batches maintain the cache.
+    /// True once a read has tried to fill the cache. From then on, write batches maintain the cache.
     active: AtomicBool,
     /// Open batches that began while the cache was inactive. They do not maintain it, so they block all fills.
     untracked_batches: AtomicU64,

@@ -56,8 +56,8 @@ pub fn read_latest<E: RowReader + ?Sized>(
     Ok(true)
 }
 
-/// Like [`read_latest`], but from the row cache alone. Returns false on the first miss or if `each` stopped the read.
-/// The cells visited until then are a correct prefix of the result.
+/// Reads like [`read_latest`], but from the row cache alone. Returns false on the first miss or if `each` stopped the
+/// read. The cells visited until then are a correct prefix of the result.
 pub fn read_latest_cached<E: RowReader + ?Sized>(
     engine: &E,
     spec: &ReadSpec,

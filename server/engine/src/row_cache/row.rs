@@ -17,7 +17,7 @@ pub(super) struct CachedRow {
     pub(super) now_micros: i64,
     /// A range tombstone may cover puts up to this timestamp.
     pub(super) deleted_through: Option<i64>,
-    /// Sorted by qualifier.
+    /// The latest cells, sorted by qualifier.
     pub(super) cells: Vec<CachedCell>,
     /// Backing storage for qualifiers and values, including overwritten values.
     pub(super) bytes: Vec<u8>,

@@ -17,9 +17,9 @@ use tidemark_base::codec::Malformed;
 /// How late parts change the visible cells of a time block.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// They add cells, which the late parts now hold exactly. There may be none.
+    /// The late parts add cells, and now hold exactly the added cells. There may be none.
     Adds,
-    /// They may replace a value.
+    /// The late parts may replace a value.
     Overwrites,
 }
 

@@ -158,7 +158,7 @@ impl ColumnSet {
         self.add_column(value, None, scratch)
     }
 
-    /// Like [`ColumnSet::add`], but restricted to the qualifier `only` if it is given.
+    /// Adds a value like [`ColumnSet::add`], but only the column with the qualifier `only` if that is given.
     pub fn add_column(
         &mut self,
         value: &[u8],
@@ -172,7 +172,7 @@ impl ColumnSet {
         )
     }
 
-    /// Like [`ColumnSet::add`], but restricted to the qualifiers that `only` accepts.
+    /// Adds a value like [`ColumnSet::add`], but only the columns whose qualifiers `only` accepts.
     pub(super) fn add_selected(
         &mut self,
         value: &[u8],

@@ -32,7 +32,7 @@ impl Decoded {
         }
     }
 
-    /// Like [`Decoded::read`], for stored values that all have `width` bytes.
+    /// Decodes like [`Decoded::read`], for stored values that all have `width` bytes.
     pub(super) fn read_stored<'a>(
         &mut self,
         stored: impl Iterator<Item = &'a [u8]>,

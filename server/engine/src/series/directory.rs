@@ -67,7 +67,7 @@ impl ColumnBounds {
 pub(crate) struct DirectoryEntry {
     partition_micros: i64,
     newest_start: Option<i64>,
-    /// Inclusive ranges of partition indexes, ascending.
+    /// The partition indexes, as inclusive ranges in ascending order.
     runs: Vec<(i64, i64)>,
     /// Partition indexes and numbers of points.
     counts: Vec<(i64, u64)>,
@@ -390,8 +390,8 @@ impl DirectoryEntry {
     }
 }
 
-/// Like [`bounds_at`], for all points of a part. The commit of a lone point is rounded up, so that the entries of a
-/// table with a row per reading repeat each other. That halves their size.
+/// Returns the bounds like [`bounds_at`], for all points of a part. The commit of a lone point is rounded up, so that
+/// the entries of a table with a row per reading repeat each other. That halves their size.
 fn bounds_of_part(start: i64, commits: impl ExactSizeIterator<Item = CommitTs>) -> ColumnBounds {
     let is_lone = commits.len() == 1;
     let mut bounds = bounds_at(start, commits);

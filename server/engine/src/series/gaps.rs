@@ -103,7 +103,7 @@ impl GapWriter {
 }
 
 struct Entry {
-    /// In [`Gaps::rows`].
+    /// The position of the row key in [`Gaps::rows`].
     row: Range<usize>,
     ticks: Range<u64>,
     is_filled: bool,
@@ -113,7 +113,7 @@ struct Entry {
 #[derive(Default)]
 pub(crate) struct Gaps {
     rows: Vec<u8>,
-    /// Sorted by row.
+    /// The list's entries, sorted by row.
     entries: Vec<Entry>,
 }
 

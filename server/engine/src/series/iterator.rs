@@ -22,7 +22,7 @@ use tidemark_base::CommitTs;
 /// An [`EntryIterator`] over the cells in the row families that `G` yields.
 pub(crate) struct SeriesIterator<G> {
     row_family: RowFamilyReader<G>,
-    /// Its column and time block are open in `row_family`.
+    /// The current position, whose column and time block are open in `row_family`.
     at: Option<Position>,
     key: Vec<u8>,
     /// The length of the column's prefix in `key`.
@@ -98,7 +98,7 @@ impl<G: RowFamilyCursor> SeriesIterator<G> {
         Ok(false)
     }
 
-    /// Like [`SeriesIterator::move_in_row_family`], but continues into later row families.
+    /// Moves like [`SeriesIterator::move_in_row_family`], but continues into later row families.
     fn move_to(&mut self, mut column: usize, mut through: i64) -> Result<(), Failure> {
         while !self.move_in_row_family(column, through)? {
             self.row_family.cursor.next_row_family()?;

@@ -27,7 +27,7 @@ pub(crate) enum Unit<'a> {
 }
 
 impl Unit<'_> {
-    /// Its points and its columns.
+    /// Returns the number of the unit's points and the number of its columns.
     pub(super) fn size(self) -> (usize, usize) {
         match self {
             Unit::Points(points) => (points.len(), points.columns().take_while(Result::is_ok).count()),
@@ -164,7 +164,7 @@ impl Cutter {
 
 /// The pieces of one time block.
 pub(crate) struct Pieces {
-    /// Of each unit, in the order in which they were added.
+    /// The time span of each unit, in the order in which the units were added.
     spans: Vec<TimestampRange>,
     starts: Vec<i64>,
 }

@@ -45,7 +45,7 @@ impl PointBuilder {
         builder
     }
 
-    /// Like [`PointBuilder::new`], keeping the allocations.
+    /// Starts a new point like [`PointBuilder::new`], but keeps the allocations.
     pub(super) fn restart(&mut self, timestamp: i64, commit_ts: CommitTs) {
         self.shape.clear();
         self.point.clear();

@@ -18,7 +18,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// The points with one header.
 struct Shape {
     header: Vec<u8>,
-    /// By the index of their step: the header, followed by the points.
+    /// The batches, keyed by the index of their step. Each is the header followed by the points.
     steps: HashMap<i64, Vec<u8>>,
 }
 

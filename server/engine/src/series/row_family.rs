@@ -58,13 +58,13 @@ pub(crate) struct BufferLimits {
 }
 
 impl BufferLimits {
-    /// For ordinary reads.
+    /// The limits for ordinary reads.
     pub(crate) const DEFAULT: BufferLimits = BufferLimits {
         bytes_max: 8 << 20,
         cells_max: 128 << 10,
         read_bytes_max: usize::MAX,
     };
-    /// For reads on a thread that must not block.
+    /// The limits for reads on a thread that must not block.
     pub(crate) const NON_BLOCKING: BufferLimits = BufferLimits {
         read_bytes_max: 256 << 10,
         ..BufferLimits::DEFAULT
@@ -111,7 +111,7 @@ impl TimeWindow {
         }
     }
 
-    /// Its timestamps in the time block at `start`.
+    /// Returns the window's timestamps that lie in the time block at `start`.
     pub(crate) fn of_block(&self, start: i64) -> TimestampRange {
         let (from, to) = (start, start.saturating_add(self.length - 1));
         self.timestamps.intersect(TimestampRange { from, to })
@@ -485,7 +485,8 @@ impl<G: RowFamilyCursor> RowFamilyReader<G> {
         Ok(pieces.iter().rev().map(as_block).collect())
     }
 
-    /// Like [`Self::find_block`], but ignores the time blocks that start after `newest`, unless they are its pieces.
+    /// Searches like [`Self::find_block`], but ignores the time blocks that start after `newest`, unless they are
+    /// pieces of the block that it finds.
     fn find_piece(&mut self, through: i64, newest: i64) -> Result<Option<usize>, Failure> {
         let Some(mut at) = self.find_block(through.min(newest))? else {
             return Ok(None);

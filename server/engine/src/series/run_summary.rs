@@ -48,7 +48,7 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
-    /// For sealed blocks: five minutes each by default.
+    /// Returns the steps for sealed blocks, which are five minutes each by default.
     pub(crate) fn sealed(block_micros: i64) -> Steps {
         Steps {
             count: 12,
@@ -56,7 +56,7 @@ impl Steps {
         }
     }
 
-    /// For the head: one minute each by default.
+    /// Returns the steps for the head, which are one minute each by default.
     pub(crate) fn head(block_micros: i64) -> Steps {
         Steps {
             count: 60,
@@ -326,7 +326,7 @@ impl Groups {
         self.0.keys().map(|id| id.bucket).max().unwrap_or(i64::MIN)
     }
 
-    /// These groups of the fine level as those of `level`, for the time block at `start`.
+    /// Converts these groups of the fine level to the groups of `level`, for the time block at `start`.
     pub(crate) fn at_level(&self, level: Level, start: i64) -> Groups {
         if level == Level::Fine {
             return self.clone();

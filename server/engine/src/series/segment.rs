@@ -29,7 +29,7 @@ use tidemark_base::{CommitTs, Hlc, RegionId};
 const PRESENT_ALL: u8 = 0;
 const PRESENT_LIST: u8 = 1;
 const PRESENT_BITS: u8 = 2;
-/// Like [`PRESENT_ALL`], with a summary before the values.
+/// Marks a column like [`PRESENT_ALL`], but a summary precedes the values.
 const PRESENT_ALL_SUMMARIZED: u8 = 3;
 const CODING_SHIFT: u32 = 3;
 
@@ -469,14 +469,14 @@ impl<'a> ColumnRef<'a> {
         values::decode_floats(&mut r, self.coding, self.cells, order, scratch, out)
     }
 
-    /// Like [`ColumnRef::floats`], for numbers stored as text. Non-numeric text becomes `None`.
+    /// Decodes numbers stored as text, as [`ColumnRef::floats`] does floats. Non-numeric text becomes `None`.
     pub fn texts(&self, out: &mut Vec<Option<Number>>, scratch: &mut DecodeScratch) -> Result<bool, Malformed> {
         let mut r = Reader::new(self.data);
         self.skip_presence(&mut r, scratch)?;
         values::decode_texts(&mut r, self.coding, self.cells, scratch, out)
     }
 
-    /// Like [`ColumnRef::floats`], for 8-byte integers.
+    /// Decodes 8-byte integers, as [`ColumnRef::floats`] does floats.
     pub fn integers(
         &self,
         order: ByteOrder,

@@ -102,7 +102,7 @@ impl BlockReader {
         self.summarize_with(value, |_| {})
     }
 
-    /// Like [`BlockReader::summarize`], and calls `each` with the commit timestamp of every point.
+    /// Summarizes a block like [`BlockReader::summarize`], and calls `each` with the commit timestamp of every point.
     pub(crate) fn summarize_with(
         &mut self,
         value: &[u8],

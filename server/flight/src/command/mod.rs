@@ -31,7 +31,7 @@ use tidemark_services::{Failure, ServiceContext};
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// The size limit of the parsed command, as [`parsed_bytes`] estimates it. 10,000 binary row keys fit.
 const PARSED_BYTES_MAX: usize = 12 << 20;
-/// The same for `after`, which stays in memory for as long as the stream runs.
+/// The size limit of the parsed `after`, which stays in memory for as long as the stream runs.
 const AFTER_BYTES_MAX: usize = 8 << 10;
 /// The most entries of `where`, each of which is evaluated for every record.
 const CONDITIONS_MAX: usize = 256;
@@ -44,7 +44,7 @@ const PARTS_PER_TABLET_MAX: u32 = 256;
 pub struct Command {
     /// The table's name.
     pub table: String,
-    /// Only the rows that begin with this.
+    /// Selects only the rows that begin with this prefix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
     /// The first row.
@@ -53,16 +53,16 @@ pub struct Command {
     /// The row after the last. An empty key is the end of the table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<Key>,
-    /// Only these rows.
+    /// Selects only these rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rows: Option<Vec<Key>>,
-    /// Only the rows whose whole key matches this regular expression.
+    /// Selects only the rows whose whole key matches this regular expression.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub row_regex: Option<String>,
-    /// Only the rows whose newest values satisfy all of these conditions.
+    /// Selects only the rows whose newest values satisfy all of these conditions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attributes: Vec<AttributeCondition>,
-    /// Only the rows that have no reading at or after this time.
+    /// Selects only the rows that have no reading at or after this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent_since: Option<Time>,
     /// The family of those readings. By default, they are those of all series families.
@@ -71,13 +71,13 @@ pub struct Command {
     /// Into how many tickets each tablet is divided at most. A ticket does not have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parts_per_tablet: Option<u32>,
-    /// Only this many rows that have a selected cell. A ticket has the bounds of those rows instead.
+    /// Selects at most this many rows that have a selected cell. A ticket has the bounds of those rows instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
     /// The rows descend. The records of each row still ascend.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reverse: bool,
-    /// Only this many versions of each column, the newest within the time range.
+    /// Selects at most this many versions of each column, the newest within the time range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latest: Option<u32>,
     /// The first timestamp.
@@ -86,7 +86,7 @@ pub struct Command {
     /// The timestamp after the last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<Time>,
-    /// Only the puts and deletes that were committed before this time.
+    /// The read sees only the puts and deletes that were committed before this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub as_of: Option<Time>,
     /// The family of bare qualifiers. Other families are then read only if they are named.
@@ -154,7 +154,7 @@ impl Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
-    /// Only leaders, which have every acknowledged write.
+    /// Only leaders are read. They have every acknowledged write.
     #[default]
     Leader,
     /// Any replica that is at most 5 s behind.
@@ -337,7 +337,7 @@ impl Command {
         Ok(ranges)
     }
 
-    /// The same command for the rows that are also in `range`, which must include some of them.
+    /// Returns the same command for those of its rows that are also in `range`, which must include some of them.
     pub(crate) fn within(&self, range: &RowRange) -> Result<Command> {
         let bounds = self.bounds()?.intersect(range);
         let inside = |rows: &Vec<Key>| rows.iter().filter(|row| bounds.contains(&row.0)).cloned().collect();

@@ -130,7 +130,7 @@ impl EncodedPage {
 
 struct Scan {
     query: Query,
-    /// Without `after`.
+    /// The scan's command, with `after` removed.
     command: Command,
     selection: Arc<Selection>,
     /// The selected rows, in key order.

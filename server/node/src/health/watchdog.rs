@@ -19,7 +19,7 @@ pub(crate) struct Monitor {
     pub(crate) host: Host,
     pub(crate) catalog: Catalog,
     pub(crate) clock: SharedClock,
-    /// It has a recent reading of each peer that this node reaches.
+    /// The verdict on this node's clock. It has a recent reading of each peer that this node reaches.
     pub(crate) clock_verdict: Arc<ClockVerdict>,
 }
 

@@ -56,11 +56,12 @@ pub struct MemoryBudget {
     pub apply: u64,
     /// Batches from peer regions. Batches to a peer get as much again.
     pub replication: u64,
-    /// The same for the copy of a table.
+    /// The memory for a table's copy from peer regions. A copy to a peer gets as much again.
     pub copies: u64,
     /// What clients' reads of series or of large cells hold in the engine. Each counts with the most that it can take.
     pub decoding: u64,
-    /// The same for backups, restores, copies, change streams, comparisons and undos.
+    /// The memory that backups, restores, copies, change streams, comparisons and undos hold in the engine. It is
+    /// counted like `decoding`.
     pub background_decoding: u64,
     /// What reads collect: large results, the groups of aggregates, the pages of Flight scans, and tombstones.
     pub results: u64,

@@ -18,9 +18,9 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct TabletRouter {
     /// This node's tablets.
     pub(crate) registry: Arc<TabletRegistry>,
-    /// Their scrubber.
+    /// The scrubber of this node's tablets.
     pub(crate) scrubber: Arc<Scrubber>,
-    /// Their eraser.
+    /// The eraser of this node's tablets.
     pub(crate) eraser: Eraser,
     /// RPC clients of the other nodes.
     pub(crate) peers: Arc<NodeClients>,

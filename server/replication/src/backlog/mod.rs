@@ -44,7 +44,7 @@ struct Gauges {
 /// What the guard's task remembers between rounds.
 #[derive(Default)]
 struct History {
-    /// By table and peer.
+    /// The history of each link, keyed by table and peer.
     links: BTreeMap<(String, String), LinkHistory>,
     /// When a large backlog last disappeared.
     released_at: Option<Duration>,

@@ -74,7 +74,7 @@ struct RunningLink {
 struct Running {
     copies: BTreeMap<(LinkKey, TabletId), RunningCopy>,
     links: BTreeMap<LinkKey, RunningLink>,
-    /// Per peer, so that a slow one cannot starve the others.
+    /// One memory budget per peer, so that a slow peer cannot starve the others.
     memory: BTreeMap<String, ByteBudget>,
 }
 

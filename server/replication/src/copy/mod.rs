@@ -54,7 +54,7 @@ pub struct ShipCopy {
     pub codec: ShipCodec,
     /// The compressed entry batch.
     pub entry_batch: Bytes,
-    /// Its uncompressed size, so that the receiver can enforce its limit before allocating.
+    /// The uncompressed size of `entry_batch`, so that the receiver can enforce its limit before allocating.
     pub chunk_bytes: u64,
 }
 

@@ -64,7 +64,7 @@ impl LinkShare {
 
 /// A copy's state in memory, which is ahead of what the tablet has recorded.
 pub(super) struct CopyState {
-    /// Through the last acknowledged entry batch.
+    /// The copy's progress through the last acknowledged entry batch.
     pub(super) progress: CopyProgress,
     /// What has ended the last attempt, if nothing has moved since.
     pub(super) setback: Option<Setback>,

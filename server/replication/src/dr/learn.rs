@@ -20,7 +20,7 @@ pub(crate) fn fingerprint(table: &TableRecord) -> Option<u64> {
 /// What peers have reported and the catalog may not have yet. It stops writes while the catalog has no leader.
 #[derive(Default)]
 pub(crate) struct Reported {
-    /// By table: the ID of the link, and the latest ownership.
+    /// The ID of the link and the latest ownership, keyed by table.
     tables: Mutex<BTreeMap<TableId, (u64, Ownership)>>,
 }
 

@@ -48,7 +48,7 @@ impl Owners {
         self.set_witness_here(&request.table, witness).await
     }
 
-    /// Before a switchover to a third region: makes that region the standby.
+    /// Makes the region `to` the standby before a switchover to it, if `to` is a third region.
     pub(super) async fn pair_with(&self, table: &TableRecord, to: &str) -> Result<()> {
         match table.witness().filter(|witness| witness.partner(to).is_none()) {
             Some(witness) => {

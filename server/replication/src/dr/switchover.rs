@@ -37,7 +37,7 @@ pub struct SwitchoverOutcome {
     pub from: String,
     /// The ownership afterwards.
     pub ownership: Ownership,
-    /// From the fence until the new owner's confirmation; zero if another call set the fence.
+    /// The time from the fence until the new owner's confirmation; zero if another call set the fence.
     pub paused: Duration,
 }
 

@@ -76,7 +76,7 @@ pub enum Decoded {
 /// The decoded records of a ship batch, with totals.
 #[derive(Clone, Debug, Default)]
 pub struct DecodedBatch {
-    /// Its records, in order.
+    /// The batch's records, in order.
     pub records: Vec<Decoded>,
     /// The greatest HLC time in the batch; the minimum if no record is readable. R8 compares it with the local clock.
     pub hlc_max: Hlc,

@@ -13,7 +13,7 @@ impl Replicator {
         self.enable_with(table, peer, LinkOptions::default()).await
     }
 
-    /// Like [`Replicator::enable`]. The options are set before the copies start.
+    /// Enables a link like [`Replicator::enable`], and sets `options` before the copies start.
     pub async fn enable_with(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
         self.check_address()?;
         // A witness that an operator has removed from a linked table stays off.
@@ -38,8 +38,8 @@ impl Replicator {
             .await
     }
 
-    /// Like [`Replicator::resync`]. The options are set before the copies start. A retry with the same `request`
-    /// waits for the round that the first attempt started.
+    /// Resyncs a link like [`Replicator::resync`], and sets `options` before the copies start. A retry with the same
+    /// `request` waits for the round that the first attempt started.
     pub async fn resync_with(
         &self,
         table: &str,

@@ -187,8 +187,8 @@ impl Replicator {
         })
     }
 
-    /// Like [`Replicator::check_writer`], before a write to a tablet that this node leads. Also fails while the tablet
-    /// would take a write that the catalog gives to another region.
+    /// Runs the check of [`Replicator::check_writer`] before a write to a tablet that this node leads. Also fails while
+    /// the tablet would take a write that the catalog gives to another region.
     pub fn check_tablet_writer(&self, tablet: &Tablet, kind: WriteKind) -> Result<Admitted> {
         self.inner.owners.check_tablet_writer(tablet, kind)?;
         self.inner.protector.leases.admit(tablet, kind)
@@ -200,8 +200,9 @@ impl Replicator {
         self.inner.protector.leases.confirm(tablet, admitted).await
     }
 
-    /// Like [`Replicator::check_tablet_writer`], for a conditional write. The first ones of a leader also wait until a
-    /// reachable peer has responded to the tablet's stream, so that a rolled-back owner does not decide on old data.
+    /// Runs the check of [`Replicator::check_tablet_writer`] for a conditional write. A leader's first conditional
+    /// writes also wait until a reachable peer has responded to the tablet's stream, so that a rolled-back owner does
+    /// not decide on old data.
     pub async fn admit_conditional(&self, tablet: &Tablet) -> Result<Admitted> {
         self.inner.owners.admit_conditional(tablet).await?;
         self.inner.protector.leases.admit(tablet, WriteKind::Conditional)

@@ -128,7 +128,8 @@ impl Replicator {
     }
 }
 
-/// Not the least watermark: that of an idle tablet stands still, and would hide what the others have lost.
+/// Returns the latest of the watermarks, in milliseconds. The least would not do: the watermark of an idle tablet
+/// stands still, and would hide what the other tablets have lost.
 fn latest_ms(watermarks: &[u64]) -> Option<u64> {
     watermarks.iter().map(|hlc| Hlc(*hlc).ms()).max()
 }

@@ -17,7 +17,7 @@ const TABLET_CALLS_MAX: usize = 16;
 
 /// A list of which each tablet has a part.
 struct List {
-    /// Its `--kind`.
+    /// The value of `--kind` that names the list.
     kind: &'static str,
     /// What messages call its entries.
     entries: &'static str,
@@ -98,7 +98,8 @@ impl Replicator {
         self.clear(table, &SALVAGE, expected).await
     }
 
-    /// Not atomic across tablets: each checks its own count again.
+    /// Clears the table's list if it has `expected` entries. This is not atomic across tablets: each tablet checks its
+    /// own count again.
     async fn clear(&self, table: &str, list: &List, expected: u64) -> Result<()> {
         let cleared = &AtomicU64::new(0);
         let attempt = |view: Arc<CatalogView>| async move {

@@ -23,7 +23,7 @@ pub struct EncodedBatch {
     pub codec: ShipCodec,
     /// The compressed batch.
     pub records: Bytes,
-    /// Its size before compression.
+    /// The size of the batch before compression.
     pub records_bytes: u64,
     /// Number of row mutations.
     pub rows: u64,

@@ -29,7 +29,7 @@ pub struct ActiveStreams(Arc<AtomicU32>);
 pub(crate) struct Pace {
     streams: ActiveStreams,
     rows_applied: u64,
-    /// Set while the stream is counted.
+    /// The time until which the stream counts as active; `None` while the stream is not counted.
     active_until: Option<Duration>,
 }
 

@@ -68,7 +68,7 @@ struct RunningStream {
     /// Identifies the tablet handle. A reopened tablet may lead in the same term, but its old handle refers to an
     /// engine that no longer receives writes.
     feed: watch::Receiver<Arc<ReplicationState>>,
-    /// Set when the task has returned for any reason.
+    /// True once the stream's task has returned for any reason.
     ended: Arc<AtomicBool>,
     paused: watch::Sender<bool>,
     view: Arc<Mutex<StreamView>>,

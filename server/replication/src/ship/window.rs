@@ -37,7 +37,7 @@ pub struct Message {
     pub read_at: Duration,
     /// When its rows were first seen. Earlier than `read_at` if they were read before and discarded.
     pub seen_at: Duration,
-    /// Its share of the peer's memory budget, released when the message is dropped.
+    /// The message's share of the peer's memory budget, which is released when the message is dropped.
     pub memory: Option<Arc<Permit>>,
 }
 

@@ -81,7 +81,7 @@ pub(crate) struct Freshness {
     ticked_at: Duration,
     sampled_at: Option<Duration>,
     contacts: BTreeMap<String, Contact>,
-    /// By table, and then by peer.
+    /// The links, keyed by table and then by peer.
     links: BTreeMap<TableId, BTreeMap<String, Link>>,
 }
 

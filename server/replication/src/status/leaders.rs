@@ -26,7 +26,7 @@ pub(crate) struct Leader {
 pub(crate) struct LeaderSample {
     /// When the sample began, on the monotonic clock.
     pub(crate) at: Duration,
-    /// The same on the wall clock.
+    /// When the sample began, on the wall clock.
     at_ms: u64,
     leaders: BTreeMap<u64, Leader>,
 }

@@ -37,7 +37,7 @@ pub struct LinkInputs {
     pub table: String,
     /// Peer name.
     pub peer: String,
-    /// Its state. Unless that is intact, any write may be missing (INV-46).
+    /// The link's state. Unless the link is intact, any write may be missing (INV-46).
     pub state: LinkState,
     /// When the link was created. No unshipped write is older.
     pub linked_at_ms: u64,
@@ -74,7 +74,7 @@ pub fn links(view: &CatalogView) -> Vec<LinkInputs> {
 pub struct LagCache {
     /// The last exact lag, and when it was measured.
     streams: BTreeMap<(String, String, u64), (u64, Duration)>,
-    /// Since when no node has reported the stream. The stream's next report removes the entry.
+    /// The time since which no node has reported each stream. The stream's next report removes the entry.
     unreported_since: BTreeMap<(String, String, u64), Duration>,
 }
 

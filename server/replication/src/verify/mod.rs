@@ -52,7 +52,7 @@ pub struct VerifyRequest {
     pub limit: u32,
     /// The call begins no further scan once [`VerifyPage::bytes_compared`] has reached this.
     pub bytes_max: Option<u64>,
-    /// Empty for the first call.
+    /// The position at which the verification resumes; empty for the first call.
     pub resume: Bytes,
 }
 
@@ -127,7 +127,7 @@ pub struct Difference {
     pub timestamps: TimestampRange,
     /// The number of cells; 0 for an unreadable range.
     pub cells: u64,
-    /// It was found in the second pass, so the repair did not remove it.
+    /// The difference was found in the second pass, so the repair did not remove it.
     pub after_repair: bool,
     /// For an unreadable range: its end, the error and the next step.
     pub detail: String,

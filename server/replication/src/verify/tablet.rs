@@ -22,7 +22,7 @@ const WAIT_PAUSES_MS: [u64; 8] = [2, 5, 10, 20, 50, 100, 200, 400];
 const SCAN_MICROS_MAX: u64 = 2_000_000;
 /// What a listed cell takes besides its row, qualifier and value.
 const CELL_OVERHEAD_BYTES: usize = 64;
-/// As the family of a position: after the whole row, because it sorts after every name.
+/// The family name that puts a position after the whole row, because it sorts after every real name.
 const ROW_END: &str = "\u{10ffff}";
 
 /// Serves [`crate::TabletCall::Verify`].

@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The result of reading a table's record, as of `now_ms`.
 pub(crate) struct Verdict {
     record: Outcome<Option<WitnessRecord>>,
-    /// In a third region: when the standby has last written to the witness.
+    /// When the standby last wrote to the witness. Only a third region uses this field.
     marked_ms: u64,
     now_ms: u64,
 }
@@ -77,7 +77,7 @@ impl Verdict {
         shows_rollback(record, here, ours, table.protection.serial).then_some(record)
     }
 
-    /// For people.
+    /// Describes the verdict for people.
     pub(crate) fn describe(&self) -> String {
         let record = match &self.record {
             Err(error) => return format!("it cannot be read: {error}"),
@@ -132,7 +132,8 @@ impl Protector {
         })
     }
 
-    /// Like [`Protector::consult`], for a failover: one failed request must not let `--force` bypass the witness.
+    /// Reads the witness like [`Protector::consult`], but retries after an error. In a failover, one failed request
+    /// must not let `--force` bypass the witness.
     pub(crate) async fn consult_again(&self, table: &TableRecord) -> Option<Verdict> {
         for _ in 1..READS_MAX {
             match self.consult(table).await {

@@ -56,7 +56,7 @@ const SHORT_WAIT: Duration = Duration::from_millis(3_300);
 const LONG_WAIT: Duration = Duration::from_secs(66);
 /// After this long without a good response of the other region, a node turns to the witness.
 const DOUBT_AFTER: Duration = Duration::from_millis(750);
-/// From one poll of a peer to the next, and from the end of a step to its repetition.
+/// The time from one poll of a peer to the next, and from the end of a step to its repetition.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this, the next poll goes to another node of the peer.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -36,12 +36,12 @@ pub(super) enum Edit {
     Protect,
     /// Ends the owner's leases.
     Claim {
-        /// For an automatic failover: the renewal that has stood still.
+        /// The renewal that has stood still, if the failover is automatic.
         renewal: Option<u64>,
         /// The claim that the record has, if any.
         replaces: Option<Claim>,
     },
-    /// In the standby: removes a claim of its own that has ended in the catalog.
+    /// The standby removes a claim of its own that has ended in the catalog.
     Withdraw(Claim),
 }
 

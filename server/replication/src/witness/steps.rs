@@ -30,7 +30,8 @@ pub(crate) struct Progress {
     pub(crate) durable_ms: Option<u64>,
     /// The best estimate, which also uses what its nodes remember; 0 if unknown.
     pub(crate) complete_through_ms: u64,
-    /// In the other direction: the rows that this region's nodes have shipped; `None` while the peer may lack any.
+    /// The rows that this region's nodes have shipped to the peer, which is the other direction; `None` while the peer
+    /// may lack any.
     pub(crate) rows_shipped: Option<u64>,
 }
 

@@ -32,7 +32,7 @@ const STORES_MAX: usize = 64;
 /// An object in a witness.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WitnessObject {
-    /// Its content.
+    /// The object's content.
     pub content: String,
     /// What the store takes as the condition of a put. It changes whenever the content does.
     pub version: String,

@@ -9,10 +9,11 @@ use futures::future::AbortHandle;
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, Impairment, Ownership, Phase, Protection, TableRecord, Witness, WitnessRecord};
 
-/// From one read of the record to the next: while a lease or a takeover depends on it, and otherwise.
+/// The time from one read of the record to the next. The short interval applies while a lease or a takeover depends on
+/// the record, and the long one otherwise.
 const READ_INTERVAL_SHORT: Duration = Duration::from_millis(300);
 const READ_INTERVAL_LONG: Duration = Duration::from_secs(2);
-/// From one mark of a standby to the next, after a success and after a failure.
+/// The time from one mark of a standby to the next: `MARK_INTERVAL` after a success, and `MARK_RETRY` after a failure.
 const MARK_INTERVAL: Duration = Duration::from_secs(20);
 const MARK_RETRY: Duration = Duration::from_secs(1);
 /// How long a lag must last to count. A new leader overestimates it at first.
@@ -177,7 +178,8 @@ pub(super) struct Tracked {
     replicas: Option<Replicas>,
     lagging_since: Option<Duration>,
     fenced_since: Option<Duration>,
-    /// It outlasts the epoch, so that a new owner notices if no client follows the table.
+    /// The latest stream of writes to the table. It outlasts the epoch, so that a new owner notices if no client
+    /// follows the table.
     pub(super) latest_writes: Option<WriteStream>,
     serial: u64,
     phase_since: Duration,

@@ -39,7 +39,7 @@ struct Checked {
 struct State {
     /// The tables that a watched call has used.
     tables: BTreeSet<String>,
-    /// It has read them as of a time.
+    /// The call has read its tables as of a time.
     reads_history: bool,
     /// When a message was last denied by an up-to-date view.
     denied_at: Option<Duration>,
@@ -142,7 +142,7 @@ impl Authorization {
         self.check_read(table, None).await
     }
 
-    /// Like [`Authorization::check_table`], for a read that may be as of a time.
+    /// Checks access like [`Authorization::check_table`], for a read that may be as of a time.
     pub async fn check_read(&self, table: &str, as_of_micros: Option<i64>) -> Result<()> {
         self.check(&NamedTable(table, as_of_micros)).await
     }

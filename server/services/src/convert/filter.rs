@@ -15,7 +15,7 @@ use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, li
 use tidemark_proto::v1;
 use tidemark_tablet::check_pattern;
 
-/// Like [`filter`], for a read, which may be forwarded to many tablets at once.
+/// Converts a filter like [`filter`], and limits its size, because a read may be forwarded to many tablets at once.
 pub fn read_filter(wire: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
     let converted = convert(wire, schema, table)?;
     let bytes = wire.map_or(0, Message::encoded_len);

@@ -41,8 +41,8 @@ pub fn wire_cell(family: &FamilySettings, qualifier: &[u8], timestamp: i64, valu
     }
 }
 
-/// Like [`wire_cell`], for the result of an increment or an append. HBase's clients need the bytes that were stored, so
-/// those are sent if the column's encoding would change them.
+/// Converts the result of an increment or an append like [`wire_cell`]. HBase's clients need the bytes that were
+/// stored, so those are sent if the column's encoding would change them.
 pub fn wire_written_cell(family: &FamilySettings, qualifier: &[u8], timestamp: i64, value: &[u8]) -> v1::Cell {
     let (column, mut cell) = (
         family.types.column(qualifier),

@@ -112,7 +112,7 @@ impl Activity {
         });
     }
 
-    /// Also forgets the tables that `exists` does not know.
+    /// Returns the activity of each table, and forgets the tables that `exists` does not know.
     fn report(&self, now: Duration, exists: impl Fn(TableId) -> bool) -> BTreeMap<u64, wire::TableActivity> {
         let mut tables = self.tables.lock();
         tables.retain(|table, _| exists(*table));

@@ -34,7 +34,7 @@ impl InlineReads {
         self.point_reads.attempt(read)
     }
 
-    /// The same for a scan.
+    /// Runs the scan `read`, which returns `None` if memory did not suffice, unless it is likely to fail.
     pub fn attempt_scan<T, E>(&self, read: impl FnOnce() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
         self.scans.attempt(read)
     }

@@ -59,7 +59,7 @@ impl PeerWait {
         PeerWait { receipt, timeout }
     }
 
-    /// Like [`PeerWait::prepare`], for a conditional write.
+    /// Prepares the wait like [`PeerWait::prepare`], for a conditional write.
     pub fn prepare_conditional(
         table: &TableView,
         timeout_ms: Option<u32>,
@@ -87,7 +87,7 @@ pub async fn confirm(context: &ServiceContext, call: &Call, wait: Option<PeerWai
     Some(Box::pin(status(context, call, wait)).await.0)
 }
 
-/// Also returns whether the region may have lost the writes.
+/// Waits for the peers, and returns their status and whether the region may have lost the writes.
 async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> (v1::PeerStatus, bool) {
     let PeerWait { receipt, timeout } = wait;
     let timeout = timeout.min(call.remaining().saturating_sub(DEADLINE_MARGIN));

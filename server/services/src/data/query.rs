@@ -49,7 +49,7 @@ pub type Responses<T> = ReceiverStream<std::result::Result<T, Status>>;
 pub struct Selection<'a> {
     /// The table's name.
     pub table: &'a str,
-    /// Empty selects all rows.
+    /// The row ranges to read. An empty list selects all rows.
     pub ranges: &'a [v1::RowRange],
     /// `None` selects all cells.
     pub filter: Option<&'a v1::Filter>,
@@ -101,7 +101,7 @@ pub struct Query {
     pub table: TableView,
     /// Selects the cells.
     pub filter: ReadFilter,
-    /// In key order.
+    /// The query's parts, in key order.
     pub parts: Vec<Part>,
     /// Which replicas may be read.
     pub replicas: ReplicaChoice,
@@ -120,7 +120,7 @@ impl Query {
         Query::plan_for(context, call, selection, None).await
     }
 
-    /// Like [`Query::plan`], but leaves out all tablets except `only`, if that is set.
+    /// Plans a query like [`Query::plan`], but leaves out all tablets except `only`, if that is set.
     pub(super) async fn plan_for(
         context: &ServiceContext,
         call: &Call,

@@ -33,7 +33,8 @@ use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_latest_read, spawn_sca
 
 /// Number of tablets that one request reads concurrently.
 const TABLET_CONCURRENCY: usize = 16;
-/// The same for a large result, each part of which may reach the limit.
+/// The number of tablets that one request reads concurrently for a large result, each part of which may reach the
+/// limit.
 const LARGE_TABLET_CONCURRENCY: usize = 2;
 /// The largest result that needs no reservation.
 const SMALL_BYTES_MAX: usize = 1 << 20;
@@ -450,7 +451,7 @@ impl FamilyNames {
         self.settings(id).map(|family| family.name.as_str())
     }
 
-    /// Like [`FamilyNames::get`], with the family's types.
+    /// Looks up a family like [`FamilyNames::get`], but returns its settings, which include its types.
     pub fn settings(&self, id: FamilyId) -> Option<&FamilySettings> {
         self.0.iter().find(|family| family.id == id)
     }

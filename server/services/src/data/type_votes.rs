@@ -24,7 +24,7 @@ const CHANGES_PER_ROW_MAX: u32 = 128;
 /// The rows that have sent one type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Rows {
-    /// With the hash of its key.
+    /// One row has sent the type. The variant holds the hash of the row's key.
     One(u64),
     Several,
 }
@@ -84,7 +84,7 @@ fn hash_of(bytes: &[u8]) -> u64 {
 /// What a node has seen of the columns whose type may still change.
 #[derive(Debug, Default)]
 pub struct TypeVotes {
-    /// By the hash of the qualifier.
+    /// The senders of each column, keyed by table, family and the hash of the qualifier.
     senders: Mutex<BTreeMap<(TableId, FamilyId, u64), Senders>>,
     /// How often the schema has changed for one row alone, by the hash of the row's key.
     changes: Mutex<BTreeMap<(TableId, u64), u32>>,

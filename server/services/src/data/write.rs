@@ -49,7 +49,7 @@ pub struct Plan {
     /// The tablet that the sender expected to hold the rows, if it no longer exists.
     outdated: Option<TabletId>,
     expanded_bytes: usize,
-    /// Set if the response has signed commits: the request's packed batch, which they need not repeat.
+    /// The request's packed batch, if the response has signed commits. The commits need not repeat the batch.
     signed_request: Option<Bytes>,
     /// The caller of [`execute`] takes this, and waits once it has released what the write holds.
     pub peer_wait: Option<PeerWait>,
@@ -270,7 +270,7 @@ struct TabletResult {
     tablet: TabletId,
     /// The failed rows, by request index.
     failures: Vec<(u32, Error)>,
-    /// Set if every sub-batch for this tablet failed as a whole.
+    /// The failure, if every sub-batch for this tablet failed as a whole.
     tablet_failure: Option<Failure>,
     redirect: Option<v1::Redirect>,
 }
@@ -283,11 +283,11 @@ struct TabletWrite<'a> {
     table: &'a TableView,
     tablet: TabletId,
     options: WriteOptions,
-    /// Set for a write of a stream.
+    /// The write's turn, if the write belongs to a stream.
     turn: Option<&'a Turn>,
     /// See [`v1::WriteResponse::committed`]. All tablets of the request share it.
     committed: &'a Mutex<Option<v1::TimestampRange>>,
-    /// Likewise [`v1::WriteResponse::commits`], if they are wanted.
+    /// Collects [`v1::WriteResponse::commits`], if they are wanted. All tablets of the request share the list.
     commits: Option<&'a Mutex<Vec<v1::SignedCommit>>>,
 }
 

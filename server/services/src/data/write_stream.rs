@@ -61,7 +61,7 @@ pub fn serve(
     )
 }
 
-/// Like [`serve`]. The task leaves the request threads once a message is large.
+/// Serves a write stream like [`serve`]. The task leaves the request threads once a message is large.
 pub(crate) fn serve_on(
     context: ServiceContext,
     metadata: MetadataMap,

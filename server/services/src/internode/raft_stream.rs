@@ -70,7 +70,7 @@ struct Pending(Mutex<PendingState>);
 struct PendingState {
     last_id: u64,
     senders: BTreeMap<u64, oneshot::Sender<Result<wire::RaftResponse, Status>>>,
-    /// Set once the stream has ended.
+    /// The status with which the stream has ended; `None` while the stream is open.
     closed: Option<Status>,
 }
 

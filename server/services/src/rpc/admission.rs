@@ -341,7 +341,7 @@ impl Admission {
         self.reject_if(self.guard.is_low())
     }
 
-    /// Like [`Admission::check_disk`], for batches from peer regions.
+    /// Checks the disk space like [`Admission::check_disk`], for batches from peer regions.
     pub fn check_disk_for_peers(&self) -> Result<()> {
         self.reject_if(self.guard.is_low_for_peers())
     }
@@ -383,7 +383,7 @@ impl ReadIndexWaiters {
         replica.read_index().await
     }
 
-    /// Like [`ReadIndexWaiters::confirm`], for a read with bounded staleness on any replica.
+    /// Waits like [`ReadIndexWaiters::confirm`], for a read with bounded staleness on any replica.
     pub(crate) async fn confirm_fresh(&self, replica: &Tablet) -> Result<()> {
         let _waiter = self.enter()?;
         replica.check_bounded_read().await

@@ -80,7 +80,7 @@ impl Call {
         Call::with_timeout(clock, metadata, requested, limit)
     }
 
-    /// Like [`Call::new`], for a request within a stream, whose timeout is not that of the header.
+    /// Creates a call like [`Call::new`], for a request within a stream, whose timeout is not that of the header.
     pub fn with_timeout(
         clock: &SharedClock,
         metadata: &MetadataMap,
@@ -113,8 +113,8 @@ impl Call {
         self.clock.monotonic()
     }
 
-    /// The same call with a new deadline, for the next step of a stream. The client controls the duration of the
-    /// stream; the server limits each step.
+    /// Returns the same call with a new deadline, for the next step of a stream. The client controls the duration of
+    /// the stream; the server limits each step.
     pub fn renewed(&self, limit: Duration) -> Call {
         Call {
             deadline: self.clock.monotonic().saturating_add(limit),
@@ -251,8 +251,9 @@ where
     tokio::spawn(run_stream(name, out, work));
 }
 
-/// Like [`spawn_stream`], but runs `work` here until it has a message for `receiver`, for at most `INLINE_MAX`. The
-/// headers, message and trailers of a quick response then leave in one write, and wake the client once.
+/// Starts a stream like [`spawn_stream`], but runs `work` here until it has a message for `receiver`, for at most
+/// `INLINE_MAX`. The headers, message and trailers of a quick response then leave in one write, and wake the client
+/// once.
 pub async fn start_stream<T, F>(
     name: &'static str,
     out: mpsc::Sender<Result<T, Status>>,

@@ -41,7 +41,7 @@ const TLS_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct LeaderHint {
     /// The tablet.
     pub tablet: TabletId,
-    /// Its presumed leader.
+    /// The tablet's presumed leader.
     pub node: NodeId,
     /// The leader's gRPC address, `host:port`.
     pub address: String,
@@ -226,7 +226,7 @@ pub fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// Like [`from_status`], for a request with side effects.
+/// Converts a status like [`from_status`], for a request with side effects.
 ///
 /// A status without Tidemark's details proves nothing about the write, for any code: a proxy, the connection or
 /// the response decoder may have raised it after the write was applied. It therefore becomes

@@ -146,7 +146,7 @@ where
     at_leader_on_channel(context, call, tablet, policy, local, remote).await
 }
 
-/// Like [`at_leader`], for another service than `Data`.
+/// Runs a request at the tablet's leader like [`at_leader`], for a service other than `Data`.
 pub async fn at_leader_on_channel<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,
@@ -174,8 +174,8 @@ where
     }
 }
 
-/// Like [`at_leader`] for the tablet that holds `row`, and follows the row through splits. The children inherit the
-/// request IDs, so an attempt with an unknown outcome can be repeated there.
+/// Runs a request like [`at_leader`] at the tablet that holds `row`, and follows the row through splits. The children
+/// inherit the request IDs, so an attempt with an unknown outcome can be repeated there.
 pub async fn at_leader_of_row<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,

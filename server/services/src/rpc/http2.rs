@@ -17,7 +17,7 @@ use tower::ServiceExt;
 /// forwards all its requests over one connection. A tablet that cannot commit holds up to 8,192 of them (its queue
 /// capacity) until they time out, and requests for other tablets must not queue behind those.
 const NODE_STREAMS_MAX: u32 = 1 << 16;
-/// The same for a connection that is known not to be a node's.
+/// The maximum number of concurrent requests on a connection that is known not to be a node's.
 const CLIENT_STREAMS_MAX: u32 = 1 << 12;
 /// HTTP/2 receive windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;

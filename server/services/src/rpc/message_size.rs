@@ -59,7 +59,7 @@ pub(crate) struct Method {
 enum Content {
     Plain,
     Json,
-    /// It is copied for alignment, and then packed into batches.
+    /// The fields hold Arrow data, which is copied for alignment and then packed into batches.
     Arrow,
 }
 

@@ -114,7 +114,8 @@ impl WriteShares {
         })
     }
 
-    /// Like [`WriteShares::try_take`], but waits behind the principal's earlier writes. The caller limits the wait.
+    /// Takes a share like [`WriteShares::try_take`], but waits behind the principal's earlier writes. The caller limits
+    /// the wait.
     pub(crate) async fn take(&self, scope: Scope, call: &Call, bytes: usize, bytes_max: impl Fn() -> usize) -> Held {
         let queue = self.0.state.lock().share(scope, &call.principal).queue.clone();
         let _first = queue.lock().await;

@@ -35,7 +35,7 @@ pub(crate) struct TabletStateMachine {
     state: TabletState,
     /// See [`Replica::compared_index`].
     compared_index: u64,
-    /// Set while the disk is full.
+    /// The state of the wait for disk space; `None` unless the disk is full.
     disk_full_wait: Option<DiskFullWait>,
     /// The node's memtables were over their limit before the current apply, which therefore runs on a blocking thread.
     is_memory_short: Cell<bool>,

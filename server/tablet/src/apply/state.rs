@@ -46,9 +46,9 @@ pub(crate) fn fault(what: impl std::fmt::Display) -> StateMachineFault {
 /// Bounds on the commit timestamps of the row entries that the tablet has ever applied or quarantined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EntryBounds {
-    /// Their greatest epoch.
+    /// The greatest epoch of the entries.
     pub(crate) epoch: u32,
-    /// Their greatest hlc.
+    /// The greatest hlc of the entries.
     pub(crate) hlc: Hlc,
     /// No entry from before the schema's epoch has a greater hlc.
     pub(crate) older_hlc: Hlc,
@@ -77,7 +77,7 @@ pub(crate) struct ApplyState {
     pub(crate) entries: EntryBounds,
     /// What has arrived since the last record of a backup.
     pub(crate) since_backup: SinceBackup,
-    /// Set while the table keeps history.
+    /// The history window, which is set while the table keeps history.
     pub(crate) window: Option<Window>,
     /// The latest half hour since the Unix epoch in which a conditional write's request ID was evicted (INV-121).
     pub(crate) evicted_period: Option<u64>,
@@ -150,7 +150,7 @@ pub(crate) struct Ack {
     pub(crate) seq: u64,
     /// The peer therefore has every local write up to this hlc.
     pub(crate) hlc: Hlc,
-    /// It also has every local write from before this epoch.
+    /// The peer also has every local write from before this epoch.
     pub(crate) epoch: u32,
     /// How much of the acknowledged data is in the peer's quarantine.
     pub(crate) quarantine: PeerQuarantine,

@@ -129,7 +129,8 @@ impl ApplyContext<'_> {
         put_slice(&mut self.changes.parts, &encode_write(first, offsets, None, batch));
     }
 
-    /// Like [`Self::log_rows`] for the rows of a peer that `is_written` selects. Empty `offsets` stand for 0, 1, 2, ….
+    /// Logs the rows of a peer that `is_written` selects, like [`Self::log_rows`]. Empty `offsets` stand for 0, 1, 2,
+    /// ….
     pub(crate) fn log_remote_rows(
         &mut self,
         first: CommitTs,

@@ -25,18 +25,18 @@ pub struct ChangePosition {
     /// The exact place in the log that was read last.
     pub(super) hint: Option<Hint>,
     pub(super) snapshot: Option<Snapshot>,
-    /// It has yet to be moved to the end of the log.
+    /// The position has yet to be moved to the end of the log.
     pub(super) is_new: bool,
     pub(super) heal: Option<Heal>,
     /// No copy or repair can bring the reader a new cell at or below this, except one of a region that it lacks.
     pub(super) settled_hlc: u64,
-    /// For each region whose cells have arrived beyond `frontier`: the greatest hlc of those that the reader has.
+    /// The greatest hlc of the cells that the reader has, for each region whose cells have arrived beyond `frontier`.
     pub(super) copied: Frontier,
     is_backfill: bool,
 }
 
 impl ChangePosition {
-    /// Before the changes that were committed after `hlc`.
+    /// Returns the position just before the changes that were committed after `hlc`.
     pub fn after(rows: RowRange, hlc: Hlc) -> ChangePosition {
         ChangePosition {
             rows,
@@ -62,7 +62,8 @@ impl ChangePosition {
         position
     }
 
-    /// Before a snapshot of the cells with these timestamps. The reader gets no changes from the log.
+    /// Returns the position before a snapshot of the cells with these timestamps. The reader gets no changes from the
+    /// log.
     pub fn backfill(rows: RowRange, timestamps: TimestampRange) -> ChangePosition {
         let mut position = ChangePosition::at_end(rows, false);
         position.need_snapshot(timestamps, false);
@@ -80,7 +81,7 @@ impl ChangePosition {
         &self.rows
     }
 
-    /// The same position for those of its rows that are in `rows`.
+    /// Returns the same position for those of its rows that are in `rows`.
     pub fn within(&self, rows: &RowRange) -> ChangePosition {
         ChangePosition {
             rows: self.rows.intersect(rows),

@@ -90,7 +90,7 @@ pub struct ChangePage {
     pub snapshot: Option<SnapshotPage>,
     /// The reader has every change that the tablet had applied by this time.
     pub read_through: Hlc,
-    /// It has every change that this region and its peers had committed by this time.
+    /// The reader has every change that this region and its peers had committed by this time.
     pub complete_through: Hlc,
     /// Another read would make progress at once.
     pub has_more: bool,

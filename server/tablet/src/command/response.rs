@@ -50,7 +50,8 @@ pub(crate) type Failures = Vec<(u32, Error)>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchOutcome {
     pub(crate) failures: Failures,
-    /// Set if the rows have consecutive commit timestamps from this one on. `None` is encoded as the minimum.
+    /// The first row's commit timestamp, if the rows have consecutive commit timestamps. `None` is encoded as the
+    /// minimum.
     pub(crate) stored_at: Option<CommitTs>,
 }
 

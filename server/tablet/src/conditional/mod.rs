@@ -117,15 +117,16 @@ impl Attempt {
 /// What becomes of an attempt.
 #[derive(Debug)]
 pub(crate) enum Decision {
-    /// It belongs in the round's command.
+    /// The attempt belongs in the round's command.
     Write(Box<Decided>),
-    /// It fails, if the command confirms that the round has read the current state.
+    /// The attempt fails, if the command confirms that the round has read the current state.
     Fail(Error),
-    /// Its cells have changed, if the command confirms the same. Its request ID stays unused.
+    /// The attempt's cells have changed, if the command confirms that the round has read the current state. The
+    /// attempt's request ID stays unused.
     Changed,
     /// An earlier attempt with its request ID has been applied. This is the body of its response.
     Known(Result<Bytes>),
-    /// It waits for the next round.
+    /// The attempt waits for the next round.
     Later,
 }
 

@@ -41,7 +41,7 @@ pub enum RmwChange {
     Append(Bytes),
     /// Adds to the counter in an `int64` or untyped column; a missing cell is zero.
     Increment(i64),
-    /// Like `Increment`, but an untyped column holds 8 big-endian bytes too, and the sum wraps around.
+    /// Adds like `Increment`, but an untyped column holds 8 big-endian bytes too, and the sum wraps around.
     IncrementBinary(i64),
 }
 

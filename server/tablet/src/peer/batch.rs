@@ -108,7 +108,8 @@ pub struct RemoteOutcome {
     pub late_below: u32,
     /// The epoch of its region's latest failover, or 0.
     pub promoted: u32,
-    /// It has discarded rows that the origin had committed through this time, and no sync round has restored them.
+    /// The tablet has discarded rows that the origin had committed through this time, and no sync round has restored
+    /// them.
     pub discarded_ms: Option<u64>,
 }
 

@@ -119,7 +119,7 @@ pub(crate) struct Cursor {
     pub(crate) unreadable_seq: u64,
     /// The newest row that a client has resent and that the stream has yet to bring.
     pub(crate) resent: Option<ResentRow>,
-    /// Ascending, with a gap before each range.
+    /// The ranges that have been received out of order. They ascend, with a gap before each range.
     ahead: Vec<ReceivedRange>,
 }
 

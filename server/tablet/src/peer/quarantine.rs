@@ -34,7 +34,7 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 pub struct QuarantineEntry {
     /// The stream that delivered it.
     pub stream: StreamId,
-    /// Its sequence number in the origin's feed.
+    /// The entry's sequence number in the origin's feed.
     pub seq: u64,
     /// Row mutations in it; 1 for a record that does not decode.
     pub rows: u64,

@@ -19,9 +19,9 @@ use tidemark_base::{
 pub struct FamilyRetention {
     /// The family.
     pub family: FamilyId,
-    /// Its TTL in microseconds.
+    /// The family's TTL in microseconds.
     pub ttl_micros: Option<i64>,
-    /// Its version limit.
+    /// The family's version limit.
     pub max_versions: Option<u32>,
 }
 

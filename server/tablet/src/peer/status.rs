@@ -68,7 +68,8 @@ pub struct ReplicationState {
     pub feed_start: BTreeMap<RegionId, u64>,
     /// Garbage collection may have removed entries at or below this (R12).
     pub purge_horizon: CommitTs,
-    /// The same, or less while the table keeps history (R26). Garbage collection uses this one.
+    /// The horizon that garbage collection uses. It equals `purge_horizon`, or is less while the table keeps history
+    /// (R26).
     pub gc_horizon: CommitTs,
     /// Cells in the salvage list.
     pub salvaged_cells: u64,

@@ -27,7 +27,7 @@ pub(crate) struct CloseInputs {
     pub(crate) now_ms: u64,
     /// Time since the last commit timestamp was assigned.
     pub(crate) since_assigned: Duration,
-    /// That commit timestamp has not been applied, although its proposal has ended.
+    /// The last assigned commit timestamp has not been applied, although its proposal has ended.
     pub(crate) is_unapplied: bool,
     /// Rows ever applied, local and remote.
     pub(crate) rows_applied: u64,

@@ -56,7 +56,7 @@ pub(crate) const QUEUE_LEN: usize = 8_192;
 /// A command, with what its submission needs to know about it.
 struct Submission {
     command: Bytes,
-    /// It carries a local commit timestamp.
+    /// The command carries a local commit timestamp.
     has_commit_ts: bool,
     /// 0 if it writes no rows.
     expanded_bytes: usize,

@@ -128,7 +128,8 @@ impl TimestampAllocator {
         self.commit_ts_under(&schema, count)
     }
 
-    /// Like [`TimestampAllocator::commit_ts`], with the epoch and region of a schema that may not be applied yet.
+    /// Assigns commit timestamps like [`TimestampAllocator::commit_ts`], with the epoch and region of a schema that may
+    /// not be applied yet.
     pub(crate) fn commit_ts_under(&mut self, schema: &TableSchema, count: usize) -> Result<CommitTs> {
         self.shared.check_clock()?;
         self.assigned_at = self.shared.clock.monotonic();

@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// By sequence number, whether a majority is known to hold the same bytes.
+/// The disputed feed records, keyed by sequence number. The value is true if a majority is known to hold the same
+/// bytes.
 #[derive(Default)]
 pub(crate) struct FeedDisputes(pub(super) Mutex<BTreeMap<u64, bool>>);

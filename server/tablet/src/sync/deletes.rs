@@ -179,7 +179,7 @@ pub(crate) enum Part {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Deletes {
     pub(crate) buckets: BTreeMap<u16, Extent>,
-    /// Oldest first.
+    /// The deletes over ranges of rows, oldest first.
     ranges: Vec<RangeItem>,
 }
 

@@ -117,7 +117,7 @@ pub struct BackupPage {
     pub diverged: bool,
     /// Covers this page, and the preceding ones with the same backup ID. `None` if it could not be recorded.
     pub mark: Option<BackupMark>,
-    /// Set if more pages of the page's only row follow.
+    /// The position at which the next page continues, if more pages of this page's only row follow.
     pub inside: Option<BackupPosition>,
 }
 
@@ -404,7 +404,7 @@ impl Changes {
     }
 }
 
-/// From which hlc on deletes of a kind may have changed a row in a way that a restore does not repeat.
+/// Returns the hlc from which deletes of a kind may have changed a row in a way that a restore does not repeat.
 ///
 /// Under a version limit that includes old deletes. With a limit of 1, a late put at timestamp 9 evicts the cell at 5,
 /// although a delete that was committed after it, and that an earlier backup has seen, hides the put itself. A limit
@@ -434,12 +434,12 @@ fn least_relevant_hlc(since_backup: SinceBackup, limits: &[VersionLimit], kind: 
 /// Fills a page with whole rows, or with the next part of one.
 struct PageWriter<'a> {
     changes: &'a Changes,
-    /// Set for a part of one row.
+    /// Whether the row is replaced, if the page is a part of one row; `None` for a page of whole rows.
     replaced: Option<bool>,
     counted_from: i64,
     cells: CellsBuilder,
     blocks: BlocksBuilder,
-    /// Of the current row.
+    /// The least hlc of the cells that the page takes from the current row.
     least_hlc: Hlc,
     visible_cells: u64,
     cells_before_row: u64,

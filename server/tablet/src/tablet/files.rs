@@ -14,7 +14,7 @@ const INLINE_BYTES: usize = 1 << 20;
 
 /// An entry batch, ready to be proposed.
 pub(super) struct Prepared {
-    /// These go first, because they have the tombstones.
+    /// The entry batches that are proposed inline. They go first, because they have the tombstones.
     pub(super) inline: Vec<EntryBatch>,
     pub(super) files: Vec<(BlockFiles, Vec<Attachment>)>,
 }

@@ -20,7 +20,8 @@ use tidemark_engine::{Access, CancelCheck, Engine, EngineError};
 pub struct LatePage {
     /// The cells and tombstones.
     pub entry_batches: Vec<EntryBatch>,
-    /// For each of the entry batches' [`EntryBatch::entries`] in turn: true if it is a cell that a read returns now.
+    /// One flag for each of the entry batches' [`EntryBatch::entries`] in turn: true if the entry is a cell that a read
+    /// returns now.
     pub visible: Vec<bool>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<Bytes>,

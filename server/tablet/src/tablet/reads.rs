@@ -50,8 +50,8 @@ impl Tablet {
         }
     }
 
-    /// Like [`Tablet::read_cells`], but only from the row cache. Returns false if the cache could not serve the whole
-    /// read; the cells delivered until then are correct but incomplete.
+    /// Reads like [`Tablet::read_cells`], but only from the row cache. Returns false if the cache could not serve the
+    /// whole read; the cells delivered until then are correct but incomplete.
     pub fn read_cached(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> bool {
         if !is_cacheable_read(spec) || self.check_loaded(&spec.filter).is_err() {
             return false;
@@ -109,7 +109,8 @@ impl Tablet {
         .await
     }
 
-    /// Like [`Tablet::aggregate`], on the calling thread. Returns `None` unless the data is small and in memory.
+    /// Aggregates like [`Tablet::aggregate`], on the calling thread. Returns `None` unless the data is small and in
+    /// memory.
     pub fn aggregate_in_memory<A: Accumulator>(
         &self,
         spec: &mut ReadSpec,

@@ -112,8 +112,8 @@ impl Tablet {
         })
     }
 
-    /// On the leader: an upper bound for the age of the oldest write that one of `peers` lacks. A link that is still
-    /// copying, or is not in the schema, does not count.
+    /// Returns, on the leader, an upper bound for the age of the oldest write that one of `peers` lacks. A link that is
+    /// still copying, or is not in the schema, does not count.
     pub fn exposure(&self, schema: &TableSchema, peers: &[RegionId]) -> Duration {
         let shared = &self.inner.shared;
         // The time is read first, so that a write that `state` lacks is newer.

@@ -32,7 +32,7 @@ use tokio::sync::oneshot;
 
 /// A page ends after this many cells, whether or not they are restored. Other writes wait while it is read.
 const PAGE_CELLS: usize = 16 << 10;
-/// It also ends at this size of their keys and values.
+/// A page also ends once the keys and values of its cells reach this size.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// What [`Tablet::undo`] looks at.

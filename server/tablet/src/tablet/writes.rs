@@ -103,7 +103,7 @@ pub struct ReadModifyWrite {
 }
 
 impl Tablet {
-    /// Like [`Tablet::write_with`], without a request ID or a commit deadline.
+    /// Writes a batch like [`Tablet::write_with`], without a request ID or a commit deadline.
     pub async fn write(&self, batch: PackedBatch, epoch: u32) -> Result<WriteOutcome> {
         let options = WriteOptions {
             epoch,

@@ -72,7 +72,7 @@ fn warn(id: &BackupId, failure: &Failure) {
     eprintln!("warning: the console may count {id} until the next backup: {failure}");
 }
 
-/// Only the region that took a backup has its record.
+/// Records in `region` that a backup is lost. Only the region that took a backup has the backup's record.
 async fn report(context: &Context, region: &str, table: &str, backup: (&str, &str)) -> Result<()> {
     let client = context.client_in_regions(TIMEOUT, &[region]).await?;
     let history = client.admin().get_table(table).await?.history;

@@ -13,7 +13,7 @@ use tidemark_mapping::record::Record;
 
 /// The number of records per file that are checked and used to infer types.
 const RECORDS_CHECKED: usize = 10_000;
-/// The same in bytes of values.
+/// The bytes of values per file that are checked and used to infer types.
 const BYTES_CHECKED: usize = 16 << 20;
 /// The number of records per file that are printed.
 const RECORDS_SHOWN: usize = 5;

@@ -51,7 +51,7 @@ const COMMIT_DAY_COLUMN: &str = "commit_day";
 pub enum Format {
     /// Release 0.2.0 created these archives.
     ByCommitDay,
-    /// By kind, and by the day of the reading.
+    /// The files are partitioned by kind, and by the day of the reading.
     ByDay,
 }
 
@@ -76,7 +76,7 @@ impl Format {
 pub struct Origin {
     pub history: String,
     pub table: String,
-    /// For the result of `convert`: the version of the old archive.
+    /// The version of the old archive, if this archive is the result of `convert`.
     pub converted_version: Option<u64>,
 }
 

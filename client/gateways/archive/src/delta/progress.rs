@@ -24,7 +24,7 @@ const RANDOM_BITS: u32 = 24;
 /// A writer with its own token. Processes that do the same job take turns, and different jobs commit independently.
 #[derive(Clone, Default)]
 pub struct Job {
-    /// Empty for the archiver of the whole table.
+    /// The names that identify the job. The path is empty for the archiver of the whole table.
     path: Vec<String>,
 }
 
@@ -65,7 +65,7 @@ pub struct Progress {
     /// The region in which the job began. Release 0.2.0 did not record it.
     #[serde(default)]
     pub started_region: String,
-    /// Set if `convert` has made the commit.
+    /// The progress of the conversion, if `convert` has made the commit.
     #[serde(default)]
     pub conversion: Option<Conversion>,
     pub read_through_micros: i64,
@@ -93,7 +93,7 @@ pub struct PermanentGap {
 }
 
 impl Progress {
-    /// For commands that read the archive.
+    /// Logs a warning if the archive has a permanent gap. Commands that read the archive call this method.
     pub fn warn_of_gap(&self) {
         if let Some(gap) = &self.permanent_gap {
             let found = jiff::Timestamp::from_microsecond(gap.found_micros).unwrap_or_default();

@@ -30,7 +30,7 @@ use tidemark_location::describe;
 /// A file that is in the store, but in no commit yet.
 pub struct PendingFile {
     path: Path,
-    /// Its entry in the Delta log.
+    /// The file's entry in the Delta log.
     pub(super) action: RecordBatch,
     pub bytes: u64,
     pub records: u64,

@@ -28,7 +28,7 @@ pub(super) struct Cache<T> {
 }
 
 struct Slot<T> {
-    /// With the time at which its load began.
+    /// The cached value, with the time at which its load began.
     cached: Option<(Instant, Arc<T>)>,
     used_at: Instant,
     latest: Option<Load<T>>,

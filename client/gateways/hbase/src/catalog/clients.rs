@@ -18,7 +18,7 @@ pub(super) const PREFERRED: usize = 0;
 /// The clients of one identity. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Clients {
-    /// For everything but the cells of unreplicated tables.
+    /// The client for everything but the cells of unreplicated tables.
     pub(crate) main: Client,
     unreplicated: Client,
     /// When the preferred Tidemark region last left a lookup unanswered after a failover.

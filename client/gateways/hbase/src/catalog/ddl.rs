@@ -136,7 +136,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Only gateways observe this. Tidemark's own clients go on using a disabled table.
+    /// Marks the table as disabled. Only gateways observe the mark: Tidemark's own clients go on using a disabled
+    /// table.
     pub(crate) async fn disable_table(&self, name: &TableName) -> Result<()> {
         let (store, info) = self.administer(name).await?;
         if store.state(&identity(&info)).await?.is_disabled {
@@ -234,8 +235,8 @@ pub(super) async fn require_admin(store: &Store, table: &str) -> Result<()> {
     Ok(())
 }
 
-/// For reports that an application needs also without a grant on the state table, or after a failover. An error that a
-/// retry may fix is passed on.
+/// Replaces an error that is not retryable with the default value, and passes on an error that a retry may fix. Use
+/// this function for reports that an application needs even without a grant on the state table, or after a failover.
 pub(super) fn unless_out_of_reach<T: Default>(result: Result<T>) -> Result<T> {
     match result {
         Err(error) if !error.class.is_retryable() => Ok(T::default()),

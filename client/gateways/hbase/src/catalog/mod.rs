@@ -95,7 +95,7 @@ impl Catalog {
         })
     }
 
-    /// Like [`Catalog::target`], in the protocol's form.
+    /// Resolves a region specifier like [`Catalog::target`], and returns the region in the protocol's form.
     pub(crate) async fn region_info(&self, region: &pb::RegionSpecifier) -> Result<pb::RegionInfo> {
         let located = self.locate(region).await?;
         Ok(located.map_or_else(meta_region_info, |(table, bounds)| bounds.to_pb(&table.name)))

@@ -260,7 +260,8 @@ fn remaining(
     rest
 }
 
-/// In lower case. The shell's `METADATA` sets attributes, and its `CONFIGURATION` the configuration.
+/// Returns the value of a family's setting in lower case, from the attributes or else from the configuration. The
+/// shell's `METADATA` sets attributes, and its `CONFIGURATION` sets the configuration.
 fn setting(family: &pb::ColumnFamilySchema, key: &str) -> Option<String> {
     let attribute = family.attributes.iter().rfind(|attribute| attribute.first == key);
     let configured = family.configuration.iter().rfind(|entry| entry.name == key);

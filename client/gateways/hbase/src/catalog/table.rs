@@ -25,9 +25,9 @@ pub(crate) enum Target {
 #[derive(Clone, Debug)]
 pub(crate) struct Region {
     pub(crate) table: Arc<MappedTable>,
-    /// Empty for the first region.
+    /// The region's start key, which is empty for the first region.
     pub(crate) start: Bytes,
-    /// Exclusive. Empty for the last region.
+    /// The region's exclusive end key, which is empty for the last region.
     pub(crate) end: Bytes,
 }
 
@@ -46,7 +46,7 @@ impl Target {
 pub(crate) struct MappedTable {
     pub(crate) name: TableName,
     pub(crate) table: Table,
-    /// Sorted by their names in HBase.
+    /// The table's families, sorted by their names in HBase.
     pub(crate) families: Vec<MappedFamily>,
     /// One for each tablet.
     pub(crate) regions: Vec<Bounds>,

@@ -6,7 +6,7 @@ use crate::limits::{READ_WORK_MAX, READ_WORK_PER_TURN, WHOLE_ROW_BYTES_MAX};
 
 #[derive(Default)]
 pub(super) struct Budget {
-    /// Since the read has last yielded.
+    /// The work that the read has done since it last yielded.
     work: usize,
     row_bytes: usize,
 }

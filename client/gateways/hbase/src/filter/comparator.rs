@@ -28,7 +28,7 @@ pub(super) enum Comparator {
     Decimal(Decimal),
     Bits(Bytes, BitwiseOp),
     Null,
-    /// In lower case.
+    /// Searches the value for this substring, which is stored in lower case.
     Substring(String),
     Regex(Box<Regex>),
 }

@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 pub(super) struct Decimal {
     sign: Ordering,
     exponent: i64,
-    /// Without leading or trailing zeros.
+    /// The decimal digits, without leading or trailing zeros.
     digits: Vec<u8>,
 }
 

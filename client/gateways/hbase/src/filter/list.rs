@@ -14,7 +14,7 @@ pub(super) struct List {
 
 pub(super) struct Member {
     pub(super) filter: Filter,
-    /// Its answer for the list's last cell of this row, if it has given one.
+    /// The filter's answer for the list's last cell of this row, if the filter has given an answer.
     pub(super) code: Option<Code>,
     /// In an OR list, the last cell for which it has asked to skip further cells.
     skipping_from: Option<Cell>,

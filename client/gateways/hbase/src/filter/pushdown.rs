@@ -22,7 +22,8 @@ pub(crate) struct Pushdown {
     pub(crate) time_ms: Range<i64>,
     /// The newest versions of each column within `time_ms`.
     pub(crate) latest: Option<u32>,
-    /// Of the cells that `columns` and `time_ms` select, only the first of each row in HBase's order is needed.
+    /// Whether the read needs only the first cell of each row in HBase's order, among the cells that `columns` and
+    /// `time_ms` select.
     pub(crate) is_first_cell_only: bool,
     /// The filter accepts no other rows.
     pub(crate) rows: RowRange,

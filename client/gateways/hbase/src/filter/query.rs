@@ -15,7 +15,7 @@ pub(super) type Columns = BTreeMap<Bytes, BTreeSet<Bytes>>;
 pub(super) struct Query {
     pub(super) columns: Columns,
     pub(super) time: Range<i64>,
-    /// These replace `time` for their families.
+    /// The time ranges of individual families. Each range replaces `time` for its family.
     pub(super) family_times: BTreeMap<Bytes, Range<i64>>,
     pub(super) versions: u32,
     /// The cells of each row and family to leave out, and then to return.

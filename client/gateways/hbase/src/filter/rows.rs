@@ -20,7 +20,7 @@ pub(super) struct Prefix {
 
 /// `MultiRowRangeFilter`.
 pub(super) struct Ranges {
-    /// Ascending, disjoint and not empty.
+    /// The row ranges, which are ascending, disjoint and not empty.
     spans: Vec<Span>,
     reversed: bool,
     /// The answer for the current row, and the row to seek to.

@@ -34,7 +34,8 @@ struct Parser {
 
 struct Piece {
     hir: Hir,
-    /// It contains `$`, whose translation consumes a final line terminator. Nothing may follow it for that reason.
+    /// Whether the piece contains `$`. Nothing may follow such a piece, because the translation of `$` consumes a final
+    /// line terminator.
     is_final: bool,
 }
 

@@ -117,7 +117,7 @@ pub(super) struct Dependent {
 pub(super) struct ColumnRange {
     pub(super) min: Bytes,
     pub(super) excludes_min: bool,
-    /// Exclusive.
+    /// The exclusive end of the range of qualifiers.
     pub(super) end: Option<Bytes>,
 }
 

@@ -20,9 +20,9 @@ pub(crate) enum Sides {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Equal,
-    /// Its TTL may have ended between the two reads.
+    /// The cell's TTL may have ended between the two reads.
     Expired,
-    /// It was written after the cut-off, or evicted by a version that was.
+    /// The cell was written after the cut-off, or was evicted by a version written after the cut-off.
     Recent,
     Different,
 }

@@ -34,7 +34,7 @@ type Test = fn(&[u8]) -> Evidence;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Evidence {
     Against,
-    /// It suits the type, as it does others.
+    /// The value suits the type, but suits other types too.
     Neutral,
     For,
 }

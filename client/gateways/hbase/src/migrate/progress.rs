@@ -11,7 +11,8 @@ pub(crate) struct Progress {
     pub(crate) source: String,
     #[prost(message, required, tag = "2")]
     pub(crate) window: Window,
-    /// Sorted, and merged where they touch. Spans are started in order, so there are about as many as run at once.
+    /// The finished spans, sorted, and merged where they touch. Spans are started in order, so the list has about as
+    /// many spans as run at once.
     #[prost(message, repeated, tag = "3")]
     done: Vec<Span>,
     #[prost(message, required, tag = "4")]
@@ -37,7 +38,7 @@ pub(crate) struct Tally {
     /// Written, or found equal.
     #[prost(uint64, tag = "1")]
     pub(crate) cells: u64,
-    /// Not written, or not compared, because their TTL was over or about to be.
+    /// The cells that were not written, or not compared, because their TTL was over or about to be.
     #[prost(uint64, tag = "2")]
     pub(crate) expired: u64,
     /// Different, but explained by a write after the cut-off.

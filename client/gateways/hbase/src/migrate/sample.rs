@@ -29,7 +29,7 @@ pub(crate) struct Sample {
 
 struct FamilySample {
     schema: pb::ColumnFamilySchema,
-    /// As it is in Tidemark, or as it would be created.
+    /// The family as it is in Tidemark, or as it would be created.
     mapped: MappedFamily,
     shape: Shape,
     encodings: Encodings,
@@ -155,7 +155,7 @@ impl FamilySample {
     }
 }
 
-/// In the syntax of the command line.
+/// Formats a layout as a family's settings, in the syntax of the command line.
 fn settings(layout: Layout) -> String {
     let Layout::Series { block } = layout else {
         return "layout=cells".to_owned();

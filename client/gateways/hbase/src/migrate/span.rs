@@ -14,7 +14,7 @@ pub(crate) struct Span {
     pub(crate) family: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) start: Bytes,
-    /// Empty means the end of the table.
+    /// The exclusive end key. An empty key means the end of the table.
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) end: Bytes,
 }
@@ -53,7 +53,8 @@ impl Span {
         self.end.is_empty() || row < &self.end[..]
     }
 
-    /// The same rows in Tidemark, which rejects bounds that are longer than any key can be.
+    /// Returns the span's rows as a range for Tidemark. Long bounds are shortened, because Tidemark rejects bounds that
+    /// are longer than any key can be.
     pub(crate) fn to_range(&self) -> RowRange {
         let shorten = |bound: &Bytes| {
             if bound.len() > ROW_BYTES_MAX {

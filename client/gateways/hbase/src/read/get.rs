@@ -35,7 +35,7 @@ struct Batch<'a> {
     target: Target,
     is_stale: bool,
     has_reloaded: bool,
-    /// In the order of the Gets. Those without one at the end are sent back.
+    /// The answers, in the order of the Gets. The Gets that have no answer at the end are sent back.
     answers: Vec<Option<Result<Found>>>,
     answer_bytes: usize,
 }

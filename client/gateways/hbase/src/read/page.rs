@@ -98,7 +98,8 @@ impl Request {
         self.table.scan_chunks(request).boxed()
     }
 
-    /// It has no row limit: a row may be deleted between the two scans, and a page that ends early ends the scanner.
+    /// Returns a page that repeatedly scans for keys with `probe`, and then scans the rows of those keys. The page has
+    /// no row limit: a row may be deleted between the two scans, and a page that ends early ends the scanner.
     fn probed(self, probe: Filter, keys_max: u64) -> BoxStream<'static, Result<RowChunk>> {
         let step = move |(mut request, probe): (Request, Filter)| async move {
             let keys = request.keys(probe.clone(), keys_max).await?;
@@ -112,7 +113,8 @@ impl Request {
         stream::try_unfold((self, probe), step).try_flatten().boxed()
     }
 
-    /// Empty only at the end. It does not wait long for further keys, because old clients take no heartbeats.
+    /// Returns the next row keys that `probe` finds. The list is empty only at the end of the rows. The method does not
+    /// wait long for further keys, because old clients take no heartbeats.
     async fn keys(&mut self, probe: Filter, keys_max: u64) -> Result<Vec<Bytes>> {
         let mut keys = Vec::new();
         if self.rows.is_empty() {

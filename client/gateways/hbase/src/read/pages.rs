@@ -57,7 +57,7 @@ struct OpenRow {
     key: Bytes,
     /// The last cell that was delivered.
     last: Option<Cell>,
-    /// Its cells so far, if they must be sorted.
+    /// The row's cells so far, if they must be sorted.
     unsorted: Vec<tidemark_client::Cell>,
     unsorted_bytes: u64,
     /// If it is too long to sort, the families that remain to be read. Each is a separate scan.
@@ -68,7 +68,7 @@ struct OpenRow {
 /// Decides the size of pages, and when a seek is cheaper than reading on.
 #[derive(Default)]
 struct Pace {
-    /// Since the start or the last seek.
+    /// The number of rows since the start or the last seek.
     rows: u64,
     bytes: u64,
     has_sought: bool,

@@ -17,7 +17,7 @@ const CELL_OVERHEAD_BYTES: usize = 48;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) cells: Vec<Cell>,
-    /// Set instead of the cells if the Get only asks whether there are any.
+    /// Whether any cells exist. The field is set instead of `cells` if the Get asks only that.
     pub(crate) exists: Option<bool>,
     /// See [`crate::catalog::Target::is_stale`].
     pub(crate) is_stale: bool,

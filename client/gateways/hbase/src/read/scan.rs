@@ -181,7 +181,7 @@ fn reopen(error: Exception) -> Exception {
     }
 }
 
-/// Zero means no limit.
+/// Returns the limit, or `None` for zero, which means no limit.
 fn positive(limit: u64) -> Option<usize> {
     usize::try_from(limit).ok().filter(|limit| *limit > 0)
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 pub(crate) struct Scanners {
     state: Mutex<State>,
-    /// For the short-lived scanners of Gets whose rows are too large for a point read.
+    /// The permits for the short-lived scanners of Gets whose rows are too large for a point read.
     pub(super) large_gets: Semaphore,
 }
 

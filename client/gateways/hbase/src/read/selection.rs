@@ -80,7 +80,7 @@ pub(super) fn may_lack_versions(pushdown: &Pushdown, cells_read: usize, cells_ke
     cells_kept < cells_read && pushdown.latest.is_some_and(|versions| versions > 1)
 }
 
-/// The same rows, with bounds that Tidemark accepts. HBase allows longer keys.
+/// Returns the same rows with bounds that Tidemark accepts. HBase allows longer keys than Tidemark.
 pub(super) fn storable(rows: RowRange) -> RowRange {
     let shorten = |key: Bytes| match key.len() {
         0..=ROW_BYTES_MAX => key,

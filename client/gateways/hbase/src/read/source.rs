@@ -64,7 +64,8 @@ impl Span {
         }
     }
 
-    /// Its part of a region. The bounds are those in the region's name, whatever tablets there are by now.
+    /// Returns the part of the span that lies in `region`. The bounds are those in the region's name, whatever tablets
+    /// there are by now.
     pub(super) fn within(&self, region: &Region) -> RowRange {
         let end = (!region.end.is_empty()).then(|| region.end.clone());
         let start = region.start.clone();

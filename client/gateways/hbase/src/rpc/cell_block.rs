@@ -20,7 +20,7 @@ const KEY_BYTES_MIN: usize = 12;
 /// The cells of a frame.
 #[derive(Debug)]
 pub(crate) enum CellBlock {
-    /// They are encoded with the frame, once their size has been checked.
+    /// Cells that are encoded with the frame, once their size has been checked.
     Cells(Vec<Cell>),
     /// For the many cells of a scan, which are bounded already.
     Encoded(Vec<u8>),

@@ -64,7 +64,7 @@ pub(crate) async fn read(reader: &mut (impl AsyncRead + Unpin), bytes_max: usize
     read_exactly(reader, length).await
 }
 
-/// Like `read_exact`, without clearing the buffer first.
+/// Reads `length` bytes like `read_exact`, but does not clear the buffer first.
 pub(crate) async fn read_exactly(reader: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Bytes> {
     let (mut bytes, mut reader) = (Vec::with_capacity(length), reader.take(length as u64));
     while bytes.len() < length {

@@ -23,7 +23,7 @@ type Outcomes = Vec<(usize, Result<Outcome>)>;
 
 struct Multi<'a> {
     context: Context<'a>,
-    /// Of each region action.
+    /// The target of each region action.
     targets: Vec<Result<Target>>,
     tables: Vec<Arc<MappedTable>>,
     /// The size of the cells in the response so far.

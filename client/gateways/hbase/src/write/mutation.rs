@@ -12,7 +12,7 @@ use tidemark_client::{Timestamp, TimestampRange};
 pub(super) struct Mutation<'a> {
     pub(super) kind: MutationType,
     pub(super) row: Bytes,
-    /// Those of an increment or append hold the amounts or suffixes, and are sorted.
+    /// The mutation's cells. The cells of an increment or append hold the amounts or suffixes, and are sorted.
     pub(super) cells: Cow<'a, [Cell]>,
     /// The versions that an increment or append can build on.
     pub(super) time_range: TimeRange,
@@ -184,8 +184,8 @@ fn cells_in_message(proto: &pb::MutationProto, kind: MutationType, row: &Bytes) 
     Ok(cells)
 }
 
-/// Also refuses the attributes of unsupported features. Any other attribute only has a meaning for coprocessors, logs
-/// or HBase's own replication.
+/// Returns whether the client wants the mutation's results, and refuses the attributes of unsupported features. Any
+/// other attribute only has a meaning for coprocessors, logs or HBase's own replication.
 fn returns_results(attributes: &[pb::NameBytesPair]) -> Result<bool> {
     let mut returns_results = true;
     for attribute in attributes {

@@ -67,7 +67,8 @@ pub(super) async fn apply(
     results.into_iter().map(|result| result.map(drop)).collect()
 }
 
-/// It is retryable, because the cell will soon have expired by the gateway's clock too.
+/// Returns the exception for a cell that has expired in Tidemark, but not by the gateway's clock. The exception is
+/// retryable, because the cell will soon have expired by the gateway's clock too.
 pub(super) fn still_expired() -> Exception {
     let message = "a cell has expired in Tidemark, but not by the gateway's clock; check the time synchronization";
     Exception::new(Class::Io, message)

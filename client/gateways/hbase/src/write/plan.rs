@@ -17,7 +17,7 @@ use std::collections::{BTreeSet, HashMap};
 /// The table of a region action.
 #[derive(Clone, Copy)]
 pub(super) struct Destination<'a> {
-    /// Its position among the tables of the request.
+    /// The table's position among the tables of the request.
     pub(super) table: usize,
     pub(super) families: &'a [MappedFamily],
 }
@@ -291,7 +291,8 @@ impl Results<'_> {
         Ok((outcome.processed, result))
     }
 
-    /// It must not say `processed`, or clients would ignore the exceptions of the actions.
+    /// Returns the result or exception of each action of a batch. The result must not say `processed`, or clients would
+    /// ignore the exceptions of the actions.
     fn of_batch(&mut self, actions: &[(u32, Result<usize>)]) -> pb::RegionActionResult {
         let mut region = pb::RegionActionResult::default();
         region.result_or_exception.reserve(actions.len());

@@ -19,7 +19,7 @@ use std::collections::{BTreeSet, HashMap};
 use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
 use tidemark_client::{Filter, Rule};
 
-/// Its mutations are checked, and have its row.
+/// A write to one row. The mutations have been checked, and all of them are for `row`.
 pub(super) struct RowWrite<'a> {
     pub(super) row: Bytes,
     pub(super) mutations: Vec<Mutation<'a>>,

@@ -87,7 +87,7 @@ fn by_table(request: &pb::ReplicateWalEntryRequest, cells: &[Cell]) -> Result<BT
     Ok(named)
 }
 
-/// Only a bulk load changes the data of a table.
+/// Fails if the meta edit is a bulk load that is to be replicated. No other meta edit changes the data of a table.
 fn check_meta_edit(table: &[u8], cell: &Cell) -> Result<()> {
     if cell.qualifier != BULK_LOAD || !pb::BulkLoadDescriptor::decode(cell.value.clone())?.replicate() {
         return Ok(());

@@ -23,7 +23,7 @@ const STATE_CONNECTED: i32 = 3;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Connect {
     pub(super) timeout: Duration,
-    /// Zero for a new session.
+    /// The ID of the client's session, or zero for a new session.
     pub(super) session_id: i64,
 }
 

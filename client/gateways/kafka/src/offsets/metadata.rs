@@ -66,13 +66,13 @@ pub(crate) enum Origin {
     Own,
     /// Someone has changed it, and kept the metadata.
     Moved,
-    /// It belongs to a deleted topic of the same name.
+    /// The offset belongs to a deleted topic of the same name.
     DeletedTopic,
-    /// It was mirrored from a group of the same name that fills another table.
+    /// The offset was mirrored from a group of the same name that fills another table.
     OtherTable,
     /// A mirror has translated it.
     Translated,
-    /// It is that of another topic, so it is right only if both have their messages at the same offsets.
+    /// The offset belongs to another topic, so it is right only if both topics have their messages at the same offsets.
     Copied,
 }
 

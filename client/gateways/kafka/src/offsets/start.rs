@@ -34,7 +34,7 @@ pub(crate) struct Start {
     pub(crate) local: Option<LocalPosition>,
     /// The group's commit says something else.
     pub(crate) needs_commit: bool,
-    /// It comes from the group, so a message that retention has removed since is a loss to report.
+    /// Whether the start comes from the group. If so, a message that retention has removed since is a loss to report.
     is_exact: bool,
 }
 
@@ -227,7 +227,7 @@ async fn judge(run: &Run, region: &str, bookmark: &str) -> Result<Verdict, Failu
     }
 }
 
-/// Never goes back, so that a restart with the same flags continues.
+/// Advances `start` to the offset `since`. The start never moves back, so that a restart with the same flags continues.
 fn apply_since(run: &Run, partition: &Partition, start: &mut Start, since: i64) {
     let (topic, number) = partition;
     let next = start.position().next;

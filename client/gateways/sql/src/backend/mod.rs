@@ -30,7 +30,7 @@ pub const UNINTERRUPTIBLE: i32 = 3;
 #[derive(Serialize, Deserialize)]
 pub struct Login {
     pub token: Option<String>,
-    /// Those of the startup message.
+    /// The parameters of the startup message.
     pub parameters: BTreeMap<String, String>,
     pub cancel_key: [i32; 2],
 }

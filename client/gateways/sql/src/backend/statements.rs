@@ -20,7 +20,8 @@ use pgwire::messages::startup::ParameterStatus;
 
 pub(super) struct Prepared {
     pub(super) command: Command,
-    /// As the client has declared them, or as a description has inferred them. 0 is unknown.
+    /// The OIDs of the parameters' types, as the client has declared them or as a description has inferred them. 0
+    /// means that the type is unknown.
     pub(super) parameter_oids: Vec<u32>,
     /// The names and types of the first result.
     pub(super) columns: Option<Vec<(String, u32)>>,
@@ -28,9 +29,9 @@ pub(super) struct Prepared {
 
 /// A statement with its parameters.
 pub(super) struct Portal {
-    /// Those of the rows that it returns.
+    /// The fields of the rows that the portal returns.
     pub(super) fields: Vec<Field>,
-    /// It is a cursor that outlives its transaction.
+    /// Whether the portal is a cursor that outlives its transaction.
     pub(super) is_held: bool,
     stage: Stage,
 }

@@ -22,7 +22,7 @@ pub(super) struct Arrays {
     /// With the name of the column, and the type that the elements get.
     columns: Vec<(String, Typed, Type)>,
     alias: Option<TableAlias>,
-    /// They are one record, and not arrays.
+    /// Whether `columns` holds the values of one record instead of arrays.
     are_values: bool,
 }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 const SETS_MAX: usize = 64;
 
 pub(super) struct Grouping {
-    /// With the name of its column.
+    /// The grouping keys, each with the name of its column.
     keys: Vec<(Typed, String)>,
     /// The positions of the keys of each set.
     sets: Vec<Vec<usize>>,

@@ -48,7 +48,7 @@ use std::sync::Arc;
 /// What the planner has looked up for a statement.
 #[derive(Default)]
 pub struct Known {
-    /// By table and name.
+    /// The relations, keyed by table and name.
     pub relations: HashMap<(String, String), Relation>,
     pub listing: Option<Listing>,
 }
@@ -116,9 +116,10 @@ struct Named {
     of: Type,
     /// A `USING` has replaced it, except after the name of its relation.
     is_merged: bool,
-    /// It is a quoted constant, which a `UNION` may give another type than text.
+    /// Whether the column is a quoted constant, to which a `UNION` may give another type than text.
     is_quoted: bool,
-    /// It comes from this family, directly or through a `*`. The family may have further columns that are not known.
+    /// The family that the column comes from, directly or through a `*`. The family may have further columns that are
+    /// not known.
     family: Option<Arc<Source>>,
 }
 
@@ -127,9 +128,10 @@ struct Named {
 struct Records {
     plan: LogicalPlan,
     columns: Vec<Named>,
-    /// It comes from a system relation that never has records.
+    /// Whether the plan comes from a system relation that never has records.
     is_empty: bool,
-    /// That of a subquery's `ORDER BY`. SQL does not promise to keep it, but PostgreSQL does, and `array_agg` shows it.
+    /// The order of a subquery's `ORDER BY`. SQL does not promise to keep that order, but PostgreSQL does, and
+    /// `array_agg` shows it.
     order: Vec<SortExpr>,
 }
 
@@ -294,7 +296,7 @@ impl Named {
         Typed::new(Expr::Column(self.column.clone()), self.of)
     }
 
-    /// As a subquery sees it.
+    /// Returns the column as a subquery sees it, which is a placeholder.
     fn outer_value(&self) -> Typed {
         let field = Arc::new(Field::new("", self.of.data_type(), true));
         let placeholder = Placeholder::new_with_field(self.column.flat_name(), Some(field));

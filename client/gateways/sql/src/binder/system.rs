@@ -28,7 +28,7 @@ static STATEMENTS: LazyLock<Vec<Statement>> =
 pub struct Listing {
     relations: Vec<Listed>,
     has_columns: bool,
-    /// By `TABLE` and `TABLE.RELATION`.
+    /// The OIDs, keyed by `TABLE` and by `TABLE.RELATION`.
     oids: BTreeMap<String, i64>,
 }
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{Notify, SetOnce};
 
-/// By the random key that only the client knows.
+/// The backends, each under the random key that only its client knows.
 #[derive(Default)]
 pub(super) struct Backends(Mutex<HashMap<[i32; 2], Weak<Backend>>>);
 
@@ -20,7 +20,7 @@ pub(super) struct Backend {
     pub(super) pid: OnceLock<u32>,
     /// Cancels its statement.
     pub(super) cancel: Notify,
-    /// Ends it with this error.
+    /// Setting an error here ends the connection with that error.
     pub(super) eviction: SetOnce<Error>,
 }
 

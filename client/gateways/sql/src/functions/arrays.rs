@@ -140,7 +140,8 @@ fn sorted(a: &Arguments) -> Result<ArrayRef> {
     Ok(sort(a[0].array(), Some(options))?)
 }
 
-/// Its arguments are the array, whether it descends, and whether NULLs come first.
+/// Sorts the elements of an array. The arguments are the array, whether the order is descending, and whether NULLs come
+/// first.
 pub fn sort_elements(a: &Arguments) -> Result<Value> {
     Ok(sort(a[0].array(), Some(SortOptions::new(a[1].bool(), a[2].bool())))?.into())
 }

@@ -23,9 +23,9 @@ pub struct Call {
     pub name: &'static str,
     pub parameters: Vec<Type>,
     pub result: Type,
-    /// That of the connection.
+    /// The connection's time zone.
     pub zone: Zone,
-    /// Otherwise the result is NULL if an argument is.
+    /// Whether the function takes NULL arguments. If not, the result is NULL whenever an argument is NULL.
     pub takes_null: bool,
     pub body: Body,
 }

@@ -50,7 +50,7 @@ const UNKNOWN: [&str; 5] = ["SSSS", "IDDD", "TH", "TZ", "TM"];
 enum Token<'a> {
     Text(&'a str),
     Field {
-        /// As it was written, because its case is that of the result.
+        /// The field as it was written, because its letter case determines the case of the result.
         written: &'a str,
         pattern: &'static (&'static str, &'static str, i64),
         is_padded: bool,

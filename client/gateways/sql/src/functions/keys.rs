@@ -54,7 +54,7 @@ fn part(key: &[u8], position: i64, length: i64) -> Option<&[u8]> {
     key.get(usize::try_from(start).ok()?..usize::try_from(end).ok()?)
 }
 
-/// Without the zero bytes that pad a field of fixed width.
+/// Returns a part of a key as text, without the zero bytes that pad a field of fixed width.
 fn text(mut part: &[u8]) -> Result<&str> {
     while let [rest @ .., 0] = part {
         part = rest;

@@ -24,7 +24,7 @@ struct Frame {
     schema: Schema,
     arguments: Vec<Arc<dyn PhysicalExpr>>,
     fields: Vec<FieldRef>,
-    /// For each argument. Empty at first.
+    /// The frame's values, in one array for each argument. The list is empty at first.
     values: Vec<ArrayRef>,
 }
 

@@ -12,7 +12,7 @@ use datafusion::logical_expr::{
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Opaque(Signature);
 
-/// The same value, about which the optimizer knows nothing.
+/// Returns an expression with the same value, about which the optimizer knows nothing.
 pub fn opaque(expr: Expr) -> Expr {
     if matches!(expr, Expr::Literal(..)) {
         return expr;

@@ -33,7 +33,7 @@ pub struct Subquery {
     plan: LogicalPlan,
     /// The placeholder for each argument.
     placeholders: Vec<String>,
-    /// That of the plan's only column, or a struct of all.
+    /// The type of the plan's only column, or a struct of all columns.
     element: DataType,
     is_scalar: bool,
     state: SessionState,

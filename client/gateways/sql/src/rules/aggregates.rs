@@ -117,7 +117,7 @@ fn leaves<'a>(plan: &'a LogicalPlan, path: Path<'a>) -> Vec<(Leaf, Path<'a>)> {
 }
 
 impl Rewrite {
-    /// Also returns the expression for each of the original aggregates.
+    /// Plans the rewrite, and returns it with the expression for each of the original aggregates.
     fn plan(aggregate: &Aggregate, mut leaf: Leaf, path: &Path) -> Option<(Rewrite, Vec<Expr>)> {
         let values = take_value_filters(&mut leaf)?;
         let groups = Groups {

@@ -25,7 +25,7 @@ struct Rule(&'static str, fn(&LogicalPlan) -> Result<Option<LogicalPlan>>);
 struct Leaf {
     scan: TableScan,
     relation: Relation,
-    /// Those that DataFusion applies.
+    /// The filters that DataFusion applies.
     filters: Vec<Expr>,
 }
 
@@ -50,7 +50,8 @@ pub fn logical() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     rules
 }
 
-/// Only those of DataFusion's that a plan needs. Some others confuse columns of the same name, and then lose a filter.
+/// Returns only those of DataFusion's physical optimizer rules that a plan needs. Some other rules confuse columns of
+/// the same name, and then lose a filter.
 pub fn physical() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
     const NEEDED: [&str; 8] = [
         "OutputRequirements",

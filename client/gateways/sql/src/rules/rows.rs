@@ -28,8 +28,8 @@ pub(super) fn newest(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
         .transpose()
 }
 
-/// The same for `DISTINCT ON (row) … ORDER BY row, timestamp DESC`, and for a filter that keeps the first records of
-/// such a window by their `row_number()`.
+/// Reads only the newest versions of each column for `DISTINCT ON (row) … ORDER BY row, timestamp DESC`, and for a
+/// filter that keeps the first records of such a window by their `row_number()`.
 pub(super) fn first_records(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
     let LogicalPlan::Filter(filter) = plan else {
         return Ok(None);
@@ -76,7 +76,7 @@ pub(super) fn first_records(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
     plan.with_new_exprs(plan.expressions(), vec![window]).map(Some)
 }
 
-/// The same for `max(timestamp)`, of all rows or by row.
+/// Reads only the newest version of each column for `max(timestamp)`, whether of all rows or by row.
 pub(super) fn latest_time(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
     let LogicalPlan::Aggregate(aggregate) = plan else {
         return Ok(None);

@@ -30,7 +30,7 @@ enum Shape {
     Moved {
         step: i64,
     },
-    /// The same as a number, which grows by 1 in `unit` microseconds.
+    /// The time plus an offset, as in `Moved`, but as a number that grows by 1 every `unit` microseconds.
     Counted {
         step: i64,
         unit: i64,

@@ -52,7 +52,7 @@ pub struct Source {
     pub table: Table,
     pub family: String,
     pub types: ColumnTypes,
-    /// It has the series layout. Any other family is taken for metadata, which is small.
+    /// Whether the family has the series layout. Any other family is taken for metadata, which is small.
     pub is_series: bool,
     /// `row` is `bytea` instead of `text`.
     pub has_binary_keys: bool,
@@ -70,11 +70,12 @@ pub enum Form {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Column {
-    /// Its name in SQL.
+    /// The column's name in SQL.
     pub name: String,
     qualifier: Bytes,
     pub value_type: ValueType,
-    /// It has the values of a qualifier that are not of the qualifier's own type, as `co2#string` does.
+    /// Whether the column holds the values of a qualifier that are not of the qualifier's own type, as `co2#string`
+    /// does.
     is_other: bool,
     /// The types of the qualifier's values that have columns of their own.
     others: TypeSet,
@@ -88,11 +89,11 @@ pub struct Relation {
     columns: Arc<[Column]>,
     schema: SchemaRef,
     pub pushes_down: bool,
-    /// Only the rows whose keys this plan returns. They are distinct and ascend.
+    /// If set, the scan reads only the rows whose keys this plan returns. The keys are distinct and ascending.
     pub keys: Option<LogicalPlan>,
-    /// Only the silent rows.
+    /// If set, the scan returns only the silent rows, which have no cell in the family since a given time.
     pub silence: Option<Silence>,
-    /// Only this many of each column's newest versions.
+    /// If set, the scan reads only this many of each column's newest versions.
     pub newest: Option<usize>,
     /// Partial aggregates instead of records.
     pub groups: Option<Groups>,

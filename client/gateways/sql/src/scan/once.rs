@@ -43,7 +43,8 @@ struct Records {
 
 #[derive(Debug)]
 struct OnceExec {
-    /// It was optimized by itself, and all uses share it. So it is shown as a child, but never replaced.
+    /// The input plan, which was optimized by itself and which all uses share. So the plan is shown as a child, but
+    /// never replaced.
     input: Arc<dyn ExecutionPlan>,
     records: Arc<OnceCell<Records>>,
     projection: Vec<usize>,

@@ -25,15 +25,16 @@ pub struct Selection {
     pub(super) rows: Option<BTreeSet<Bytes>>,
     /// A text within the row key.
     fragment: String,
-    /// In microseconds; `until` is exclusive.
+    /// The start of the time range, in microseconds. `until` is the exclusive end.
     pub(super) since: Option<i64>,
     pub(super) until: Option<i64>,
     pub conditions: Vec<(Column, Operator, Value)>,
     /// The columns that must have a value.
     pub required: Vec<Column>,
-    /// In the form of cells.
+    /// The qualifiers to read. They apply only if the relation has the form `Cells`.
     pub(super) qualifiers: Option<BTreeSet<Bytes>>,
-    /// In the form of latest values. It repeats the `conditions`, and adds lists of values.
+    /// The selector for a relation of the form `Latest`. The selector repeats the `conditions`, and adds lists of
+    /// values.
     pub(super) selector: Selector,
 }
 
@@ -107,7 +108,8 @@ impl Selection {
         (has_all_rows && has_all_cells).then_some(Silence { family, since_micros })
     }
 
-    /// Also selects the rows that fail a condition on this column.
+    /// Drops the selector's conditions on the column `name`, so that the rows that fail those conditions are selected
+    /// too.
     pub fn without_attribute(mut self, name: &str) -> Selection {
         self.selector.attributes.retain(|it| it.column.name != name);
         self

@@ -33,7 +33,7 @@ pub enum Type {
     Int2,
     Int4,
     Int8,
-    /// With its decimal places.
+    /// A `numeric` with this number of decimal places.
     Numeric(i8),
     Float8,
     Text,

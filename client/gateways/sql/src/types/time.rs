@@ -49,7 +49,7 @@ impl Zone {
         self.0.name()
     }
 
-    /// In microseconds east of Greenwich.
+    /// Returns the zone's offset at `instant`, in microseconds east of Greenwich.
     pub fn offset(self, instant: i64) -> Result<i64> {
         if self == Zone::UTC {
             return Ok(0);
@@ -69,8 +69,8 @@ impl Zone {
         Ok(instant + self.offset(instant)?)
     }
 
-    /// As in PostgreSQL, a time that occurs twice is the later instant, and one that is skipped is moved forward: in
-    /// Oslo, 02:30 is 01:30 UTC on both of those days.
+    /// Converts a local time to an instant. As in PostgreSQL, a time that occurs twice is the later instant, and a time
+    /// that is skipped is moved forward: in Oslo, 02:30 is 01:30 UTC on both of those days.
     pub fn instant(self, local: i64) -> Result<i64> {
         if is_infinite(local) {
             return Ok(local);

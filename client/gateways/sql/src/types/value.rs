@@ -26,7 +26,7 @@ const NUMERIC_MAGNITUDE_MIN: i64 = 16 - ANY_SCALE as i64;
 pub enum Value {
     Null,
     Bool(bool),
-    /// Also a date in days since 1970, and a time in microseconds since then or since midnight.
+    /// An integer, a date in days since 1970, or a time in microseconds since 1970 or since midnight.
     Int(i64),
     Float(f64),
     Numeric(BigDecimal),

@@ -73,9 +73,9 @@ pub trait Operator {
 /// Where a region may be reached.
 #[derive(Clone, Debug)]
 pub enum Route {
-    /// At addresses that were given to [`Procedure::new`].
+    /// The region is reached at addresses that were given to [`Procedure::new`].
     Configured(RegionEndpoints),
-    /// At the addresses under which another region knows it.
+    /// The region is reached at the addresses under which another region knows it.
     Registered(Peer),
 }
 

@@ -13,11 +13,12 @@ use tokio::time::{Instant, sleep};
 const POLL: Duration = Duration::from_millis(500);
 /// How long a table may make no progress, unless there is a timeout.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// The same during a copy, which outlasts a restart of either region.
+/// How long a table may make no progress during a copy. The copy outlasts a restart of either region.
 const COPY_STALL_MAX: Duration = Duration::from_secs(600);
 /// How long a link must look broken before it is resynced.
 const DAMAGE_GRACE: Duration = Duration::from_secs(3);
-/// The same around a sync round. A new link looks broken until a retry finds that the peer has it too.
+/// How long a link must look broken around a sync round before it is resynced. A new link looks broken until a retry
+/// finds that the peer has the link too.
 const ROUND_GRACE: Duration = Duration::from_secs(20);
 /// The lag that counts as caught up, unless the table's max-rpo is lower. A switchover can ship that much.
 const LAG_MAX: Duration = Duration::from_secs(5);

@@ -1,6 +1,6 @@
 //! Words the sizes and times of progress messages. Two messages do not justify a dependency of the client.
 
-/// For example `512 B` or `1.5 MiB`.
+/// Formats a size, for example as `512 B` or `1.5 MiB`.
 pub(super) fn format_size(bytes: u64) -> String {
     match bytes.checked_ilog(1_024) {
         None | Some(0) => format!("{bytes} B"),
@@ -11,7 +11,7 @@ pub(super) fn format_size(bytes: u64) -> String {
     }
 }
 
-/// For example `2h 5s`. `seconds` must not be zero.
+/// Formats a duration, for example as `2h 5s`. `seconds` must not be zero.
 pub(super) fn format_seconds(seconds: u64) -> String {
     let days = seconds / 86_400;
     let parts = [

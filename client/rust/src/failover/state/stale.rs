@@ -17,7 +17,7 @@ impl Failover {
         own.staleness(&others)
     }
 
-    /// The same for all tables in use.
+    /// Returns the worst staleness among the region's copies of all tables in use.
     pub(super) fn worst_staleness(&self, region: usize, now: Instant) -> Staleness {
         let tables = self.regions[region].tables.keys();
         let all = tables.map(|table| self.staleness(region, table, now));

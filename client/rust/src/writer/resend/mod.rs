@@ -35,7 +35,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Between two confirmations. Each costs the region a read barrier for every tablet that was written.
+/// The interval between two confirmations. Each confirmation costs the region a read barrier for every tablet that was
+/// written.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// A confirmation takes as long as the lag is.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,7 +65,7 @@ enum Decision {
     Keep,
     /// The next flush reports those that cannot be resent.
     Report,
-    /// Their region works, so its feed or its resync will ship them. Ask it again.
+    /// The rows' region works, so its feed or its resync will ship the rows. The writer asks the region again.
     Renew,
     /// The table is no longer replicated.
     Forget,

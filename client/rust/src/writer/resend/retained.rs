@@ -55,7 +55,7 @@ impl Lost {
 #[derive(Debug, Default)]
 struct Region {
     batches: BTreeMap<u64, Committed>,
-    /// Those of the batches after `cut`.
+    /// The receipts of the batches after `cut`.
     receipts: Receipts,
     cut: u64,
     /// The rows that were dropped for lack of room.

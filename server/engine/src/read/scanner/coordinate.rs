@@ -9,7 +9,8 @@ use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::{CommitTs, FamilyId};
 
 impl<S: EntryIterator> Scanner<S> {
-    /// At the winning entry of a coordinate: consumes all its entries and decides whether to return the cell.
+    /// Consumes all entries of a coordinate and decides whether to return the cell. The scanner must be at the
+    /// coordinate's winning entry.
     pub(super) fn coordinate(&mut self, timestamp: i64, commit_ts: CommitTs) -> Result<Step, EngineError> {
         let family = &self.plan.families[self.row.family.expect("a family was entered before its cells")];
         let limited = self.visibility.is_limited();

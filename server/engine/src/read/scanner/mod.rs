@@ -41,7 +41,7 @@ pub(crate) struct Scanner<S> {
     plan: Plan,
     visibility: Visibility,
     now_micros: i64,
-    /// In scan order. `range` indexes the current one.
+    /// The row ranges to read, in scan order. `range` indexes the current one.
     ranges: Vec<RowRange>,
     range: usize,
     reverse: bool,
@@ -55,7 +55,7 @@ pub(crate) struct Scanner<S> {
     cell: CurrentCell,
     run: Run,
     visited: u64,
-    /// Set by [`Scanner::with_visit_limit`].
+    /// The most bytes that the scan may visit, as set by [`Scanner::with_visit_limit`].
     visited_max: u64,
     tombstone_memory: Option<ByteBudget>,
     seek_heuristic: SeekHeuristic,
@@ -110,7 +110,7 @@ struct CurrentCell {
     commit_ts: CommitTs,
     value: Vec<u8>,
     row_start: bool,
-    /// Only an undo returns such a cell.
+    /// The cell is hidden from ordinary reads. Only an undo returns such a cell.
     is_hidden: bool,
     /// The key of the current coordinate, up to and including its timestamp.
     coordinate: Vec<u8>,
@@ -373,7 +373,7 @@ impl<S: EntryIterator> Scanner<S> {
         self.row.family.is_some_and(|at| self.plan.families[at].id == family)
     }
 
-    /// At the first entry of the plan's family with index `at`.
+    /// Starts reading the plan's family with index `at`. The scanner must be at the first entry of that family.
     fn enter_family(&mut self, at: usize) {
         self.row.family = Some(at);
         self.visibility.enter_family(&self.row.row, self.plan.families[at].id);

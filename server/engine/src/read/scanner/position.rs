@@ -16,7 +16,7 @@ use tidemark_base::resume::CellPosition;
 /// Which of the plan's families remain to be read in the current row.
 #[derive(Default)]
 pub(super) struct FamilyWalk {
-    /// By index in the plan: the family has been read, or the row has no entry of it.
+    /// One flag per family, by its index in the plan: true if the family has been read, or the row has no entry of it.
     finished: Vec<bool>,
     /// The index of the family from whose start the iterator has moved forwards.
     origin: usize,
@@ -102,7 +102,7 @@ impl<S: EntryIterator> Scanner<S> {
         self.next_family(Some(family))
     }
 
-    /// At the start of a column: skips what was returned before the read resumed. The column's tombstones precede its
+    /// Skips, at the start of a column, what was returned before the read resumed. The column's tombstones precede its
     /// cells, so the interrupted column is entered at its start, and the lowered time range causes the seek.
     ///
     /// Returns a seek target if the column is to be left for a later one.

@@ -42,7 +42,7 @@ fn add(tombstones: &mut Vec<(TimestampRange, CommitTs)>, times: TimestampRange, 
 }
 
 impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
-    /// At the start of a row.
+    /// Collects the tombstones that apply to the whole row. The walk must be at the start of the row.
     pub(super) fn find_row_tombstones(&mut self) -> Result<(), EngineError> {
         let mut found = std::mem::take(&mut self.exceptions.of_row);
         found.clear();

@@ -60,9 +60,9 @@ pub(crate) struct TimeBlock<'a> {
 /// A visitor's answer to a time block.
 pub(crate) enum Next {
     Continue,
-    /// It has taken nothing, and wants the cells from a scanner.
+    /// The visitor has taken nothing, and wants the cells from a scanner.
     Scan,
-    /// It has taken the timestamps above this one, and wants no more.
+    /// The visitor has taken the timestamps above this one, and wants no more.
     StopAbove(i64),
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Place<'a> {
 }
 
 impl<'a> Place<'a> {
-    /// For reading a time block.
+    /// Returns the place from which to read a sealed time block.
     pub(super) fn of_sealed(row_family: &'a [u8], start: i64, partition_micros: i64) -> Place<'a> {
         Place {
             row_family,

@@ -38,7 +38,7 @@ pub(super) fn partition_key(family: FamilyId, start: i64) -> Vec<u8> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PartitionRecord {
     pub(super) greatest_hlc: Hlc,
-    /// Without the parts that a directory entry lists as late.
+    /// The greatest hlc in the partition, not counting the parts that a directory entry lists as late.
     pub(super) timely_hlc: Hlc,
     pub(super) newest_start: i64,
     /// False if no row has two points with one timestamp.

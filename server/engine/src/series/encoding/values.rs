@@ -385,7 +385,7 @@ pub(crate) fn decode_floats(
     Ok(true)
 }
 
-/// Like [`decode_floats`], for numbers stored as text. Non-numeric text becomes `None`.
+/// Decodes numbers stored as text, as [`decode_floats`] does floats. Non-numeric text becomes `None`.
 pub(crate) fn decode_texts(
     r: &mut Reader<'_>,
     coding: Coding,
@@ -399,7 +399,7 @@ pub(crate) fn decode_texts(
     Ok(coding == Text)
 }
 
-/// Like [`decode_floats`], for 8-byte integers.
+/// Decodes 8-byte integers, as [`decode_floats`] does floats.
 pub(crate) fn decode_integers(
     r: &mut Reader<'_>,
     coding: Coding,

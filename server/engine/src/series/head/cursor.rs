@@ -29,12 +29,12 @@ pub(crate) struct HeadCursor {
 
 #[derive(Default)]
 struct LoadedRow {
-    /// In the order.
+    /// The row's position in `order`.
     position: usize,
     /// The row, followed by the tail of the current record's key.
     key: Vec<u8>,
     len: usize,
-    /// Sorted by tail, which can repeat.
+    /// The row's records, sorted by the tail of their key. A tail can repeat.
     records: Vec<([u8; RECORD_TAIL_BYTES], u32)>,
 }
 

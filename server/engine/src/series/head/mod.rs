@@ -78,7 +78,7 @@ struct Record {
 }
 
 struct Chunk {
-    /// Its length is that of the header.
+    /// Where the chunk's bytes are. The span's length is that of the header alone.
     data: Span,
     previous: u32,
     width: u32,

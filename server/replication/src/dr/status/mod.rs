@@ -29,11 +29,11 @@ pub(crate) struct Assessment {
 #[derive(Clone, Debug)]
 pub(crate) enum Response<'a> {
     Facts(&'a TableFacts),
-    /// It responded, but does not replicate the table with this region.
+    /// The region responded, but does not replicate the table with this region.
     NoTable,
-    /// It is not the cluster that this region knows, or does not know this region.
+    /// The responder is not the cluster that this region knows, or does not know this region.
     Mismatch(&'a str),
-    /// It did not respond, for this reason.
+    /// The region did not respond, for this reason.
     Failed(&'a str),
 }
 

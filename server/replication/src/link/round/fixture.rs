@@ -26,7 +26,7 @@ pub(super) fn unlinked(count: usize) -> Vec<MemberState> {
     (0..count).map(member).collect()
 }
 
-/// Like [`unlinked`], with a healthy link between every pair.
+/// Returns members like [`unlinked`], but with a healthy link between every pair.
 pub(super) fn mesh(count: usize) -> Vec<MemberState> {
     let mut members = unlinked(count);
     for one in 0..count {

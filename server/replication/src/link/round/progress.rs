@@ -6,21 +6,21 @@ use tidemark_catalog::{FrozenTable, LinkRecord, SyncPhase};
 /// Where a peer stands, relative to this region's round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// It has not joined the round.
+    /// The peer has not joined the round.
     Absent,
-    /// It is in a later round, which this region will be asked to join.
+    /// The peer is in a later round, which this region will be asked to join.
     Superseded,
-    /// It is in a later round that was planned without this region.
+    /// The peer is in a later round that was planned without this region.
     Diverged,
-    /// It has expired the link.
+    /// The peer has expired the link.
     Expired,
     /// The link is gone there or is rolled back, so the peer's copy cannot be counted on.
     Broken,
-    /// Not all its tablets have frozen.
+    /// Not all of the peer's tablets have frozen.
     Freezing,
     /// All its tablets have frozen.
     Frozen(FrozenTable),
-    /// It has also copied all its entries to this region.
+    /// The peer has frozen, and has also copied all its entries to this region.
     Copied(FrozenTable),
 }
 

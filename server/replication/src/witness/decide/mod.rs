@@ -113,12 +113,12 @@ pub(super) struct Inputs<'a> {
     pub(super) impairment: Option<&'a Impairment>,
     /// See [`gives_way`].
     pub(super) has_swung: bool,
-    /// For how long the lag of a tablet that this node leads has been close to `max-rpo`; `None` if it is not, or if
-    /// the table throttles.
+    /// How long the lag of a tablet that this node leads has been close to `max-rpo`; `None` if the lag is not close,
+    /// or if the table throttles.
     pub(super) lag_age: Option<Duration>,
     /// A replica on this node has the table's latest schema, but bounds the lag at a former `max-rpo`.
     pub(super) has_outdated_bound: bool,
-    /// Set while a tablet that this node leads refuses restricted writes.
+    /// This field is set while a tablet that this node leads refuses restricted writes.
     pub(super) fenced: Option<Fenced>,
     /// The time since the end of a steady stream of writes to this node's replicas, from either region. `None` if the
     /// latest writes were only occasional.
@@ -135,9 +135,10 @@ pub(super) struct Inputs<'a> {
     pub(super) witness_error: Option<&'a str>,
     /// The time since the end of the witness's last outage; `None` if this node has seen no outage.
     pub(super) readable_for: Option<Duration>,
-    /// In a standby: whether it still has the writes that it had before its last start. `None` until that is known.
+    /// Whether this region, as a standby, still has the writes that it had before its last start. `None` until that is
+    /// known.
     pub(super) has_kept_writes: Option<bool>,
-    /// In a standby: [`Step::Mark`] is due.
+    /// True if [`Step::Mark`] is due. Only a standby uses this field.
     pub(super) is_mark_due: bool,
 }
 
@@ -156,7 +157,7 @@ pub(super) enum Step {
     Release(ProtectionChange),
     /// Takes over, if the record still has this claim.
     Promote(Claim),
-    /// In the standby: compares its watermark with the mark that it has left in the witness, and advances the mark.
+    /// The standby compares its watermark with the mark that it has left in the witness, and advances the mark.
     Mark,
 }
 

@@ -10,8 +10,8 @@ use tidemark_runtime::mutant;
 const SUSPICION_MIN: Duration = Duration::from_secs(2);
 /// How long the record must stand still before the standby claims the table.
 const RENEWAL_AGE_MIN: Duration = Duration::from_millis(2_500);
-/// The same for an owner that has renewed the record without the link. That owner may be electing a leader, and a
-/// failover would lose the writes since the link failed.
+/// How long the record must stand still before the standby claims the table, if the owner has renewed the record
+/// without the link. That owner may be electing a leader, and a failover would lose the writes since the link failed.
 const RENEWAL_AGE_MIN_CUT_OFF: Duration = Duration::from_secs(5);
 /// After an outage of the witness, the owner has this long to notice that the witness is back.
 const READABLE_MIN: Duration = Duration::from_secs(5);

@@ -27,7 +27,7 @@ pub(super) enum State {
     Suspecting,
     /// The standby grants no leases, and takes over once the last one has ended.
     Claiming,
-    /// Like `Claiming`, but an operator has asked for it and has accepted the loss.
+    /// The standby takes over as in `Claiming`, but an operator has asked for the failover and has accepted the loss.
     FailingOver,
 }
 

@@ -182,7 +182,7 @@ struct Stream<'a> {
     query: &'a Arc<Query>,
     out: &'a Sink<v1::ReadChangesResponse>,
     heals_gaps: bool,
-    /// By first row.
+    /// The progress in each range of rows, keyed by the range's first row.
     progress: BTreeMap<Bytes, Progress>,
 }
 

@@ -7,9 +7,9 @@ use tidemark_tablet::Tablet;
 /// Which replicas may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaChoice {
-    /// Only the leader.
+    /// Only the leader may serve the request.
     Leader,
-    /// Like `Any`, but only a replica whose staleness is within the bound (INV-130).
+    /// Any replica may serve the request as in `Any`, but only if its staleness is within the bound (INV-130).
     Fresh,
     /// Any replica that has the tablet's data, preferring an undamaged one, then the local one.
     Any,

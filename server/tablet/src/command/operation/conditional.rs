@@ -27,7 +27,7 @@ pub(crate) const APPLIED: &[u8] = &[1];
 pub(crate) struct Conditional {
     pub(crate) read_index: u64,
     pub(crate) closed: CommitTs,
-    /// Ascending by commit timestamp.
+    /// The decided writes, in ascending order of their commit timestamps.
     pub(crate) writes: Vec<Decided>,
 }
 

@@ -38,7 +38,7 @@ pub(crate) const KIND: u8 = 21;
 pub(crate) struct Resend {
     link: u64,
     first: CommitTs,
-    /// Of each row's hlc from `first`.
+    /// The offset of each row's hlc from `first`.
     offsets: Vec<u32>,
     pub(crate) batch: PackedBatch,
 }

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use tidemark_client::{Client, Family, Filter, Layout, RowMutation, Table, TableChange, Timestamp, ValueType};
 use tokio::task::JoinHandle;
 
-/// It stays in the table, because dropping a family makes garbage collection rewrite all tablets.
+/// The family of the drill's probes. The family stays in the table, because dropping a family makes garbage collection
+/// rewrite all tablets.
 pub(super) const FAMILY: &str = "_drill";
 const QUALIFIER: &str = "probes";
 /// Removes the rows of a drill that was killed.

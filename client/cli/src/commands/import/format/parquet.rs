@@ -296,7 +296,7 @@ impl Parquet {
         self.long.is_none().then(|| readings.collect())
     }
 
-    /// Like [`Format::next`](super::Format::next). `record.line` counts records from 1.
+    /// Reads the next record, like [`Format::next`](super::Format::next). `record.line` counts records from 1.
     pub(crate) fn next(&mut self, times: &mut TimeReader, record: &mut Record) -> Result<bool> {
         if self.fields.at == self.fields.batch {
             let share =

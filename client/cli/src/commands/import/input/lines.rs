@@ -13,7 +13,7 @@ pub(crate) const LINE_BYTES_MAX: usize = 48 << 20;
 /// Detection looks at this many lines, or at [`SAMPLE_BYTES`] if that is less.
 const SAMPLE_LINES: usize = 10_000;
 const SAMPLE_BYTES: usize = 4 << 20;
-/// Of a pipe, it looks only at the lines that have arrived this long after the first record.
+/// If the input is a pipe, detection looks only at the lines that arrive within this time after the first record.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
 
 /// One line of the input.

@@ -34,7 +34,8 @@ pub(super) struct Input {
     path: PathBuf,
     /// A copy of a stream that must be read twice.
     copy: Option<NamedTempFile>,
-    /// Set for a file of a directory or an object store, and for any Parquet file.
+    /// The file as it was listed. The field is set for a file of a directory or an object store, and for any Parquet
+    /// file.
     listed: Option<ParquetFile>,
     is_parquet: bool,
 }

@@ -127,7 +127,7 @@ struct Check {
     /// The value and origin of the last reading of each cell in the current partition.
     cells: HashMap<[u8; 12], ([u8; 4], u64)>,
     count: u64,
-    /// Sorted.
+    /// A few examples of the collisions, in sorted order.
     examples: Vec<Collision>,
 }
 

@@ -49,7 +49,7 @@ pub(super) struct Loader {
     /// `None` with `--on-duplicate last`.
     collisions: Option<Collisions>,
     encoded: Encoded,
-    /// At most [`CHECKPOINT_INTERVAL_RECORDS`].
+    /// The records whose outcomes have not been counted yet. There are at most [`CHECKPOINT_INTERVAL_RECORDS`] of them.
     pending: VecDeque<Pending>,
     /// The writes of `pending`, each with its number of cells.
     tickets: VecDeque<(WriteTicket, u64)>,

@@ -32,9 +32,9 @@ pub(super) struct Comparison {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Stage {
-    /// At the start.
+    /// The next run begins the comparison at the start.
     New,
-    /// At this resume token.
+    /// The next run continues the comparison at this resume token.
     Running(Vec<u8>),
     /// Nowhere, because the comparison has found the regions equal.
     Equal,

@@ -23,7 +23,7 @@ const META_REGION: &[u8] = b"hbase:meta,,1";
 pub(crate) struct Source {
     pub(crate) cluster_id: String,
     quorum: Quorum,
-    /// By table, in the order of their start keys.
+    /// The locations of each table's regions, in the order of the regions' start keys.
     regions: Mutex<BTreeMap<TableName, Arc<[Location]>>>,
     /// Connections to region servers, the least recently used first.
     idle: Mutex<Vec<Connection>>,

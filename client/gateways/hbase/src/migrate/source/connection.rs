@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// These forbid repeating the call, but a new scanner may succeed.
+/// The exceptions after which the call must not be repeated, although a new scanner may succeed.
 const SCANNER_EXCEPTIONS: [&str; 4] = [
     ".UnknownScannerException",
     ".OutOfOrderScannerNextException",

@@ -29,7 +29,8 @@ pub(crate) struct Quorum {
     parent: String,
 }
 
-/// Also accepts HBase's cluster key, `a,b:2181:/hbase`, whose one port applies to all hosts.
+/// Parses a quorum. The parser also accepts HBase's cluster key, `a,b:2181:/hbase`, whose one port applies to all
+/// hosts.
 impl FromStr for Quorum {
     type Err = String;
 

@@ -19,7 +19,7 @@ pub(crate) struct SourceScan<'a> {
     table: &'a TableName,
     position: Position,
     since_ms: Option<i64>,
-    /// With the end key of its region.
+    /// The open scan of a region, with the end key of that region.
     open: Option<(RegionScan, Bytes)>,
 }
 

@@ -48,7 +48,7 @@ impl SeriesStore {
         self.db.dir.join(format!("file-{number}.{INCOMING}"))
     }
 
-    /// For an engine that opens.
+    /// Removes the incoming files that are left in the directory. The engine calls this when it opens.
     pub(in crate::rocks::series) fn remove_incoming_files(&self) -> Result<(), EngineError> {
         for entry in std::fs::read_dir(&self.db.dir)
             .map_err(|e| io(&self.db.dir, &e))?

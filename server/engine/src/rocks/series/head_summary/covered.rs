@@ -27,7 +27,7 @@ pub(in crate::rocks::series) struct RowBlock<'a> {
 /// The covered cells of one snapshot. Reading the rows in ascending order needs the fewest seeks.
 pub(in crate::rocks::series) struct Covered<'a> {
     db: &'a Database,
-    /// It lists every row family that has covered cells in a complete time block.
+    /// The head of the newest points. It lists every row family that has covered cells in a complete time block.
     pub(in crate::rocks::series) newest: Head<'a>,
     heads: Vec<Head<'a>>,
     sealed: RocksRowFamilies<'a>,

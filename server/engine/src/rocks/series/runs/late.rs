@@ -33,7 +33,7 @@ pub(super) struct LateRecords {
     gaps: BTreeMap<(FamilyId, i64), (Bytes, Gaps)>,
     additions: Additions,
     sealed: Parts,
-    /// Those of the last record, in ascending order, unless it was too large.
+    /// The timestamps of the last record in ascending order, unless the record was too large.
     pub(super) timestamps: Vec<i64>,
     scratch: Vec<i64>,
 }

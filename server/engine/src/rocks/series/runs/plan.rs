@@ -31,7 +31,8 @@ const EXCLUDED_MAX: usize = 128 << 10;
 pub(super) enum Method {
     /// The rows have no other cells than those records.
     Head,
-    /// The same, but a tombstone applies to all rows. It becomes a walk if the head has a record there.
+    /// The rows are read as in `Head`, but a tombstone applies to all rows. The method becomes a walk if the head has a
+    /// record there.
     DeletedHead,
     Summary(Run, Level),
     /// The cells that the summary stands for.
@@ -105,7 +106,7 @@ impl Part {
 /// A time block that has runs, or the time between two of them.
 pub(super) struct Period {
     pub(super) times: TimestampRange,
-    /// In row order.
+    /// The period's parts, in row order.
     pub(super) parts: Vec<Part>,
 }
 

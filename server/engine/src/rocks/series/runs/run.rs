@@ -16,7 +16,7 @@ pub(super) const SUMMARY_KINDS: [u8; 3] = [Level::Coarse as u8, Level::Fine as u
 /// What is stored about the blocks of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// They have changed, and wait for the summarizer.
+    /// The run's blocks have changed, and wait for the summarizer.
     Pending,
     /// Nothing, because a summary would not be much smaller.
     Plain,

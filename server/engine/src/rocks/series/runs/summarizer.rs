@@ -49,7 +49,7 @@ struct Step<'a> {
     points: u64,
     /// The first and the last row.
     held: [Vec<u8>; 2],
-    /// Of the first row.
+    /// An upper bound on the number of columns in the first row.
     columns: usize,
     blocks: BlockAggregator,
     timestamps: [Vec<i64>; 2],
@@ -145,7 +145,7 @@ impl SeriesStore {
 }
 
 impl SeriesEditor<'_> {
-    /// For an engine that opens.
+    /// Finds the pending runs and queues them for the summarizer. The engine calls this when it opens.
     pub(in crate::rocks::series) fn find_pending_runs(&self) -> Result<(), EngineError> {
         let mut runs = self.reader().run_cursor();
         let mut next = runs.seek(FamilyId(0), i64::MIN, &[])?;

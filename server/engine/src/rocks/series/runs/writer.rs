@@ -143,7 +143,7 @@ impl<'a> RunWriter<'a> {
         Ok(touched.len() - 1)
     }
 
-    /// For a block that is added without being compared.
+    /// Discards the summary of the run at `place`, because a block is added there without being compared.
     pub(in crate::rocks::series) fn discard(&mut self, place: &Place<'_>) -> Result<(), EngineError> {
         let at = self.touch(place.row_family, place.start)?;
         let block = (family_of(place.row_family), place.start);
@@ -151,7 +151,7 @@ impl<'a> RunWriter<'a> {
         Ok(())
     }
 
-    /// For a sweep that replaces all sealed parts of the time block with this record key.
+    /// Updates the run's summary for a sweep that replaces all sealed parts of the time block with this record key.
     pub(in crate::rocks::series) fn replace(
         &mut self,
         record: &[u8],
@@ -181,7 +181,8 @@ impl<'a> RunWriter<'a> {
         Ok(())
     }
 
-    /// For `parts` that are about to be sealed at `place`. `blocks` shows the blocks from before the batch.
+    /// Updates the run's summary for `parts` that are about to be sealed at `place`. `blocks` shows the blocks from
+    /// before the batch.
     pub(in crate::rocks::series) fn add(
         &mut self,
         place: &Place<'_>,

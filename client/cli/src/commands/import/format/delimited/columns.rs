@@ -11,7 +11,7 @@ use tidemark_mapping::time::find_time_columns;
 #[derive(Debug)]
 pub(crate) struct ValueColumn {
     pub(crate) at: usize,
-    /// Empty unless the file is an export.
+    /// The column's family. The name is empty unless the file is an export.
     pub(crate) family: String,
     pub(crate) name: Vec<u8>,
 }

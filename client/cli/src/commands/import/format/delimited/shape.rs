@@ -11,7 +11,7 @@ use crate::failure::{Failure, Result};
 use tidemark_mapping::number::has_fraction;
 use tidemark_mapping::time::is_time_name;
 
-/// In order of preference. Commas come last, because they also occur inside numbers.
+/// The candidate delimiters, in order of preference. Commas come last, because they also occur inside numbers.
 const DELIMITERS: [Delimiter; 4] = [
     Delimiter::Byte(b'\t'),
     Delimiter::Byte(b';'),
