@@ -287,12 +287,16 @@ impl Request {
         &self.connection
     }
 
-    /// Reserves another `bytes` until the request ends, if the budget allows it. Call it only while receiving.
+    /// Reserves another `bytes` until the request ends, if the budget allows it.
     #[must_use]
     pub fn try_reserve(&self, bytes: usize) -> bool {
         let has_room = self.connection.has_room(bytes);
         if has_room {
-            self.state.lock().1 += bytes;
+            let (phase, reserved) = &mut *self.state.lock();
+            *reserved += bytes;
+            if *phase == Phase::Working {
+                self.connection.working.fetch_add(bytes, Relaxed);
+            }
             self.connection.add(bytes);
         }
         has_room
