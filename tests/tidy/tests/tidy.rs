@@ -50,8 +50,8 @@ fn functions_are_short() {
 }
 
 #[test]
-fn no_new_function_takes_a_tuple_pattern() {
-    assert_clean(parameters::tuples(&REPOSITORY, 137));
+fn no_function_takes_a_tuple_pattern() {
+    assert_clean(parameters::tuples(&REPOSITORY));
 }
 
 #[test]
