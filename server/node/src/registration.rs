@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Delay before each round of registering through other nodes.
 const CONTACT_DELAY: Duration = Duration::from_secs(2);
-/// Such rounds between two warnings.
+/// The node logs a warning once in this many rounds of registering through other nodes.
 const WARN_ROUNDS: u64 = 15;
 
 /// Bootstraps the catalog if it is new, and registers this node. This happens at every start, because the address, zone
@@ -46,10 +46,8 @@ pub(crate) async fn register(
             incarnation: identity.incarnation.clone(),
         };
         catalog.execute(command).await?;
-        let (node, replicas) = (
-            settings.node,
-            settings.memory.replicas.min(crate::open_files::replicas_max()),
-        );
+        let node = settings.node;
+        let replicas = settings.memory.replicas.min(crate::open_files::replicas_max());
         if catalog
             .view()
             .nodes
@@ -74,6 +72,7 @@ pub(crate) async fn register(
         }
         let others = settings.raw.node.join.iter().filter(|it| **it != settings.advertise);
         let cluster_id = catalog.view().cluster_id.clone().unwrap_or_default();
+        // INV-171: the node stops if the nodes in `node.join` belong to another cluster than its data directory.
         if let Err(error) = join::check_contacts(peers.dialer(), &Vec::from_iter(others), &cluster_id).await {
             return peers.note_rejection(&error);
         }
@@ -88,8 +87,11 @@ pub(crate) async fn register(
     }
 }
 
-/// Asks the nodes in the settings to register this one. It may have a new address, and have missed the replacement of
-/// every voter that it knows. The catalog's leader then reaches it, and the direct registration succeeds.
+/// Asks the nodes in the settings to register this node, and repeats the request until the caller drops the future.
+///
+/// Direct registration is not enough if this node has a new address, and every catalog voter that it knows was replaced
+/// while it was down. Neither side can then reach the other. Once another node has registered the new address, the
+/// catalog's leader reaches this node, and direct registration succeeds.
 async fn register_through_contacts(
     settings: &Settings,
     catalog: &Catalog,
@@ -109,6 +111,7 @@ async fn register_through_contacts(
         for address in settings.contacts() {
             match join::send(peers.dialer(), &address, request.clone()).await {
                 Ok(_) => break,
+                // Only a permanent rejection stops the node. `note_rejection` ignores every other error.
                 Err(error) => peers.note_rejection(&error),
             }
         }
@@ -118,7 +121,7 @@ async fn register_through_contacts(
     }
 }
 
-/// Forgets the nodes that are removed, and stops this one if it is among them (INV-57).
+/// Forgets the nodes that the catalog has removed. Stops this node if it is among them (INV-57).
 pub(crate) async fn follow_removals(
     node: NodeId,
     catalog: Catalog,
@@ -127,13 +130,15 @@ pub(crate) async fn follow_removals(
     shutdown: CancellationToken,
 ) {
     let following = async {
-        let (mut changes, mut known) = (catalog.watch(), 0);
+        let mut changes = catalog.watch();
+        let mut removed_count = 0;
         loop {
             let view = catalog.view();
             if let Err(removed) = view.check_not_removed(node) {
                 peers.note_rejection(&removed);
             }
-            if std::mem::replace(&mut known, view.removed.len()) != view.removed.len() {
+            if view.removed.len() != removed_count {
+                removed_count = view.removed.len();
                 peers.forget(&view.removed);
                 view.removed.iter().for_each(|node| leaders.invalidate(*node));
             }
