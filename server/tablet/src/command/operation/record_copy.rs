@@ -13,6 +13,7 @@ use tidemark_records::{CopyProgress, field};
 /// The decoded command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RecordCopy {
+    /// The sync round that the copy belongs to. The command fails if the tablet is not in this round.
     pub(crate) round: u64,
     pub(crate) peer: RegionId,
     pub(crate) progress: CopyProgress,
@@ -42,7 +43,8 @@ pub(crate) fn apply(command: RecordCopy, ctx: &mut ApplyContext<'_>) -> Bytes {
         Err(error) => return response::failed(&error),
     };
     let known = Arc::make_mut(&mut status).copies.entry(command.peer).or_default();
-    // The region may already have reported that it is done. Any other position is safe to resume from.
+    // A finished copy must stay finished, because this region may already have reported to the sync round that its
+    // copies are done. An unfinished copy may move back, because every recorded position is safe to resume from.
     if !known.done {
         *known = command.progress;
         ctx.update_sync(|sync| sync.round = Some(status));
