@@ -52,8 +52,9 @@ impl Condition {
         })
     }
 
-    /// Fails if the compared column is unlikely to have a value at the times of the returned ones. The result would
-    /// then be a few arbitrary readings, which look like an answer.
+    /// Fails if the compared column is unlikely to have cells at the same timestamps as the returned columns. For
+    /// example, a device writes its location once and its temperature every second. A condition on the location would
+    /// keep only the temperature that has the location's timestamp, and that result would look like a real answer.
     fn check_alignment(&self, table: &TableSchema, request: &Request) -> Result<()> {
         let Some((column, family)) = self
             .column
@@ -62,6 +63,8 @@ impl Condition {
         else {
             return Ok(());
         };
+        // The column probably describes the row, and is rarely written, if its family limits the versions, or if the
+        // column is not numeric and its family has no series blocks.
         let is_metadata =
             family.max_versions.is_some() || family.layout.block_micros().is_none() && !column.value_type.is_numeric();
         let differs = |other: &Column| {
@@ -119,8 +122,9 @@ fn not_a_number(stored: &[u8]) -> Error {
 pub struct Request {
     /// The columns. In the wide form, they are the fields, in this order.
     pub columns: Vec<Column>,
-    /// In the long form, the families to read whole, in addition to `columns`. In the wide form, each of their
-    /// cells makes a record, even if its column is not returned.
+    /// In the long form, the scan reads these families whole, in addition to `columns`. In the wide form, the scan
+    /// returns a record for the row and timestamp of each cell in these families, even if the cell's column is not in
+    /// `columns`.
     pub families: Vec<String>,
     /// The shape of the records.
     pub form: Form,
@@ -144,7 +148,8 @@ pub(super) struct Source {
     pub(super) family: usize,
     pub(super) qualifier: Bytes,
     pub(super) value_type: ValueType,
-    /// The type is not the column's own.
+    /// True if `value_type` differs from the column's current type. Such a source supplies a field like `co2#string`,
+    /// which has the column's values of another type.
     is_other: bool,
     /// An index into the returned columns; `None` if the column is only compared.
     pub(super) field: Option<usize>,
@@ -160,9 +165,10 @@ pub struct Selection {
     pub(super) families: Vec<FamilySettings>,
     /// The named columns, ordered by family and qualifier.
     pub(super) sources: Vec<Source>,
-    /// In the wide form, the indexes of the families whose every cell makes a record.
+    /// The indexes into `families` of the [`Request::families`], in which every cell produces a record. The list is
+    /// empty in the long form.
     pub(super) recorded: Vec<usize>,
-    /// Each with the index of its source, if it has a column.
+    /// The conditions. A condition that names a column is paired with that column's index into `sources`.
     pub(super) conditions: Vec<(Option<usize>, Condition)>,
     row_regex: Option<String>,
     pub(super) latest: Option<u32>,
@@ -206,6 +212,7 @@ impl Selection {
             field: (at < request.columns.len()).then_some(at),
         };
         let mut sources: Vec<Source> = columns.iter().enumerate().map(source).collect();
+        // In the long form, a column needs no source if the scan reads its whole family.
         sources.retain(|source| form != Form::Long || !is_whole(&families[source.family].name));
         let recorded = (0..families.len()).filter(|at| form != Form::Long && is_whole(&families[*at].name));
         // The sort is stable, so a column that is both returned and compared keeps its field.
@@ -214,8 +221,9 @@ impl Selection {
         let source_of = |column: &Column| {
             let key = (family_of(column), &column.qualifier[..]);
             let first = sources.partition_point(|source| source.key() < key);
-            let is_other = |source: &&Source| source.value_type != column.value_type;
-            first + sources[first..].iter().take_while(is_other).count()
+            // A column has one source for each requested type, and those sources are adjacent.
+            let type_differs = |source: &&Source| source.value_type != column.value_type;
+            first + sources[first..].iter().take_while(type_differs).count()
         };
         let conditions = request.conditions.iter();
         let conditions = conditions.map(|c| (c.column.as_ref().map(source_of), c.clone()));
@@ -247,13 +255,14 @@ impl Selection {
         self.families.iter().map(|family| family.id).collect()
     }
 
-    /// The read for the page that begins at `start`. `ranges` ascend and do not overlap; none means no rows.
+    /// Returns the read for the page that begins at `start`. The `ranges` must ascend and must not overlap. If `ranges`
+    /// is empty, the read selects no rows.
     pub fn read_spec(&self, ranges: &[RowRange], start: &Position) -> ReadSpec {
         let rows = start.rows();
         let ranges = ranges.iter().map(|range| range.intersect(&rows));
         let mut ranges: Vec<RowRange> = ranges.filter(|range| !range.is_empty()).collect();
         if ranges.is_empty() {
-            // To the engine, no range means every row.
+            // The engine reads every row if the list is empty, so the list gets one range that contains no key.
             ranges.push(RowRange {
                 start: Bytes::new(),
                 end: Some(Bytes::new()),
@@ -280,7 +289,8 @@ impl Selection {
         }
     }
 
-    /// A condition with which the engine can skip blocks. Its filter applies to every column that it reads.
+    /// Returns a filter with which the engine can skip blocks. The engine applies the filter to every column that it
+    /// reads, so the first condition is usable only in the long form, or if the scan reads a single column.
     fn engine_filter(&self) -> ValueFilter {
         let applies_to_all = self.form == Form::Long || (self.sources.len() == 1 && self.recorded.is_empty());
         let first = self.conditions.first().map(|(_, condition)| condition);
@@ -291,7 +301,8 @@ impl Selection {
     /// True if a cell of the long form satisfies all conditions.
     pub(super) fn keeps(&self, column: (usize, &[u8]), value_type: ValueType, stored: &[u8]) -> Result<bool> {
         for (_, condition) in &self.conditions {
-            // Bytes that do not fit their column's encoding are not decimal text.
+            // If an untyped column has been given a type, a value that does not fit the encoding is still read as
+            // bytes. `holds` must not parse such a value as text, so the value can match only a comparison of bytes.
             let is_misfit = value_type == ValueType::Bytes
                 && !matches!(condition.filter, ValueFilter::Compare(..))
                 && self.families[column.0].types.column(column.1).is_encoded();
