@@ -1,16 +1,21 @@
 //! Proves that a copy of a table still has the writes that it had at some moment (INV-123, ADR 57).
 //!
-//! A bookmark is a catalog entry that follows the writes, so disks that have the entry have them too. It is filed under
-//! the server process that asked for it. Old disks need a new process, so the number of a lost entry never returns:
+//! A client such as `tidemark-kafka` saves a bookmark after its writes have been acknowledged. Later, the client
+//! presents the bookmark to learn whether the region still has those writes. The bookmark is committed to the catalog
+//! after the writes, so disks that have the bookmark also have the writes.
+//!
+//! A catalog revision alone would prove nothing, because a region that restarts from old disks uses the same revisions
+//! again. So the catalog stores each revision under the ID of the server process that saved the bookmark. A restart
+//! from old disks creates new processes, which never advance the revision of an earlier process:
 //!
 //! ```text
 //! process A saves at revision 10     { A: 10 }           the disks are copied
 //! process A saves at revision 12     { A: 12 }
 //! process B starts from the copy     { A: 10 }
-//! process B saves at revision 15     { A: 10, B: 15 }    (A, 10) holds, and (A, 12) does not
+//! process B saves at revision 15     { A: 10, B: 15 }    (A, 10) is valid, and (A, 12) is not
 //! ```
-//! A loss that the catalog knows of starts a new timeline. The term is PostgreSQL's, and the list is like Couchbase's
-//! failover log.
+//! When the catalog learns that the copy may have lost writes, it starts a new timeline, which invalidates all
+//! bookmarks. The term is PostgreSQL's, and the list is like Couchbase's failover log.
 
 use serde::{Deserialize, Serialize};
 

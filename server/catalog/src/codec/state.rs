@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! state := {"v":1, "applied":"<base64: what consensus stores verbatim>", "cluster":"…", "cluster_id":"…"?,
-//!           "region":{"name":"…", "number":N}, "seeds":[N…], "revision":N, "next_table":N, "next_tablet":N,
-//!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "removed":[N…]?, "retired":[…]?,
+//!           "founding_id":"…"?, "region":{"name":"…", "number":N}, "seeds":[N…], "revision":N, "next_table":N,
+//!           "next_tablet":N, "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "removed":[N…]?, "retired":[…]?,
 //!           "needs_redundancy":true?, "access":{…}?, "cluster_version":N?, "peer_versions":{"<name>":N…}?,
 //!           "requests":[{"id":"<hex>", "response":{…}}…]}
 //! ```
@@ -76,7 +76,8 @@ struct StateJson {
     cluster_version: ClusterVersion,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     peer_versions: BTreeMap<String, u32>,
-    /// The field that [`release::TEST_VERSION`] adds.
+    /// Only upgrade tests write this field. It stands for a format change of the next release, and appears once the
+    /// cluster has reached [`release::TEST_VERSION`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     test_field: bool,
     #[serde(default)]
@@ -122,9 +123,10 @@ impl Stored {
         serde_json::to_vec_pretty(&json).expect("strings, numbers and maps with string keys always serialize")
     }
 
-    /// The inverse of [`Stored::encode`]. Also checks the invariants that apply relies on.
+    /// Decodes the output of [`Stored::encode`]. Also checks the invariants that the catalog's commands rely on.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Stored, Malformed> {
         let json: StateJson = from_versioned(bytes)?;
+        // In an upgrade test, the older release must fail if the next release has written its format too early.
         if json.test_field && !release::is_next() {
             return Err(Malformed::new("unknown field test_field"));
         }
