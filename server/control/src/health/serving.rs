@@ -1,11 +1,12 @@
 //! Decides whether a node reaches enough of its region to be sent requests.
 //!
-//! Any node forwards any request, so a tablet that is down fails equally on all of them, and taking them out of a load
-//! balancer would only fail the other tablets too. A node is therefore not ready only if most Raft groups are out of
-//! its reach. Leaders play no part, so elections, moves and splits never change the result.
+//! Every node can forward every request, so the requests for an unavailable tablet fail on all nodes alike. If that
+//! made the nodes unready, a load balancer would stop the requests for the other tablets too. A node is therefore
+//! unready only if it cannot reach a quorum of most Raft groups. The check ignores leaders, so elections, moves and
+//! splits never change the result.
 //!
-//! A node that is cut off from one other node forwards through a third. Only the catalog does not reach it that way, so
-//! it is not ready once its view is outdated.
+//! There is one exception. If node 1 cannot reach node 2, it forwards requests through node 3, and stays ready. But the
+//! catalog's updates do not take that route. So node 1 becomes unready once node 3 has a newer catalog revision.
 
 use super::OBSERVATIONS_AGE_MAX;
 use super::finding::list;
@@ -19,11 +20,12 @@ use tidemark_catalog::CatalogView;
 /// A node counts as lost after this much silence, which takes more than one missed ping.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
-/// A node counts as cut off after this much silence, by when a dead leader of the catalog has a successor.
+/// A node counts as cut off after this much silence. If the silent node was the catalog's leader and has died, the
+/// catalog has elected a new leader by then.
 const CUT_OFF_MIN: Duration = Duration::from_secs(5);
 
-/// Follows a node's replicas from its start until each has caught up once: it is healthy, and has what its leader had
-/// applied at the last ping.
+/// Keeps a node unready after its start, until each of its replicas has caught up once. A replica has caught up if it
+/// is healthy, and its log has every entry that its leader had applied at the last ping.
 #[derive(Debug, Default)]
 pub struct CatchUp {
     caught_up: BTreeSet<GroupId>,
@@ -31,10 +33,11 @@ pub struct CatchUp {
 }
 
 impl CatchUp {
-    /// Fails, with the reason, while a replica on `node` is behind. `last_index` is the end of a local log.
+    /// Fails, with the reason, while a replica on `node` is behind. `last_index` returns the index of the last entry in
+    /// this node's log of a group.
     ///
-    /// A group is left out while other nodes deprive it of its quorum. Waiting cannot help it, and would keep this node
-    /// from serving the other groups.
+    /// A group does not fail the check if it would lack a quorum even with a healthy replica on `node`. Waiting cannot
+    /// help that group, and would keep this node from serving the other groups.
     pub fn check(
         &mut self,
         node: NodeId,
@@ -45,7 +48,8 @@ impl CatchUp {
         if self.is_done {
             return Ok(());
         }
-        // Otherwise a node that has just started would see no quorum anywhere.
+        // A node that has just started has no responses to its pings yet. It would see no quorum in any group, and
+        // would pass the check. So the node first waits until every node has responded or counts as cut off.
         let is_known = |other: &NodeId| {
             let seen = observed.nodes.get(other);
             seen.is_some_and(|seen| seen.pong.is_some() || seen.unchanged_for >= CUT_OFF_MIN)
@@ -84,7 +88,8 @@ impl CatchUp {
     }
 }
 
-/// Fails, with the reason, if more than half of the Raft groups have no majority that this node can reach.
+/// Fails, with the reason, if more than half of the Raft groups have no majority that this node can reach. Also fails
+/// if the last round of pings is too old, or if this node is cut off from another node and has an outdated catalog.
 pub fn check_serving(
     view: &CatalogView,
     catalog_voters: &[NodeId],
