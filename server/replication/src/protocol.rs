@@ -37,11 +37,13 @@ impl RegionIdentity {
     }
 }
 
-/// Asks for the families of the linked tables that differ from the caller's. The default asks for none.
+/// Asks the peer for the families and the ownership of each linked table, where they differ from the caller's. The
+/// default query asks for neither.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FamilyQuery {
-    /// A hash of the name and families of each table that the caller replicates with the peer, and one of its
-    /// ownership.
+    /// The list has up to three hashes for each table that the caller replicates with the peer: one of the families,
+    /// one of the ownership, and one of the link's token. Each hash includes the table's name. The peer responds with a
+    /// [`LinkNote`] for a table if one of its own hashes is missing from a list that is not empty.
     pub fingerprints: Vec<u64>,
     /// The response must reflect every completed schema change. This may cost the peer a write to its catalog log.
     pub linearizable: bool,
@@ -54,12 +56,12 @@ pub struct PeerIdentity {
     pub region: RegionIdentity,
     /// The responding region's software version, for display.
     pub version: String,
-    /// The version that it has finalized.
+    /// The cluster version that the responding region has finalized.
     pub cluster_version: tidemark_base::ClusterVersion,
     /// True if the caller is registered there as a peer with exactly this identity.
     pub knows_caller: bool,
-    /// The responding region's links with the caller that are broken, or whose table has further peers or other
-    /// families.
+    /// The responding region sends a note for a table if its link with the caller is not enabled, if the table has
+    /// other peers too, or if the table differs from the caller's [`FamilyQuery::fingerprints`].
     pub links: Vec<LinkNote>,
 }
 
@@ -74,11 +76,12 @@ pub struct LinkNote {
     pub expired: bool,
     /// The side that was rolled back, as the responding region sees it.
     pub rolled_back: Option<RolledBack>,
-    /// The other regions that it replicates the table with.
+    /// The other regions that the responding region replicates the table with.
     pub other_peers: Vec<String>,
     /// The table's families, unless the caller's fingerprint shows that it has the same.
     pub families: Option<TableFamilies>,
-    /// The caller must not merge `families`, because the link is paused or broken in the responding region.
+    /// True if the link is not enabled in the responding region, for example because it is paused or broken. The caller
+    /// must then not merge `families`.
     pub schema_held: bool,
     /// The table's ownership, unless the caller's fingerprint shows that it has the same.
     pub ownership: Option<Ownership>,
@@ -142,12 +145,13 @@ pub struct Ship {
     pub tablet: TabletId,
     /// The row range of that tablet.
     pub range: RowRange,
-    /// First sequence number covered, which is that of the first record (INV-44). The only exception is 1, which means
-    /// that no earlier record was meant for this peer.
+    /// The first sequence number that the batch covers. It equals that of the first record (INV-44), unless it is 1. A
+    /// batch may cover the numbers from 1 if no record before its first record was meant for this peer.
     pub first_seq: u64,
     /// Last sequence number covered, which is that of the last record.
     pub last_seq: u64,
-    /// The target has acknowledged every record through this one. If it lacks any, it was rolled back (INV-46).
+    /// The target has acknowledged every record through this sequence number. A target that now lacks one of those
+    /// records was rolled back (INV-46).
     pub acked_seq: u64,
     /// A lower bound for the HLC time of the record before `first_seq`; the minimum if unknown.
     pub prev_hlc: Hlc,
@@ -186,9 +190,11 @@ pub struct Shipped {
     pub cause: String,
     /// When the response was sent, in milliseconds on the target's clock.
     pub responded_at_ms: u64,
-    /// The target was promoted by a forced failover, and files rows with a lower commit epoch as late writes (R21).
+    /// If a forced failover has promoted the target, the target lists rows whose commit epoch is below this value as
+    /// late writes (R21). The value is 0 if there was no such failover.
     pub late_below: u32,
-    /// The epoch of the target's latest failover in either mode, or 0.
+    /// The epoch of the latest failover that promoted the target, whether the table is active-active or active-passive.
+    /// The value is 0 if there was no failover.
     pub promoted: u32,
     /// The target has discarded rows that were committed through this time, and has not been resynced since.
     pub discarded_ms: Option<u64>,
@@ -233,7 +239,8 @@ pub trait PeerConnector: Send + Sync {
 pub trait TabletAccess: Send + Sync {
     /// Every replica on this node, leader or follower.
     fn local(&self) -> Vec<Tablet>;
-    /// The replicas on this node that have not split. The children of the others have all their state (INV-59).
+    /// Returns the replicas on this node that have not split. A replica that has split is left out, because its
+    /// children have inherited all of its state (INV-59).
     fn not_retired(&self) -> Vec<Tablet> {
         let mut tablets = self.local();
         tablets.retain(|tablet| !tablet.is_retired());
@@ -241,7 +248,7 @@ pub trait TabletAccess: Send + Sync {
     }
     /// Sends an encoded `RemoteBatch` to the tablet's leader and returns an encoded `RemoteOutcome`.
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes>;
-    /// Runs a call at the tablet's leader, once.
+    /// Runs a call at the tablet's leader. The method does not retry if the call fails.
     async fn call(&self, tablet: TabletId, call: TabletCall) -> Result<TabletReply>;
     /// Proposes a schema at the tablet's leader. A no-op if the tablet has this revision or a later one.
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()>;
