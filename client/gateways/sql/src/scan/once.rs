@@ -1,4 +1,5 @@
-//! [`Once`]: records that a statement uses in several places. They are read once, so that all places see the same.
+//! [`Once`] holds records that a statement uses in several places, such as a `WITH` query that is used twice. The
+//! gateway reads the records once and keeps them in memory, so that every place sees the same records.
 
 use async_trait::async_trait;
 use datafusion::arrow::array::RecordBatch;
@@ -23,7 +24,8 @@ use std::fmt;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// A guess that makes a join keep these records in memory, where they are already, and stream its other side.
+/// The number of records that the optimizer is told to expect. The number is small, so that a join builds its hash
+/// table from these records, which are already in memory, and streams its other input.
 const RECORDS_GUESS: usize = 1_000;
 
 /// The records of a plan, as a relation. All clones share them, and they count towards `--query-memory`.
@@ -52,7 +54,8 @@ struct OnceExec {
 }
 
 impl Once {
-    /// The relation's columns are those of the plan, with their names but without their relations.
+    /// Creates a relation with the columns of `plan`. The columns keep their names but lose their table qualifiers, so
+    /// `t.x` becomes `x`. Every column becomes nullable.
     pub fn new(plan: LogicalPlan) -> Once {
         let fields = plan.schema().fields().iter();
         let fields = Vec::from_iter(fields.map(|field| field.as_ref().clone().with_nullable(true)));
