@@ -4,7 +4,8 @@
 //! message ─▶ documents ─▶ unwrap ─▶ skip ─▶ decode ─▶ records ─▶ row key, time, column, values
 //! payload    document     wrappers  skip    senml     reference  record, roles
 //! ```
-//! Each element of an array at the top is a document of its own, which `$` refers to.
+//! The first line shows the steps, and the second line names the modules that implement them. If a message is an array,
+//! each element is a document of its own, and the path `$` refers to that element.
 
 pub(crate) mod document;
 mod numbers;
@@ -31,13 +32,14 @@ use crate::row_key::Template;
 use crate::time::ReadTime;
 use std::ops::ControlFlow::{self, Break, Continue};
 
-/// The memory of a node while its list grows, and what JSONPath adds to that.
+/// The memory that one node of a parsed JSON document takes, including spare capacity while the list of nodes grows.
 const NODE_BYTES: usize = 160;
+/// The additional memory that each node takes if the mapping uses JSONPath.
 const PATH_NODE_BYTES: usize = 640;
 /// How many wrappers a message may have around it.
 const WRAPPERS_MAX: usize = 2;
 
-/// Receives the records of a message. It breaks to stop the message.
+/// Receives each record of a message. The callback returns `Break` to skip the rest of the message.
 pub type EachRecord<'a> = dyn FnMut(&mut Record, Result<()>) -> ControlFlow<()> + 'a;
 
 /// The JSON part of a mapping.
@@ -50,14 +52,17 @@ pub struct JsonReader {
     format: Option<MessageFormat>,
     reader: RecordReader,
     record: Record,
-    /// What the records of the current message may still take, in bytes.
+    /// How many more bytes of records the current message may produce.
     allowance: usize,
-    /// What gzip within the current message may still expand to. `None` if it is not expanded at all.
+    /// How many more bytes the gzip data inside the current message may expand to. If the value is `None`, the reader
+    /// does not expand such data.
     pub(crate) gzip_bytes_left: Option<usize>,
 }
 
 impl JsonReader {
-    /// `stem` is the value of `{file}`, for a file. `is_literal` turns off the escapes of exports.
+    /// Creates a reader. `stem` is `None` for messages, `Some(Some(stem))` for a file, and `Some(None)` for a stream,
+    /// which has no file name. The stem is the value of `{file}` in the row template. If `is_literal` is true
+    /// (`--literal`), the reader does not interpret the escape sequences in records that Tidemark has exported.
     ///
     /// # Errors
     /// If a template or a path is malformed.
@@ -103,8 +108,8 @@ impl JsonReader {
         (length / 2).min(NODES_MAX) * node_bytes + 4 * names
     }
 
-    /// Calls `each` with every record of a message and whether it could be read. Its `line` is set in any case. Breaks
-    /// with the line at which `each` did.
+    /// Calls `each` for every record of a message, with the error if the record could not be read. The record's `line`
+    /// is set even after an error. If `each` returns `Break`, this method stops and returns the line of that record.
     pub fn read(
         &mut self,
         message: &[u8],
@@ -112,7 +117,8 @@ impl JsonReader {
         times: &mut dyn ReadTime,
         each: &mut EachRecord<'_>,
     ) -> ControlFlow<u64> {
-        // Values of the whole message can be repeated for each record, which would take quadratic time.
+        // A mapping can copy a large value of the message into every record, which would take quadratic time. The
+        // allowance keeps the total size of the records linear in the size of the message.
         self.allowance = 256 * message.len() + 4 * NAMES_BYTES_MAX;
         self.gzip_bytes_left = self.gzip_bytes_left.map(|_| EXPANDED_BYTES_MAX);
         let mut pack = senml::Pack::default();
@@ -264,7 +270,7 @@ impl JsonReader {
             result = Err(invalid(message));
         }
         let flow = each(&mut self.record, result);
-        // `each` may have exchanged the record.
+        // `each` may have replaced the record with another `Record`, and the next record needs the same line.
         self.record.line = line;
         if flow.is_break() { Break(()) } else { Continue(()) }
     }
