@@ -1,8 +1,9 @@
 //! Node liveness for quiescent groups: coalesced heartbeats, liveness epochs, and the tick clock.
 //!
 //! A node with quiescent leaders sends one coalesced heartbeat per interval to each node that hosts their followers.
-//! The heartbeat carries the sender's liveness epoch. The epoch changes when the node restarts or such a leader ends
-//! without a successor, so that followers do not wait for a leader that no longer exists.
+//! The heartbeat carries the sender's liveness epoch. The epoch changes when the node restarts. It also changes when a
+//! leader with quiescent followers stops or steps down, and knows of no new leader. The followers then stop waiting for
+//! a leader that no longer exists.
 //!
 //! Timeouts count ticks (a third of the heartbeat interval), so a process pause does not expire them.
 
@@ -23,12 +24,13 @@ pub(super) const TICKS_PER_HEARTBEAT: u64 = 3;
 /// This node's liveness epoch and tick count, and the last heartbeat received from each other node.
 pub(crate) struct NodeLiveness {
     node: NodeId,
-    /// Changes at each process start, and when a replica that may have quiescent followers stops leading.
+    /// The epoch changes at each process start, and when a replica that may have quiescent followers stops leading
+    /// without knowing of a new leader.
     epoch: AtomicU64,
     /// Ticks so far: the clock for timeouts.
     ticks: AtomicU64,
     heard: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// Another node's epoch has changed since the last tick.
+    /// True if another node's epoch has changed since the last tick.
     has_new_epoch: AtomicBool,
 }
 
@@ -93,8 +95,8 @@ impl NodeLiveness {
         self.heard.lock().get(&node).copied()
     }
 
-    /// Advances the clock by one tick. Returns true if the groups need this tick: a heartbeat is due, or another node
-    /// has just timed out or changed its epoch.
+    /// Advances the clock by one tick. Returns true if even the quiescent groups need this tick: a heartbeat is due, or
+    /// another node has just timed out or changed its epoch.
     pub(crate) fn advance(&self, settings: &ConsensusSettings) -> bool {
         let tick = self.ticks.fetch_add(1, Ordering::SeqCst) + 1;
         let timeout = to_ticks(settings.election_timeout_range().0, settings);
