@@ -190,8 +190,8 @@ pub struct Shipped {
     pub cause: String,
     /// When the response was sent, in milliseconds on the target's clock.
     pub responded_at_ms: u64,
-    /// If a forced failover has promoted the target, the target lists rows whose commit epoch is below this value as
-    /// late writes (R21). The value is 0 if there was no such failover.
+    /// If a forced failover of an active-passive table has promoted the target, the target lists rows whose commit
+    /// epoch is below this value as late writes (R21). The value is 0 if there was no such failover.
     pub late_below: u32,
     /// The epoch of the latest failover that promoted the target, whether the table is active-active or active-passive.
     /// The value is 0 if there was no failover.
