@@ -197,7 +197,13 @@ impl JsonReader {
             for reference in &self.decode {
                 strings.extend(resolver.all(reference, 0)?.iter().copied());
             }
-            with_decoded(document, strings, &mut self.gzip_bytes_left)?
+            let decoded = with_decoded(document, strings, &mut self.gzip_bytes_left)?;
+            if self.format == Some(MessageFormat::Sparkplug) {
+                let decoded = Document::parse(&decoded)?;
+                replaced(&decoded, 0, sparkplug_integers(&decoded))
+            } else {
+                decoded
+            }
         } else if self.format == Some(MessageFormat::Sparkplug) && is_container {
             replaced(document, 0, sparkplug_integers(document))
         } else {

@@ -128,6 +128,8 @@ fn sparkplug_metrics_have_names_and_may_have_times() {
         {"name":"u","datatype":7,"intValue":4294967295}]}"#;
     let cells = ["g/n/ +0 s=-1.0", "g/n/ +0 u=4294967295.0"];
     stores("--mapping sparkplug-b", "spBv1.0/g/NDATA/n", raw, &cells);
+    let flags = "--mapping sparkplug-b --decode payload";
+    stores(flags, "spBv1.0/g/NDATA/n", raw, &cells);
 }
 
 #[test]
