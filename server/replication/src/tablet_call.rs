@@ -31,7 +31,9 @@ pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
 }
 
 async fn oldest_cell(tablet: &Tablet, request: OldestCellRequest) -> Result<OldestCell> {
-    let is_closed = tablet.close_through(Hlc::from_ms(request.close_ms)).await?;
+    // A tablet that takes no writes, for example on a full disk, can still answer the question.
+    let closed = tablet.close_through(Hlc::from_ms(request.close_ms)).await;
+    let is_closed = closed.unwrap_or(false);
     let timestamp = tablet
         .oldest_cell_since(FamilyId(request.family), request.since_ms)
         .await?;

@@ -183,7 +183,8 @@ impl Job {
         let request = OldestCellRequest {
             family: family.id.0,
             since_ms: since.unsigned_abs() / 1_000,
-            close_ms: self.context.clock.now_ms(),
+            // The clock of a tablet's leader may be behind this node's clock.
+            close_ms: self.context.clock.now_ms().saturating_sub(4 * MAX_SKEW_MS),
         };
         let reply = self
             .context
@@ -195,14 +196,11 @@ impl Job {
         } else {
             0
         };
-        // The reply may be too old, but a tablet accepts no reading that has already expired.
-        let oldest_accepted = family.ttl_micros.map_or(0, |ttl| since - ttl).max(0);
+        let at = self.now();
         Ok(Some(Received {
-            at: self.now(),
+            at,
             complete_until: watermark.min(closed_until),
-            oldest_bucket: reply
-                .timestamp
-                .map(|oldest| self.bucket_start(oldest.clamp(oldest_accepted, self.now().max(oldest_accepted)))),
+            oldest_bucket: reply.timestamp.map(|oldest| self.bucket_start(oldest.min(at).max(0))),
         }))
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct Progress {
     compared_at: i64,
     groups_hash: u64,
     audit: Audit,
-    /// The oldest reply of the source that no comparison has followed yet.
+    /// The oldest reply of the source that no audit has followed yet.
     received: Option<Received>,
 }
 
@@ -100,6 +100,10 @@ impl Progress {
             status.complete_until = from;
         }
         status.complete_from = status.complete_from.max(retention.kept_from);
+        if status.final_until < from && status.updated_at > 0 {
+            // INV-172: an open bucket expires without its last computation.
+            status.accounted_until = status.accounted_until.min(status.updated_at);
+        }
         status.final_until = status.final_until.max(from);
         // Nothing can be done about them, here or in another region.
         if status.replicated_until < status.complete_from {
@@ -227,9 +231,14 @@ impl Progress {
         self.audit.finish(&mut self.status)
     }
 
-    /// Records what the source has received since [`Status::accounted_until`] (INV-172).
-    pub(crate) fn account_for(&mut self, received: Received) {
+    /// Records what the source has received since [`Status::accounted_until`], or `None` if the source's tablets keep
+    /// no record of that (INV-172).
+    pub(crate) fn account_for(&mut self, received: Option<Received>) {
         let status = &mut self.status;
+        let Some(received) = received else {
+            status.accounted_until = 0;
+            return;
+        };
         if let Some(oldest) = received.oldest_bucket
             && status.accounted_until > 0
         {
@@ -239,11 +248,12 @@ impl Progress {
             }
         }
         if status.accounted_until == 0 {
-            // The tablets have no record of earlier writes.
-            status.accounted_until = received.at;
+            // The rollup or its source is new, or the tablets have no record of earlier writes.
+            status.accounted_until = received.complete_until;
         }
-        // A comparison that began after the earlier question has seen all that had arrived by then.
-        if let Some(earlier) = self.received.take_if(|earlier| earlier.at <= status.compared_at()) {
+        // An audit that began after the earlier reply has seen all that had arrived by then. An open bucket takes in
+        // the rest when it becomes final.
+        if let Some(earlier) = self.received.take_if(|earlier| earlier.at <= status.audited_at) {
             status.accounted_until = status.accounted_until.max(earlier.complete_until);
         }
         self.received.get_or_insert(received);

@@ -196,9 +196,8 @@ impl<'a> Worker<'a> {
     async fn save_with(&mut self, refresh: Option<(String, Option<String>)>) -> Result<()> {
         // INV-172: a status must not claim a later comparison until it lists the readings that expired unseen.
         let status = self.progress.status();
-        if (status.accounted_until == 0 || status.compared_at() != self.saved.compared_at())
-            && let Some(received) = self.job.received_since(status.accounted_until).await?
-        {
+        if status.audited_at != self.saved.audited_at || status.updated_at != self.saved.updated_at {
+            let received = self.job.received_since(status.accounted_until).await?;
             self.progress.expire(self.job.retention()?);
             self.progress.account_for(received);
         }

@@ -25,7 +25,7 @@ pub(crate) const PREFIX_ACK: &[u8] = b"k";
 pub(crate) const KEY_ROWS_ELSEWHERE: &[u8] = b"l";
 /// The `ApplyState`.
 pub(crate) const KEY_APPLY_STATE: &[u8] = b"m";
-/// `OldestCells`, once a family with a TTL has received a cell.
+/// `OldestCells`, once the tablet has received a cell at cluster version 3.
 pub(crate) const KEY_OLDEST_CELLS: &[u8] = b"o";
 /// `Deletes`: those that were at or below the purge horizon at a freeze.
 pub(crate) const KEY_PURGED: &[u8] = b"p";

@@ -166,8 +166,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             }
             if status.accounted_until == 0 && status.complete_from < status.readable_from {
                 eprintln!(
-                    "note: the buckets before {} may lack late readings; the nodes check that only after: tidemark \
-                     cluster finalize",
+                    "note: the buckets before {} may lack late readings; the nodes begin to check that once \
+                     `tidemark cluster finalize` has run and all peers have been reached",
                     time(status.readable_from)
                 );
             }

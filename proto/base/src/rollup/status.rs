@@ -49,8 +49,9 @@ pub struct Status {
     /// The final buckets had at least the readings that the source had at this time, apart from the spans below. It is
     /// 0 if a node of release 0.2.0 computes the rollup.
     pub audited_at: i64,
-    /// Every reading that any region committed before this time is in the rollup or in one of the spans below, even if
-    /// the reading has expired since. It is 0 until the region has run `cluster finalize`.
+    /// Every reading that any region committed before this time is in the rollup, in an open bucket or in one of the
+    /// spans below, even if it has expired since. The time is 0 until the region has run `cluster finalize` and has
+    /// heard from its peers.
     pub accounted_until: i64,
     /// The span of the final buckets that have gained readings, and that the nodes have yet to compute again.
     pub gained: Option<Range<i64>>,

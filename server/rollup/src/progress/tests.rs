@@ -164,11 +164,11 @@ fn a_reading_that_a_purged_bucket_gains_is_reported() {
 fn compare_and_account(progress: &mut Progress, at: i64, complete_until: i64, oldest_bucket: Option<i64>) {
     progress.compared(at, 0, &[]);
     assert!(progress.audited(at, &[], 170));
-    progress.account_for(Received {
+    progress.account_for(Some(Received {
         at: at + 1,
         complete_until,
         oldest_bucket,
-    });
+    }));
 }
 
 /// INV-172
@@ -184,6 +184,27 @@ fn a_reading_is_lost_if_its_bucket_expires_before_a_comparison_has_seen_it() {
     compare_and_account(&mut progress, 4_000, 4_000, Some(110));
     assert_eq!(progress.status().lost, Some(110..120));
     assert_eq!(progress.status().accounted_until, 3_000);
+    progress.account_for(None);
+    assert_eq!(progress.status().accounted_until, 0, "a region that has not finalized");
+}
+
+/// INV-172
+#[test]
+fn a_stale_open_bucket_holds_the_accounting_back_only_when_it_expires() {
+    let mut progress = backfilled();
+    compare_and_account(&mut progress, 1_000, 1_000, None);
+    for at in [2_000, 3_000] {
+        progress.compared(at, 0, &[bucket(170, 5, 1)]);
+        progress.audited(at, &[], 170);
+        progress.account_for(Some(Received {
+            at,
+            complete_until: at,
+            oldest_bucket: Some(170),
+        }));
+    }
+    assert_eq!(progress.status().accounted_until, 2_000);
+    progress.expire(retention(180, 0));
+    assert_eq!(progress.status().accounted_until, 1_000);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! answer may be too old, but it is never too new.
 //!
 //! ```text
-//! timestamp |                     o      Each family with a TTL has a list of marks that rise in both directions.
+//! timestamp |                     o      Each family has a list of marks that rise in both directions.
 //!           |           o                A mark covers every cell that was committed no later and is no older.
 //!           |    o                       The answer is the timestamp of the first mark at or after the given time.
 //!           +------------------------- commit time
@@ -16,8 +16,10 @@ use tidemark_base::{ClusterVersion, FamilyId, TableSchema};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_records as records;
 
-/// The record is written with nearly every command, so it must stay small: about 300 bytes for each family.
+/// The marks of one family take about 300 bytes.
 const MARKS_MAX: usize = 16;
+/// Commit times are rounded up to this step, so that punctual writes change the record only once a second.
+const COMMIT_STEP_MS: u64 = 1_000;
 
 /// Stands for some cells of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +36,7 @@ impl Mark {
     }
 }
 
-/// The marks of all families that have a TTL.
+/// The marks of all families. A family without a TTL has marks too, because it can get a TTL at any time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OldestCells {
     families: BTreeMap<FamilyId, Vec<Mark>>,
@@ -70,13 +72,11 @@ impl OldestCells {
     }
 
     /// Accounts for the cells of `new`, and returns true if that has changed a mark.
-    pub(crate) fn add(&mut self, schema: &TableSchema, family: FamilyId, new: Mark) -> bool {
-        let Some(ttl_micros) = schema.family(family).and_then(|family| family.ttl_micros) else {
-            return false;
-        };
+    pub(crate) fn add(&mut self, schema: &TableSchema, family: FamilyId, mut new: Mark) -> bool {
         if schema.versions.local < ClusterVersion::OLDEST_CELLS {
             return false;
         }
+        new.commit_ms = new.commit_ms.div_ceil(COMMIT_STEP_MS).saturating_mul(COMMIT_STEP_MS);
         let marks = self.families.entry(family).or_default();
         if marks.iter().rev().any(|mark| mark.covers(new)) {
             return false;
@@ -85,8 +85,10 @@ impl OldestCells {
         let position = marks.partition_point(|mark| mark.commit_ms < new.commit_ms);
         marks.insert(position, new);
         if marks.len() > MARKS_MAX {
-            merge_two(marks, ttl_micros);
+            let ttl_micros = schema.family(family).and_then(|family| family.ttl_micros);
+            merge_two(marks, ttl_micros.unwrap_or(0));
         }
+        self.families.retain(|family, _| !schema.is_dropped(*family));
         true
     }
 

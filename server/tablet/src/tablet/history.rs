@@ -51,7 +51,7 @@ impl Tablet {
     }
 
     /// Returns a timestamp that no cell of the family precedes if it was committed at `since_ms` or later, or `None` if
-    /// there is no such cell. The tablet knows this only for families with a TTL. Leader only.
+    /// there is no such cell. Leader only.
     pub async fn oldest_cell_since(&self, family: FamilyId, since_ms: u64) -> Result<Option<i64>> {
         self.read_index().await?;
         let read = move |engine: &dyn Engine, _: CancelCheck<'_>| {
