@@ -41,11 +41,11 @@ impl HbaseSize {
 
 /// Estimates the bytes that `FAST_DIFF` needs for a cell. That encoding omits what the cell shares with `previous`.
 fn fast_diff_len(previous: &Cell, cell: &Cell) -> usize {
-    let names = match after_common_prefix(&previous.row, &cell.row) {
-        0 => after_common_prefix(&previous.qualifier, &cell.qualifier),
+    let names = match after_shared_prefix(&previous.row, &cell.row) {
+        0 => after_shared_prefix(&previous.qualifier, &cell.qualifier),
         row => row + cell.qualifier.len(),
     };
-    let time = after_common_prefix(&previous.timestamp_ms.to_be_bytes(), &cell.timestamp_ms.to_be_bytes());
+    let time = after_shared_prefix(&previous.timestamp_ms.to_be_bytes(), &cell.timestamp_ms.to_be_bytes());
     let value = if previous.value == cell.value {
         0
     } else {
@@ -56,6 +56,6 @@ fn fast_diff_len(previous: &Cell, cell: &Cell) -> usize {
 }
 
 /// Counts the bytes of `next` that follow its common prefix with `previous`.
-fn after_common_prefix(previous: &[u8], next: &[u8]) -> usize {
+fn after_shared_prefix(previous: &[u8], next: &[u8]) -> usize {
     next.len() - previous.iter().zip(next).take_while(|(a, b)| a == b).count()
 }
