@@ -70,7 +70,7 @@ Examples:
     Export(export::Export),
     Changes(changes::Changes),
     Archive(archive::Archive),
-    /// Keep statistics of a table, such as the count and the sum, by time and group, in another table
+    /// Keep statistics of a table, such as sums, by time and group, in another table
     #[command(
         subcommand,
         before_help = "\
