@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{ClusterVersion, FamilyId, TableSchema};
+use tidemark_base::{ClusterVersion, FamilyId, RegionId, TableSchema};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_records as records;
 
@@ -40,6 +40,8 @@ impl Mark {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OldestCells {
     families: BTreeMap<FamilyId, Vec<Mark>>,
+    /// The tablet had every write of a peer through this time while their link was last known to be intact.
+    pub(crate) received_ms: BTreeMap<RegionId, u64>,
 }
 
 impl OldestCells {
@@ -99,12 +101,18 @@ impl OldestCells {
             timestamp: mark.timestamp,
         };
         let marks = self.marks().map(|(family, mark)| to_record(family, mark)).collect();
-        records::encode(&records::OldestCells { marks })
+        let received = self.received_ms.iter();
+        let received_ms = received.map(|(peer, ms)| (peer.0.into(), *ms)).collect();
+        records::encode(&records::OldestCells { marks, received_ms })
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<OldestCells, Malformed> {
         let record: records::OldestCells = records::decode(bytes)?;
         let mut oldest = OldestCells::default();
+        for (peer, ms) in record.received_ms {
+            let peer = u16::try_from(peer).map_err(|_| Malformed("a region ID is too large"))?;
+            oldest.received_ms.insert(RegionId(peer), ms);
+        }
         for mark in record.marks {
             oldest.families.entry(FamilyId(mark.family)).or_default().push(Mark {
                 commit_ms: mark.commit_ms,
@@ -147,7 +155,7 @@ fn merge_two(marks: &mut Vec<Mark>, ttl_micros: i64) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidemark_base::{FamilySettings, RegionId};
+    use tidemark_base::FamilySettings;
 
     const FAMILY: FamilyId = FamilyId(1);
     const HOUR_MS: u64 = 3_600_000;

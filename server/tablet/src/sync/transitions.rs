@@ -11,6 +11,7 @@ use tidemark_base::{CommitTs, Hlc, RegionId, TableSchema};
 /// the feed does not have the change's own record.
 pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: &TableSchema) {
     ctx.assert_schema_is(old);
+    ctx.note_received_writes(old);
     let mut sync = SyncState::clone(&ctx.state.sync);
     let horizon = ctx.state.apply_state.purge_horizon;
     let is_replaced = |peer: &&RegionId| new.link(**peer) != old.link(**peer);

@@ -3,7 +3,8 @@
 use super::ApplyContext;
 use crate::apply::oldest_cells::{Mark, OldestCells};
 use crate::apply::state::fault;
-use tidemark_base::FamilyId;
+use crate::sync::state::Agreement;
+use tidemark_base::{ClusterVersion, FamilyId, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
 
@@ -12,6 +13,25 @@ impl ApplyContext<'_> {
         if let Some(schema) = &self.state.schema {
             let mark = Mark { commit_ms, timestamp };
             self.oldest_cells_changed |= self.state.oldest_cells.add(schema, family, mark);
+        }
+    }
+
+    /// Remembers how far the peers' writes have arrived, before a schema change that may end a link or begin a round.
+    ///
+    /// A round sends again many cells that the tablet already has, and those cells must not count as new.
+    pub(crate) fn note_received_writes(&mut self, schema: &TableSchema) {
+        // Until a round has ended, the feed brings new writes ahead of the older cells that the copy has yet to bring.
+        if schema.versions.local < ClusterVersion::OLDEST_CELLS || self.state.sync.round.is_some() {
+            return;
+        }
+        let replication = self.state.publish(0);
+        for peer in &schema.peers {
+            if self.state.sync.peer(*peer).common != Agreement::InStep {
+                continue;
+            }
+            let received_ms = replication.received_hlc(*peer, &self.state.range).ms();
+            self.state.oldest_cells.received_ms.insert(*peer, received_ms);
+            self.oldest_cells_changed = true;
         }
     }
 
@@ -29,10 +49,11 @@ impl ApplyContext<'_> {
             .writer
             .as_ref()
             .is_some_and(|writer| writer.owner == schema.region);
-        let common_ms = self.state.sync.synced_with_all(&schema.peers).ms();
+        let received_from = |peer: &RegionId| self.state.oldest_cells.received_ms.get(peer).copied().unwrap_or(0);
+        let received_ms = schema.peers.iter().map(received_from).min().unwrap_or(0);
         let now_ms = self.state.apply_state.hlc_max.ms();
         for (family, mark) in copied.marks() {
-            let is_new = (had_rows || is_owner) && mark.commit_ms >= common_ms;
+            let is_new = (had_rows || is_owner) && mark.commit_ms >= received_ms;
             let commit_ms = if is_new { now_ms } else { mark.commit_ms };
             self.note_timestamp(family, commit_ms, mark.timestamp);
         }
