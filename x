@@ -114,8 +114,6 @@ Test for longer
            run one decoder, or each in turn, under libFuzzer (default: 60 s); targets: tests/decoders/corpus
 
 Measure
-  performance --victoria-metrics PATH [--scale F] [--resume]
-           measure a release, and write the tables of docs/PERFORMANCE.md and the README, and their chart
   bench [NAME] [FILTER]
            criterion benchmarks of the codecs, the head, the merge and the Raft log
            NAME: layouts or raft_log; series, throughput and ship_codecs print reports instead
@@ -675,15 +673,6 @@ run_floors() {
     exec "$TARGET/release/tidemark-floors" "$@"
 }
 
-# The script calls ./x for each measurement, and resolves the user's paths itself.
-run_performance() {
-    local script="$PWD/benches/performance.py"
-    require_linux
-    command -v python3 >/dev/null || install_packages python3
-    cd "$CALLER_DIR"
-    exec python3 "$script" "$@"
-}
-
 run_kafka_rate() {
     while (($#)); do
         case "$1:${2:-}" in
@@ -752,9 +741,7 @@ source tests/tools/dist.sh
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
 # The other commands pass --help to their program.
-if [[ " $* " =~ \ (--help|-h)\  && ! $command =~ ^(demo|simulate|nemesis|mutants|link|compare|floors|performance)$ ]]; then
-    command=help
-fi
+if [[ " $* " =~ \ (--help|-h)\  && ! $command =~ ^(demo|simulate|nemesis|mutants|link|compare|floors)$ ]]; then command=help; fi
 if (($#)) && [[ $command =~ ^(build|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
@@ -789,7 +776,6 @@ case "$command" in
     link) run_link "$@" ;;
     compare) run_compare "$@" ;;
     floors) run_floors "$@" ;;
-    performance) run_performance "$@" ;;
     kafka-rate) run_kafka_rate "$@" ;;
     hbase-rate) prepare_hbase; measure_gateway hbase ;;
     help | --help | -h) help ;;
