@@ -73,6 +73,14 @@ impl Extent {
             && self.columns & column_bit(cell.family, cell.qualifier) != 0
     }
 
+    fn may_include(&self, tombstone: &TombstoneRef<'_>) -> bool {
+        let columns = columns_of(tombstone.scope);
+        (self.first_hlc..=self.last_hlc).contains(&tombstone.commit_ts.hlc)
+            && tombstone.commit_ts.epoch <= self.last_epoch
+            && self.timestamps.hull(tombstone.timestamps) == self.timestamps
+            && self.columns & columns == columns
+    }
+
     /// The parts at or below `hlc`, and above it.
     fn split(self, hlc: Hlc) -> (Option<Extent>, Option<Extent>) {
         let (last_hlc, first_hlc) = (self.last_hlc.min(hlc), self.first_hlc.max(hlc.next()));
@@ -113,6 +121,24 @@ impl From<records::DeleteExtent> for Extent {
 
 fn column_bit(family: FamilyId, qualifier: &[u8]) -> u64 {
     1 << (xxh3_64_with_seed(qualifier, u64::from(family.0)) % 64)
+}
+
+fn columns_of(scope: Scope<'_>) -> u64 {
+    match scope {
+        Scope::Column { family, qualifier } => column_bit(family, qualifier),
+        _ => u64::MAX,
+    }
+}
+
+/// The rows to which a tombstone applies.
+pub(super) fn rows_of(tombstone: &TombstoneRef<'_>) -> RowRange {
+    match tombstone.scope {
+        Scope::RowRange { end, .. } => RowRange {
+            start: Bytes::copy_from_slice(tombstone.row),
+            end: end.map(Bytes::copy_from_slice),
+        },
+        _ => RowRange::row(tombstone.row),
+    }
 }
 
 /// Backups store these numbers, so the function must not change.
@@ -195,12 +221,8 @@ impl Deletes {
 
     /// Adds a tombstone and returns the part that changed.
     pub(crate) fn add_tombstone(&mut self, tombstone: &TombstoneRef<'_>) -> Part {
-        let columns = match tombstone.scope {
-            Scope::Column { family, qualifier } => column_bit(family, qualifier),
-            _ => u64::MAX,
-        };
-        let extent = Extent::new(tombstone.commit_ts, tombstone.timestamps, columns);
-        let Scope::RowRange { end, family } = tombstone.scope else {
+        let extent = Extent::new(tombstone.commit_ts, tombstone.timestamps, columns_of(tombstone.scope));
+        let Scope::RowRange { family, .. } = tombstone.scope else {
             let bucket = bucket_of(tombstone.row);
             self.add_bucket(bucket, extent);
             return Part::Bucket(bucket);
@@ -209,10 +231,7 @@ impl Deletes {
             // Only a raised TTL writes a range tombstone for one family.
             kind: family.map_or(Kind::Delete, |_| Kind::Expiry),
             family,
-            rows: RowRange {
-                start: Bytes::copy_from_slice(tombstone.row),
-                end: end.map(Bytes::copy_from_slice),
-            },
+            rows: rows_of(tombstone),
             extent,
         });
         Part::Ranges
@@ -282,6 +301,16 @@ impl Deletes {
         self.buckets
             .get(&bucket_of(row))
             .is_some_and(|extent| extent.last_hlc > hlc)
+    }
+
+    /// False if this delete of a client is certainly not among the summarized ones.
+    pub(crate) fn may_include(&self, tombstone: &TombstoneRef<'_>) -> bool {
+        if !matches!(tombstone.scope, Scope::RowRange { .. }) {
+            let bucket = self.buckets.get(&bucket_of(tombstone.row));
+            return bucket.is_some_and(|extent| extent.may_include(tombstone));
+        }
+        let may_be_it = |item: &&RangeItem| item.kind == Kind::Delete && item.extent.may_include(tombstone);
+        rows_of(tombstone).is_covered_by(self.ranges.iter().filter(may_be_it).map(|item| &item.rows))
     }
 
     /// True if the summary certainly has this entry.

@@ -323,7 +323,7 @@ impl Rejections {
 }
 
 /// The next greater commit timestamp.
-fn successor(commit_ts: CommitTs) -> CommitTs {
+pub(super) fn successor(commit_ts: CommitTs) -> CommitTs {
     let (region, carry) = commit_ts.region.0.overflowing_add(1);
     CommitTs {
         hlc: commit_ts.hlc + u64::from(carry),

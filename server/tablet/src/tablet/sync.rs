@@ -148,12 +148,11 @@ impl Tablet {
                 };
                 let known = Known {
                     engine,
-                    schema: &schema,
-                    common_hlc: origin.common_hlc.min(sync.peer(origin.region).common.hlc()),
-                    now_micros,
+                    judge: &judge,
+                    should_continue,
                 };
                 let has_readers = schema.changes_ms.is_some() && schema.versions.local >= ClusterVersion::BOUNDED_HEALS;
-                let is_known = has_readers && had_rows && known.includes(&entry_batch)?;
+                let is_known = has_readers && had_rows && known.includes(&entry_batch, &rejections)?;
                 let prepared = Prepared::new(engine, &entry_batch, &stays_inline, should_continue)?;
                 let oldest_cells = OldestCells::of_entry_batch(&schema, &entry_batch)
                     .map_err(|error| EngineError::Invalid(format!("invalid entry batch: {error}")))?;

@@ -6,6 +6,8 @@ use crate::changes::reader::LogView;
 use crate::changes::record::Record;
 use crate::command::operation::{discard, import, load, trim_changes, write};
 use crate::peer::batch::RemoteBatch;
+use crate::sync::filter::CopyOrigin;
+use crate::sync::judge::Judge;
 use crate::sync::known::Known;
 use crate::{ChangePage, ChangePosition, ChangeRead, ChangeToken};
 use std::collections::BTreeSet;
@@ -14,8 +16,8 @@ use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
     BatchBuilder, ClusterVersion, CommitTs, Hlc, RegionId, RowRange, SyncRound, TabletId, TimestampRange,
 };
-use tidemark_engine::Changes;
 use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_engine::{Changes, Maintenance, RowReader};
 use tidemark_runtime::RngSource;
 
 fn logging(region: RegionId, peers: &[RegionId]) -> Replica {
@@ -285,20 +287,122 @@ fn start_round(replica: &mut Replica) {
 
 fn copy_into(replica: &mut Replica, step: u64, entries: &[RowEntry]) {
     let entries = EntryBatch::from_entries(entries);
-    let known = Known {
-        engine: &replica.engine,
-        schema: &shared_schema(replica),
-        common_hlc: Hlc::MIN,
+    let state = replica.state.clone();
+    if let Some(sweep) = state.sync.owed_sweep(state.apply_state.purge_horizon) {
+        replica.engine.settle(sweep.id, sweep.horizon).unwrap();
+    }
+    let judge = Judge {
+        schema: state.schema.as_ref().unwrap(),
+        sync: &state.sync,
+        purged: &state.purged_deletes,
+        origin: CopyOrigin {
+            round: 1,
+            region: REMOTE,
+            common_hlc: Hlc::MIN,
+            relinked: state.sync.relinked,
+        },
         now_micros: NOW,
     };
-    let is_known = known.includes(&entries).unwrap();
-    let command = import::Import {
-        commit_ts: commit_ts(step),
-        source: import::Source::Copy(import::Copied { round: 1, is_known }),
-        entries,
-        salvage: EntryBatch::default(),
+    let rejections = judge.rejections(&entries, &replica.engine).unwrap();
+    let known = Known {
+        engine: &replica.engine,
+        judge: &judge,
+        should_continue: &|| true,
     };
-    replica.apply(import::encode(&command)).unwrap();
+    let is_known = known.includes(&entries, &rejections).unwrap();
+    let copied = import::Copied { round: 1, is_known };
+    let mut imports = Vec::new();
+    for rejection in rejections {
+        imports.push((import::Source::Rejection(copied), rejection.tombstones));
+    }
+    imports.push((import::Source::Copy(copied), entries));
+    for (step, (source, entries)) in (step..).zip(imports) {
+        let command = import::Import {
+            commit_ts: commit_ts(step),
+            source,
+            entries,
+            salvage: EntryBatch::default(),
+        };
+        replica.apply(import::encode(&command)).unwrap();
+    }
+}
+
+/// Ends the link and starts a round over a new one. The purge horizon passes every entry in between.
+fn relink(replica: &mut Replica) {
+    alter(replica, |schema| schema.peers.clear());
+    replica.write(100, puts(&[("apart", "f", "1")]));
+    start_round(replica);
+}
+
+/// INV-165. The peer has frozen at an earlier purge horizon, so it sends back what this tablet has purged.
+#[test]
+fn a_copy_of_purged_deletes_and_their_cells_is_no_gap() {
+    for has_cell in [false, true] {
+        let mut replica = logging(LOCAL, &[REMOTE]);
+        replica.write(10, puts(&[("a", "f", "1")]));
+        if has_cell {
+            replica.write(15, puts(&[("b", "f", "1")]));
+        }
+        replica.write(20, delete_row("b"));
+        let mut range_delete = BatchBuilder::new();
+        let rows = RowRange::prefix(b"z");
+        range_delete.push_range_delete(&rows, TimestampRange::ALL).unwrap();
+        replica.write(30, range_delete.finish().unwrap());
+        let shipped = replica.engine.entries().unwrap();
+        let position = read(&replica, &from_start(), false).position;
+        relink(&mut replica);
+        copy_into(&mut replica, 110, &shipped);
+        alter(&mut replica, |schema| schema.sync = None);
+        assert_eq!(replica.view().len(), 2);
+        assert_eq!(read(&replica, &position, false).gap, None, "has_cell: {has_cell}");
+    }
+}
+
+/// The region has lost its delete at 20 in a rollback. The summary of its purged deletes at 10 and 30 seems to have it.
+#[test]
+fn a_copied_delete_that_hides_a_cell_is_a_gap_among_purged_deletes() {
+    let mut before_rollback = Replica::with(&[], &["f"]);
+    before_rollback.write(20, delete_row("a"));
+    let mut replica = logging(LOCAL, &[REMOTE]);
+    replica.write(10, delete_row("a"));
+    replica.write(15, puts(&[("a", "f", "1")]));
+    let mut of_older_cells = BatchBuilder::new();
+    of_older_cells.begin_row(b"a").unwrap();
+    let older = TimestampRange::one(NOW - 1);
+    of_older_cells.delete(tidemark_base::Scope::Row, older).unwrap();
+    of_older_cells.end_row().unwrap();
+    replica.write(30, of_older_cells.finish().unwrap());
+    let position = read(&replica, &from_start(), false).position;
+    relink(&mut replica);
+    copy_into(&mut replica, 110, &before_rollback.engine.entries().unwrap());
+    alter(&mut replica, |schema| schema.sync = None);
+    assert_eq!(replica.view().len(), 1);
+    assert!(read(&replica, &position, false).gap.is_some());
+}
+
+#[test]
+fn a_copied_cell_is_a_gap_if_only_a_deleted_version_would_evict_it() {
+    let mut replica = logging(LOCAL, &[REMOTE]);
+    alter(&mut replica, |schema| schema.families[0].max_versions = Some(1));
+    start_round(&mut replica);
+    replica.write(10, puts(&[("a", "f", "1")]));
+    replica.write(20, delete_row("a"));
+    let position = read(&replica, &from_start(), false).position;
+    let older = RowEntry::Cell {
+        row: "a".into(),
+        family: family("f"),
+        qualifier: "q".into(),
+        timestamp: NOW - 1,
+        commit_ts: CommitTs {
+            region: REMOTE,
+            ..commit_ts(25)
+        },
+        value: "2".into(),
+    };
+    copy_into(&mut replica, 30, &[older]);
+    alter(&mut replica, |schema| schema.sync = None);
+    assert_eq!(replica.view().len(), 1);
+    assert!(read(&replica, &position, false).gap.is_some());
 }
 
 /// INV-165. The region's own write at 15 is one that it has lost in a rollback, so the reader's frontier has passed it.
