@@ -15,8 +15,8 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// `weight` must be positive.
     pub(crate) fn new(region: usize, name: &str, weight: u32) -> Share {
+        assert!(weight > 0, "a region without weight has no share");
         let seed = mix(fnv1a(name.as_bytes()));
         Share { region, seed, weight }
     }

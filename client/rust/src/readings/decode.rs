@@ -13,8 +13,8 @@ use tidemark_base::Value;
 /// A float holds every integer up to this magnitude.
 const EXACT_MAX: f64 = (1u64 << 53) as f64;
 
-/// `cells` is not empty.
 pub(super) fn reading<T: DeserializeOwned>(names: Names, key: &Bytes, cells: &[&Cell]) -> Result<T, Error> {
+    debug_assert!(!cells.is_empty(), "a reading has at least one cell");
     let key = || Field::Value(Value::Bytes(key.clone()));
     let whole = |value| match value {
         Value::Float64(_) => Field::Value(value).into_integer(),

@@ -267,11 +267,12 @@ impl Records<'_> {
         self.decoder.texts.iter().map(length).sum()
     }
 
-    /// Decodes the record at `index`, which must be below [`Records::len`], and replaces the contents of `cells` with
-    /// its cells. There are none if all its values are null.
+    /// Decodes the record at `index`, and replaces the contents of `cells` with its cells. There are none if all its
+    /// values are null.
     ///
     /// Fails with `INVALID_ARGUMENT`. The error does not name the record, and does not affect other records.
     pub fn get<'a>(&'a self, index: usize, cells: &mut Vec<Cell<'a>>) -> Result<Record<'a>> {
+        debug_assert!(index < self.len, "the index is past the last record");
         cells.clear();
         let (decoder, bytes) = (self.decoder, self.text_bytes(index));
         if bytes > ROW_MUTATION_BYTES_MAX {

@@ -137,8 +137,9 @@ impl<'a> SelectedRead<'a> {
         Ok(())
     }
 
-    /// Takes the next batch out of the remaining rows, of which there must be some.
+    /// Takes the next batch out of the remaining rows.
     fn next_batch(&mut self, grouping: Option<&Attribute>) -> Result<Batch, EngineError> {
+        debug_assert!(!self.rest.ranges.is_empty(), "no rows remain");
         let mut ranges = self.rest.ranges.clone();
         // The row at which a step has stopped because its list was full. The batch ends there.
         let mut last_row = None;

@@ -65,8 +65,9 @@ impl Visibility {
         }
     }
 
-    /// Ignores later tombstones and limit entries. Call this before the first row.
+    /// Ignores later tombstones and limit entries.
     pub(crate) fn set_cut(&mut self, cut: CommitTs) {
+        debug_assert!(self.span.is_none(), "the cut is set after the first row");
         self.cut = cut;
     }
 

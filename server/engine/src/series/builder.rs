@@ -133,8 +133,12 @@ impl PointEncoder {
 /// A timestamp, a qualifier and a value.
 type Cell<'a> = (i64, (&'a [u8], &'a [u8]));
 
-/// Calls `emit` with a timestamp, a header and a body. The cells are sorted by timestamp.
+/// Calls `emit` with a timestamp, a header and a body.
 fn emit_time_block(cells: &[Cell<'_>], commit_ts: CommitTs, emit: &mut impl FnMut(i64, &[u8], &[u8])) {
+    debug_assert!(
+        cells.is_sorted_by_key(|cell| cell.0),
+        "the cells are not sorted by timestamp"
+    );
     let points = || cells.chunk_by(|a, b| a.0 == b.0);
     if points().count() >= PACKED_POINTS_MIN {
         let mut column_set = ColumnSet::new();

@@ -212,8 +212,12 @@ impl ColumnSet {
         self.remove_unused_points();
     }
 
-    /// Fills an empty set with regular points, which must strictly increase. The result is normalised.
+    /// Fills the set with regular points. The result is normalised.
     pub(super) fn fill(&mut self, regular: &RegularPoints<'_, '_>) {
+        debug_assert!(
+            self.points.is_empty() && self.columns.is_empty(),
+            "the set is not empty"
+        );
         self.points.extend(regular.points.iter().map(|raw| raw.point()));
         for (qualifier, offsets) in &regular.columns {
             let mut column = self.spare.pop().unwrap_or_default();
@@ -224,6 +228,7 @@ impl ColumnSet {
             self.columns.push(column);
         }
         self.plain = self.points.is_sorted_by(|a, b| a.timestamp < b.timestamp);
+        debug_assert!(self.plain, "the timestamps do not strictly increase");
     }
 
     /// Finds a column in a normalised set.

@@ -48,8 +48,9 @@ pub(crate) struct GapWriter {
 }
 
 impl GapWriter {
-    /// Adds the gaps between all `timestamps` of a row in a time block, which are sorted.
+    /// Adds the gaps between all `timestamps` of a row in a time block.
     pub(crate) fn add_gaps(&mut self, row: &[u8], timestamps: &[i64], block: TimestampRange) {
+        debug_assert!(timestamps.is_sorted(), "the timestamps are not sorted");
         let (Some(first), Some(last), 3..) = (timestamps.first(), timestamps.last(), timestamps.len()) else {
             return;
         };

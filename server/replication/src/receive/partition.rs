@@ -227,9 +227,13 @@ pub struct ShipBatch {
     pub decoded: DecodedBatch,
 }
 
-/// Returns one batch per tablet. `tablets` are the tablets that overlap the stream's range, in key order, and must not
-/// be empty.
+/// Returns one batch per tablet. `tablets` are the tablets that overlap the stream's range.
 pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> Vec<(TabletId, RemoteBatch)> {
+    debug_assert!(!tablets.is_empty(), "a batch has at least one tablet");
+    debug_assert!(
+        tablets.is_sorted_by(|(_, a), (_, b)| a.start <= b.start),
+        "the tablets are in key order"
+    );
     let shared = |(tablet, rows): &(TabletId, RowRange)| (*tablet, rows.intersect(&shipped.range));
     let tablets = &tablets.iter().map(shared).collect::<Vec<_>>();
     let mut batches: Vec<(TabletId, RemoteBatch)> = tablets

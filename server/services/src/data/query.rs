@@ -287,8 +287,12 @@ pub(super) struct PartQueue {
 }
 
 impl PartQueue {
-    /// `parts` must be in key order. With `reverse`, the last is read first.
+    /// With `reverse`, the last part is read first.
     pub(super) fn new(parts: Vec<Part>, reverse: bool) -> PartQueue {
+        debug_assert!(
+            parts.is_sorted_by(|a, b| a.tablet.range.start <= b.tablet.range.start),
+            "the parts are in key order"
+        );
         let parts = parts.into();
         PartQueue { parts, reverse }
     }

@@ -241,8 +241,8 @@ pub fn record_leader_time(context: &ServiceContext, status: &Status) {
 /// How long [`start_stream`] delays the response headers.
 const INLINE_MAX: Duration = Duration::from_millis(20);
 
-/// Spawns the task that produces a response stream. `out` must still be empty and have one spare slot, which is
-/// reserved for the error status in case `work` fails.
+/// Spawns the task that produces a response stream. One slot of `out` is reserved for the error status in case `work`
+/// fails.
 pub fn spawn_stream<T, F>(name: &'static str, out: mpsc::Sender<Result<T, Status>>, work: F)
 where
     T: Send + 'static,
@@ -283,6 +283,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<(), Failure>> + Send + 'static,
 {
+    debug_assert_eq!(out.capacity(), out.max_capacity(), "nothing has been sent yet");
+    debug_assert!(out.max_capacity() > 1, "the channel has a spare slot for the status");
     // Reserve the slot outside the future, which may be dropped before it is first polled.
     let last = FinalStatus::reserve(out);
     async move {

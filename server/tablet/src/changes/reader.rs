@@ -324,8 +324,12 @@ fn message_bytes(row: &RowRef<'_>) -> usize {
 }
 
 impl ChangeLog {
-    /// At least the record `from`, which must be in the log. `Cancelled` if a later trim has removed it.
+    /// At least the record `from`. `Cancelled` if a later trim has removed it.
     pub(super) fn records(&self, engine: &dyn Engine, from: u64, bytes_max: usize) -> Result<Vec<Record>, EngineError> {
+        debug_assert!(
+            self.trimmed.seq < from && from <= self.last.seq,
+            "record {from} is not in the log"
+        );
         let mut records = Vec::new();
         for (seq, stored) in (from..=self.last.seq).zip(engine.changes(from, bytes_max)?) {
             if stored.seq != seq {
@@ -339,8 +343,11 @@ impl ChangeLog {
         Ok(records)
     }
 
-    /// `seq` must be from that of `trimmed` to that of `last`.
     pub(super) fn mark(&self, engine: &dyn Engine, seq: u64) -> Result<ChangeMark, EngineError> {
+        debug_assert!(
+            (self.trimmed.seq..=self.last.seq).contains(&seq),
+            "mark {seq} is not in the log"
+        );
         match [&self.trimmed, &self.last].into_iter().find(|mark| mark.seq == seq) {
             Some(mark) => Ok(mark.clone()),
             None => Ok(self.records(engine, seq, 0)?.swap_remove(0).mark),

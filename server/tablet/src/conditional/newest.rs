@@ -143,13 +143,14 @@ impl StoredRow<'_> {
         Ok(Some(newest))
     }
 
-    /// The newest visible timestamp within `timestamps` of each column that has one. `qualifiers` is sorted.
+    /// The newest visible timestamp within `timestamps` of each column that has one.
     fn newest<'q>(
         &self,
         family: FamilyId,
         qualifiers: &[&'q [u8]],
         timestamps: TimestampRange,
     ) -> Result<Vec<(&'q [u8], i64)>> {
+        debug_assert!(qualifiers.is_sorted(), "the qualifiers are sorted for binary search");
         let mut cursor = self.read(ReadFilter {
             families: Some(vec![family]),
             qualifier: QualifierFilter::Exact(qualifiers.iter().copied().map(Bytes::copy_from_slice).collect()),

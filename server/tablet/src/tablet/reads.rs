@@ -22,8 +22,8 @@ impl Tablet {
     }
 
     /// Calls `each` for every matching cell in order, with the storage bytes visited so far, until it returns false.
-    /// `spec` must be normalised. With `in_memory` the call never waits for the disk; otherwise run it on a blocking
-    /// thread. The read fails once `should_continue` returns false.
+    /// With `in_memory` the call never waits for the disk; otherwise run it on a blocking thread. The read fails once
+    /// `should_continue` returns false.
     pub fn read_cells(
         &self,
         spec: &ReadSpec,
@@ -31,6 +31,11 @@ impl Tablet {
         should_continue: CancelCheck<'_>,
         each: CellVisitor<'_>,
     ) -> Result<ReadEnd> {
+        debug_assert!(
+            spec.ranges
+                .is_sorted_by(|a, b| a.end.as_ref().is_some_and(|end| *end <= b.start)),
+            "the ranges are normalised"
+        );
         self.check_loaded(&spec.filter)?;
         let engine = self.engine().map_err(error::engine_error)?;
         let reader = Reader {

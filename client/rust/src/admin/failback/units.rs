@@ -11,8 +11,9 @@ pub(super) fn format_size(bytes: u64) -> String {
     }
 }
 
-/// Formats a duration, for example as `2h 5s`. `seconds` must not be zero.
+/// Formats a duration, for example as `2h 5s`.
 pub(super) fn format_seconds(seconds: u64) -> String {
+    debug_assert!(seconds > 0, "zero would be formatted as an empty string");
     let days = seconds / 86_400;
     let parts = [
         (days, if days == 1 { "day" } else { "days" }),

@@ -198,8 +198,9 @@ impl<S: EntryIterator> Scanner<S> {
     }
 
     /// Starts again with one row and other timestamps, keeping the snapshot and the compiled filter. The iterator must
-    /// cover them, and the read must be forward and without a row limit or a resume position.
+    /// cover them, and the read must have no row limit.
     pub(crate) fn restart(&mut self, row: &[u8], timestamps: TimestampRange) {
+        debug_assert!(!self.reverse, "a reverse read cannot restart");
         self.end_row();
         self.ranges.clear();
         self.ranges.push(RowRange::row(row));

@@ -12,7 +12,7 @@ impl<'a> BitWriter<'a> {
         BitWriter { out, word: 0, used: 0 }
     }
 
-    /// Appends the lower `bits` (at most 64) of `value`. Its other bits must be zero.
+    /// Appends `value` in `bits` bits, at most 64.
     #[inline]
     pub(crate) fn put(&mut self, value: u64, bits: u32) {
         if bits == 0 {

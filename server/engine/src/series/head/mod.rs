@@ -424,8 +424,9 @@ impl Content {
         sorted
     }
 
-    /// Sorts `added`, which is not empty, into `sorted`.
+    /// Sorts `added` into `sorted`.
     fn merge_rows(&self, mut sorted: &[u32], added: Range<u32>) -> Vec<u32> {
+        debug_assert!(!added.is_empty(), "no rows were added");
         let mut merged = Vec::with_capacity(sorted.len() + added.len());
         for (_, row) in self.sort(added) {
             let precedes = |other: &u32| self.key(*other) < self.key(row);

@@ -213,7 +213,7 @@ fn rejected_rows(schema: &TableSchema, batch: &PackedBatch) -> Failures {
         .collect()
 }
 
-/// Appends one feed record for the written rows. It holds the client's bytes unless rows were `omitted` (ascending).
+/// Appends one feed record for the written rows. It holds the client's bytes unless rows were `omitted`.
 fn feed(
     ctx: &mut ApplyContext<'_>,
     first: CommitTs,
@@ -221,6 +221,7 @@ fn feed(
     batch: &PackedBatch,
     omitted: &[u32],
 ) {
+    debug_assert!(omitted.is_sorted(), "the omitted rows are sorted for binary search");
     let request_id = request_id.map(WriteRequestId::Batch);
     if omitted.is_empty() {
         return ctx.feed_rows(first, None, request_id, batch);
