@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | The change log: a table setting, a state record, a command, and records in `changes` |
-//! | 3 | 0.3.0 | Bounded heals of changes, more rollup columns, removed types, the record of the oldest cells |
+//! | 3 | 0.3.0 | Bounded heals of changes, more rollup columns, removed types, the record of arrivals |
 //!
 //! docs/internals/formats/README.md says how to add one.
 
@@ -26,8 +26,8 @@ impl ClusterVersion {
     pub const FORGOTTEN_TYPES: ClusterVersion = ClusterVersion(3);
     /// The first version in which a rollup keeps the first and the last value of each bucket.
     pub const FIRST_AND_LAST: ClusterVersion = ClusterVersion(3);
-    /// The first version in which a tablet records how old the cells are that it receives.
-    pub const OLDEST_CELLS: ClusterVersion = ClusterVersion(3);
+    /// The first version in which a tablet records which timestamps it has received cells for, and when.
+    pub const ARRIVALS: ClusterVersion = ClusterVersion(3);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {

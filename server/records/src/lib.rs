@@ -20,11 +20,11 @@ mod generated {
 }
 
 pub use generated::{
-    Ack, ApplyState, Backups, ChangeGap, ChangeHeader, ChangeLog, ChangeMark, ChangePosition, ChangeToken, ColdCommand,
-    CommandError, CommitTs, CopyFilter, CopyProgress, DeleteExtent, Deletes, Discarded, FileCursor, GcLedger,
-    HistoryWindow, LateList, NumberResponse, OldestCells, Predicate, QuarantineEntry, RemoteOutcome, ResumeToken,
+    Ack, ApplyState, Arrivals, Backups, ChangeGap, ChangeHeader, ChangeLog, ChangeMark, ChangePosition, ChangeToken,
+    ColdCommand, CommandError, CommitTs, CopyFilter, CopyProgress, DeleteExtent, Deletes, Discarded, FileCursor,
+    GcLedger, HistoryWindow, LateList, NumberResponse, Predicate, QuarantineEntry, RemoteOutcome, ResumeToken,
     RetentionReport, Retirement, RowRange, RowsElsewhere, Salvage, SinceBackup, StreamCursor, SyncState, TableSchema,
-    backups, change_gap, change_position, cold_command, deletes, gc_ledger, oldest_cells, predicate, quarantine_entry,
+    arrivals, backups, change_gap, change_position, cold_command, deletes, gc_ledger, predicate, quarantine_entry,
     resume_token, retention_report, stream_cursor, sync_state, table_schema,
 };
 

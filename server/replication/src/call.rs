@@ -67,7 +67,7 @@ replies! {
     TabletReply::CaughtUp => bool,
     TabletReply::Wait => wire::WaitResponse,
     TabletReply::Totals => wire::TabletTotals,
-    TabletReply::OldestCell => wire::OldestCell,
+    TabletReply::Arrivals => wire::Arrivals,
 }
 
 /// The table that a call concerns, which the peer must be granted (INV-65). The handler of a call without one must

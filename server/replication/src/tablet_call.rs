@@ -6,7 +6,8 @@ use crate::dr::catch_up;
 use crate::link::round::member;
 use crate::{peer_wait, review, verify};
 use tidemark_base::{FamilyId, Hlc, Result};
-use tidemark_proto::replication::{OldestCell, OldestCellRequest};
+use tidemark_proto::replication::{Arrivals, ArrivalsRequest, arrivals};
+use tidemark_tablet::Arrival;
 use tidemark_tablet::Tablet;
 
 /// Runs `call` on the local replica. Fails with `NOT_LEADER` unless it leads.
@@ -26,16 +27,22 @@ pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
         TabletCall::CatchUp(request) => catch_up::serve(tablet, request).await.map(CaughtUp),
         TabletCall::Verify(task) => verify::tablet::serve(tablet, task).await,
         TabletCall::Repair(repair) => verify::tablet::repair(tablet, repair).await.map(Done),
-        TabletCall::OldestCell(request) => oldest_cell(tablet, request).await.map(TabletReply::OldestCell),
+        TabletCall::Arrivals(request) => arrivals(tablet, request).await.map(TabletReply::Arrivals),
     }
 }
 
-async fn oldest_cell(tablet: &Tablet, request: OldestCellRequest) -> Result<OldestCell> {
+async fn arrivals(tablet: &Tablet, request: ArrivalsRequest) -> Result<Arrivals> {
     // A tablet that takes no writes, for example on a full disk, can still answer the question.
     let closed = tablet.close_through(Hlc::from_ms(request.close_ms)).await;
     let is_closed = closed.unwrap_or(false);
-    let timestamp = tablet
-        .oldest_cell_since(FamilyId(request.family), request.since_ms)
+    let found = tablet
+        .arrivals_since(FamilyId(request.family), request.since_ms)
         .await?;
-    Ok(OldestCell { timestamp, is_closed })
+    let to_wire = |arrival: Arrival| arrivals::Span {
+        start: arrival.timestamps.start,
+        end: arrival.timestamps.end,
+        arrived_ms: arrival.arrived_ms,
+    };
+    let spans = found.into_iter().map(to_wire).collect();
+    Ok(Arrivals { spans, is_closed })
 }

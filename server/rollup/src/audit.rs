@@ -4,19 +4,21 @@
 //!
 //! | The source has | Span | What follows |
 //! |---|---|---|
-//! | more readings | `gained` | The worker computes the bucket again, unless that would lower a group. |
-//! | more readings, but a group would be lowered; or corrected readings | `outdated` | An operator decides. |
+//! | more readings, or new writes with the same totals | `gained` | The worker computes the bucket again (INV-166). |
+//! | corrected readings, or a group that would be lowered | `outdated` | An operator decides. |
 //! | only fewer readings | `purged` | Nothing: operators delete old readings because they are rolled up. |
+//! | fewer readings, and new writes | `outdated` | An operator decides. |
 //!
-//! Totals cannot show every reading that a purged bucket gains. The cells of a purged bucket only become fewer, though,
-//! so the audit also reports any increase between two passes.
+//! Totals cannot show every write. For example, a correction may swap the values of two sites. So the audit also uses
+//! the tablets' record of the buckets that have received writes (INV-172).
 //!
 //! INV-167: a bucket that is still `gained` or `outdated` when its readings expire moves to `lost`, and stays there.
 
 use crate::survey::Compared;
-use std::collections::{BTreeMap, BTreeSet};
+use rangemap::RangeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
-use tidemark_base::rollup::{OPEN_BUCKETS_MAX, Status};
+use tidemark_base::rollup::Status;
 
 type Span = Option<Range<i64>>;
 
@@ -27,15 +29,12 @@ pub(crate) struct Audit {
     /// The current pass has compared the earlier buckets.
     until: i64,
     /// What the current pass has found. The status also keeps what the previous pass had found.
-    outdated: Span,
     purged: Span,
     /// The buckets to compute again, by their start.
     gained: BTreeMap<i64, Compared>,
-    /// The source's cells in each bucket whose computation would have lowered a group. Computing an hour of a large
-    /// fleet takes minutes, so the worker tries again only after that number has changed.
-    refused: BTreeMap<i64, u64>,
-    /// The fewest cells that the source has had in each purged bucket.
-    fewest_cells: BTreeMap<i64, u64>,
+    /// The buckets that stay outdated until they are computed again, whatever their totals say. Computing an hour of a
+    /// large fleet takes minutes, so the worker tries such a bucket again only after it has received further writes.
+    outdated: RangeSet<i64>,
 }
 
 /// Some gained buckets, and the cells that computing them reads.
@@ -59,7 +58,32 @@ pub(crate) fn cut_before(span: &mut Span, from: i64) -> Span {
     Some(removed)
 }
 
+/// Removes `times` from a set. Unlike [`RangeSet::remove`], this function accepts an empty range.
+pub(crate) fn remove(set: &mut RangeSet<i64>, times: Range<i64>) {
+    if !times.is_empty() {
+        set.remove(times);
+    }
+}
+
+/// The smallest span that contains the set.
+fn hull(set: &RangeSet<i64>) -> Span {
+    Some(set.first()?.start..set.last()?.end)
+}
+
 impl Audit {
+    /// Continues after another worker. A pass cannot always find that worker's outdated buckets again.
+    pub(crate) fn resume(status: &Status) -> Audit {
+        Audit {
+            outdated: status
+                .outdated
+                .iter()
+                .filter(|span| !span.is_empty())
+                .cloned()
+                .collect(),
+            ..Audit::default()
+        }
+    }
+
     /// Forgets the buckets that can no longer be computed, and records those that are wrong as lost.
     pub(crate) fn expire(&mut self, status: &mut Status) {
         let from = status.readable_from;
@@ -68,21 +92,13 @@ impl Audit {
                 widen(&mut status.lost, &expired);
             }
         }
-        cut_before(&mut self.outdated, from);
+        remove(&mut self.outdated, i64::MIN..from);
         self.gained = self.gained.split_off(&from);
-        self.refused = self.refused.split_off(&from);
-        self.fewest_cells = self.fewest_cells.split_off(&from);
     }
 
-    /// True if a purged bucket has more cells than at some earlier comparison.
-    fn has_grown(&mut self, bucket: &Compared) -> bool {
-        let start = bucket.times.start;
-        if self.fewest_cells.len() >= OPEN_BUCKETS_MAX as usize && !self.fewest_cells.contains_key(&start) {
-            return false;
-        }
-        let fewest = self.fewest_cells.entry(start).or_insert(bucket.cells);
-        *fewest = bucket.cells.min(*fewest);
-        bucket.cells > *fewest
+    /// Records that the buckets in `times` now equal the source.
+    pub(crate) fn forget(&mut self, times: Range<i64>) {
+        remove(&mut self.outdated, times);
     }
 
     /// The final buckets that the current pass has yet to compare with the source.
@@ -91,35 +107,44 @@ impl Audit {
         self.until.max(status.readable_from)..protected_until.max(status.final_until)
     }
 
-    /// Records a comparison of the buckets up to `until`, which began at the time `at`.
-    pub(crate) fn compared(&mut self, status: &mut Status, at: i64, buckets: &[Compared], until: i64) {
+    /// Records a comparison of the buckets up to `until`, which began at the time `at`. The `written` buckets have
+    /// received writes since they were last computed.
+    pub(crate) fn compared(
+        &mut self,
+        status: &mut Status,
+        at: i64,
+        buckets: &[Compared],
+        until: i64,
+        written: &RangeSet<i64>,
+    ) {
         self.began_at.get_or_insert(at);
         self.until = until;
         for bucket in buckets {
-            let differs = bucket.difference.is_some_and(|cells| cells > 0);
-            if !bucket.is_purged {
-                self.fewest_cells.remove(&bucket.times.start);
-            }
-            if !differs || bucket.times.start < status.readable_from {
+            if bucket.times.start < status.readable_from {
                 continue;
             }
-            let has_grown = bucket.is_purged && self.has_grown(bucket);
-            let was_refused = self.refused.get(&bucket.times.start) == Some(&bucket.cells);
-            if bucket.is_purged {
+            // The totals of a bucket with too many columns are incomplete, and prove nothing.
+            let differs = bucket.difference.is_some_and(|cells| cells > 0);
+            let is_purged = differs && bucket.is_purged;
+            let has_gained = differs && bucket.has_gained;
+            if is_purged {
                 widen(&mut self.purged, &bucket.times);
                 widen(&mut status.purged, &bucket.times);
             }
-            if bucket.has_gained && !bucket.is_purged && !was_refused {
+            let is_known = self.outdated.overlaps(&bucket.times);
+            let has_changed = written.overlaps(&bucket.times) || (has_gained && !is_known);
+            let is_corrected = differs && !has_gained && !is_purged;
+            if is_corrected || (has_changed && is_purged) {
+                self.report_outdated(status, &bucket.times);
+            } else if has_changed {
                 widen(&mut status.gained, &bucket.times);
                 self.gained.insert(bucket.times.start, bucket.clone());
-            } else if bucket.has_gained || has_grown || !bucket.is_purged {
-                self.report_outdated(status, &bucket.times);
             }
         }
     }
 
     fn report_outdated(&mut self, status: &mut Status, times: &Range<i64>) {
-        widen(&mut self.outdated, times);
+        self.outdated.insert(times.clone());
         widen(&mut status.outdated, times);
     }
 
@@ -142,16 +167,10 @@ impl Audit {
     }
 
     /// Records that the gained buckets before `until` were computed, except those that were `kept` as they are.
-    pub(crate) fn repaired(&mut self, status: &mut Status, until: i64, kept: &BTreeSet<i64>) {
-        let later = self.gained.split_off(&until);
-        for (start, bucket) in std::mem::replace(&mut self.gained, later) {
-            if !kept.contains(&start) {
-                continue;
-            }
-            self.report_outdated(status, &bucket.times);
-            if self.refused.len() < OPEN_BUCKETS_MAX as usize {
-                self.refused.insert(start, bucket.cells);
-            }
+    pub(crate) fn repaired(&mut self, status: &mut Status, until: i64, kept: &RangeSet<i64>) {
+        self.gained = self.gained.split_off(&until);
+        for times in kept.iter() {
+            self.report_outdated(status, times);
         }
         cut_before(&mut status.gained, until);
     }
@@ -163,7 +182,7 @@ impl Audit {
         }
         status.audited_at = self.began_at.take().unwrap_or(status.audited_at);
         status.gained = None;
-        status.outdated = self.outdated.take();
+        status.outdated = hull(&self.outdated);
         status.purged = self.purged.take();
         self.until = 0;
         true
@@ -172,14 +191,10 @@ impl Audit {
     /// Records a step of a refresh. What the audit has found there no longer holds.
     pub(crate) fn refreshed(&mut self, status: &mut Status, times: &Range<i64>) {
         self.gained.retain(|start, _| !times.contains(start));
-        self.refused.retain(|start, _| !times.contains(start));
-        self.fewest_cells.retain(|start, _| !times.contains(start));
+        self.forget(times.clone());
+        status.outdated = hull(&self.outdated);
         let readable_from = status.readable_from;
-        let found = [&mut self.outdated, &mut self.purged];
-        for span in found
-            .into_iter()
-            .chain([&mut status.outdated, &mut status.purged, &mut status.gained])
-        {
+        for span in [&mut self.purged, &mut status.purged, &mut status.gained] {
             if span
                 .as_ref()
                 .is_some_and(|span| span.start.max(readable_from) >= times.start)

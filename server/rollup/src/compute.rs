@@ -16,7 +16,7 @@ use crate::progress::Progress;
 use crate::survey::{Statistics, has_only_gained, purged, split_suffix, statistics};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use std::collections::BTreeSet;
+use rangemap::RangeSet;
 use std::ops::Range;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
 use tidemark_base::cells::{PackedCell, for_each_cell};
@@ -47,8 +47,8 @@ pub(crate) enum Lowering {
 pub(crate) struct Computed {
     /// How many times the groups would have filled a pass.
     pub(crate) filled: f64,
-    /// The starts of the buckets that [`Lowering`] has left as they were.
-    pub(crate) kept: BTreeSet<i64>,
+    /// The buckets that [`Lowering`] has left as they were.
+    pub(crate) kept: RangeSet<i64>,
 }
 
 /// The statistics of one group, bucket and column.
@@ -72,13 +72,15 @@ pub(crate) async fn compute(
     times: Range<i64>,
     lowering: Lowering,
 ) -> Result<Computed> {
+    // The source is read after this question, so the computation includes every write that the answer lists.
+    follow_arrivals(job, progress).await?;
     let mut next_start = Some(Window::default().start);
     let mut computed = Computed::default();
     while let Some(start) = next_start {
         let is_first_pass = start == Window::default().start;
         let reserved = job.context.admission.working_memory(2 * PASS_BYTES_MAX);
         let bytes_max = (reserved.as_ref().map_or(0, Permit::bytes) / 2).max(PASS_BYTES_MIN);
-        let read = read_groups(job, &times, start.clone(), bytes_max).await?;
+        let read = read_groups(job, progress, &times, start.clone(), bytes_max).await?;
         let bytes: usize = read.groups.iter().map(|(key, stats)| key.group_bytes(stats)).sum();
         computed.filled += bytes as f64 / bytes_max as f64;
 
@@ -98,7 +100,21 @@ pub(crate) async fn compute(
         next_start = pass.window.end.clone();
         pass.store(&computed.kept).await?;
     }
+    progress.stored(&times, &computed.kept);
     Ok(computed)
+}
+
+/// Tells `progress` which buckets have received writes (INV-172). Returns the time that the status may claim for a
+/// comparison that begins now.
+pub(crate) async fn follow_arrivals(job: &Job, progress: &mut Progress) -> Result<i64> {
+    let mut claimed_at = job.now();
+    let received = job.received_since(progress.to_account_from()).await?;
+    progress.expire(job.retention()?);
+    if let Some(received) = &received {
+        claimed_at = progress.claimable_time(received);
+    }
+    progress.account_for(received);
+    Ok(claimed_at)
 }
 
 /// Returns the part of `times` whose readings the source still has in full.
@@ -111,7 +127,13 @@ async fn unexpired_times(job: &Job, progress: &mut Progress, times: &Range<i64>)
 }
 
 /// Aggregates the source, and returns the lowest groups from `start` on that fit into `bytes_max`.
-async fn read_groups(job: &Job, times: &Range<i64>, start: GroupKey, bytes_max: usize) -> Result<PassResult> {
+async fn read_groups(
+    job: &Job,
+    progress: &mut Progress,
+    times: &Range<i64>,
+    start: GroupKey,
+    bytes_max: usize,
+) -> Result<PassResult> {
     let view = job.context.catalog.view();
     let grouping = &job.rollup().grouping;
     let (_, tables) = job.tables(&view)?;
@@ -151,6 +173,9 @@ async fn read_groups(job: &Job, times: &Range<i64>, start: GroupKey, bytes_max: 
             }
         }
     }
+    if let Some(metadata) = metadata {
+        progress.grouped_by(metadata.digest().await?.hash);
+    }
     Ok(groups.finish())
 }
 
@@ -179,14 +204,14 @@ impl<'a> Pass<'a> {
 
     /// Adds to `lowered` each bucket in which a stored group would vanish, or would change in a way that additional
     /// readings cannot explain.
-    async fn find_lowered(&self, lowered: &mut BTreeSet<i64>) -> Result<()> {
+    async fn find_lowered(&self, lowered: &mut RangeSet<i64>) -> Result<()> {
         let mut stored = vec![Statistics::default(); self.groups.len()];
         let mut messages = self.job.scan(self.request()).await?;
         while let Some(message) = messages.try_next().await? {
             visit_cells(&message, |cell| match self.locate(&cell) {
                 Place::Outside => {}
                 Place::Absent => {
-                    lowered.insert(cell.timestamp);
+                    lowered.insert(self.job.bucket(cell.timestamp));
                 }
                 Place::At { group, statistic } => {
                     stored[group][statistic] = cell.value.try_into().ok().map(f64::from_be_bytes);
@@ -195,14 +220,14 @@ impl<'a> Pass<'a> {
         }
         for (group, stored) in self.groups.iter().zip(&stored) {
             if !has_only_gained(stored, &group.statistics) {
-                lowered.insert(group.key.bucket);
+                lowered.insert(self.job.bucket(group.key.bucket));
             }
         }
         Ok(())
     }
 
     /// Makes the rollup's cells equal to the groups, except in the `kept` buckets.
-    async fn store(mut self, kept: &BTreeSet<i64>) -> Result<()> {
+    async fn store(mut self, kept: &RangeSet<i64>) -> Result<()> {
         let mut writes = Writes::default();
         self.compare_with_stored(kept, &mut writes).await?;
         let job = self.job;
@@ -227,7 +252,7 @@ impl<'a> Pass<'a> {
 
     /// Deletes the stored cells for which the groups have no value. Removes from the groups each value that is stored
     /// already, so that only the values to be written remain.
-    async fn compare_with_stored(&mut self, kept: &BTreeSet<i64>, writes: &mut Writes) -> Result<()> {
+    async fn compare_with_stored(&mut self, kept: &RangeSet<i64>, writes: &mut Writes) -> Result<()> {
         let job = self.job;
         let family = job.rollup().family.as_str();
         let mut messages = job.scan(self.request()).await?;

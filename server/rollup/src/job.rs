@@ -8,9 +8,9 @@ use std::time::Duration;
 use tidemark_base::aggregate::{Buckets, GroupKey, Stats, unpack_groups};
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::rollup::{Rollup, STATUS_FAMILY, STATUS_ROW, Status};
-use tidemark_base::{ClusterVersion, CopyState, CopyUse, Error, ErrorKind, Reason, Result, TabletId};
-use tidemark_catalog::{CatalogView, EXPIRY_MARGIN_MICROS, RollupTables, TableRecord};
-use tidemark_proto::replication::OldestCellRequest;
+use tidemark_base::{ClusterVersion, CopyState, CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, TabletId};
+use tidemark_catalog::{CatalogView, EXPIRY_MARGIN_MICROS, Ownership, RollupTables, TableRecord};
+use tidemark_proto::replication::ArrivalsRequest;
 use tidemark_proto::v1::{self, mutation::Mutation};
 use tidemark_replication::Receipt;
 use tidemark_services::rpc::call::{Call, DATA_TIMEOUT, QUERY_TIMEOUT};
@@ -22,6 +22,8 @@ use tidemark_tablet::Tablet;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this long, no earlier write can commit any more (INV-137).
 pub(crate) const WRITES_ENDED_AFTER: Duration = COMMIT_TIMEOUT.saturating_add(Duration::from_millis(4 * MAX_SKEW_MS));
+/// The clock of a tablet's leader differs from this node's clock by less than this.
+pub(crate) const CLOCK_MARGIN_MICROS: i64 = 4 * MAX_SKEW_MS as i64 * 1_000;
 const WRITE_ATTEMPTS: usize = 4;
 /// How long a step waits for the peers to confirm its cells.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,14 +63,28 @@ pub(crate) struct Retention {
 }
 
 /// What the source has received since some time.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Received {
+    /// When the tablets were asked. The reply covers every write that was acknowledged before this time.
+    pub(crate) asked_at: i64,
     /// When the tablets had replied.
     pub(crate) at: i64,
+    /// No further write gets an arrival time before this time; 0 if a tablet could not promise that.
+    pub(crate) closed_until: i64,
     /// By the time `at`, the source had every write that any region committed before this time; 0 if that is unknown.
     pub(crate) complete_until: i64,
-    /// No reading that was committed since the given time belongs to an earlier bucket.
-    pub(crate) oldest_bucket: Option<i64>,
+    /// The same for the writes of the peers alone, if the source is active-active.
+    pub(crate) peers_until: Option<i64>,
+    pub(crate) writes: Vec<Written>,
+}
+
+/// Some buckets that may have received readings.
+#[derive(Clone, Debug)]
+pub(crate) struct Written {
+    /// The buckets. The range is not empty.
+    pub(crate) times: Range<i64>,
+    /// No such reading has arrived later than this.
+    pub(crate) arrived_at: i64,
 }
 
 impl Job {
@@ -112,6 +128,11 @@ impl Job {
     /// The start of the bucket that contains `micros`.
     pub(crate) fn bucket_start(&self, micros: i64) -> i64 {
         self.buckets.containing(micros).from
+    }
+
+    /// The bucket that contains `micros`.
+    pub(crate) fn bucket(&self, micros: i64) -> Range<i64> {
+        self.bucket_start(micros)..self.bucket_end(micros)
     }
 
     /// Fails unless the job is still this node's.
@@ -170,37 +191,49 @@ impl Job {
         Ok(self.watermark(&view, tables.source).await?.min(now))
     }
 
-    /// Asks the source's tablets what was committed at `since` or later. Returns `None` if the tablets keep no record
+    /// Asks the source's tablets what has arrived at `since` or later. Returns `None` if the tablets keep no record
     /// of that, because the region has yet to finalize its upgrade.
     pub(crate) async fn received_since(&self, since: i64) -> Result<Option<Received>> {
         let view = self.context.catalog.view();
         let (_, tables) = self.tables(&view)?;
-        if view.version < ClusterVersion::OLDEST_CELLS {
+        if view.version < ClusterVersion::ARRIVALS {
             return Ok(None);
         }
         let watermark = self.watermark(&view, tables.source).await?;
         let family = &tables.source_family.settings;
-        let request = OldestCellRequest {
+        let asked_at = self.now();
+        let close_until = asked_at - CLOCK_MARGIN_MICROS;
+        let request = ArrivalsRequest {
             family: family.id.0,
-            since_ms: since.unsigned_abs() / 1_000,
-            // The clock of a tablet's leader may be behind this node's clock.
-            close_ms: self.context.clock.now_ms().saturating_sub(4 * MAX_SKEW_MS),
+            since_ms: since.max(0).unsigned_abs() / 1_000,
+            close_ms: close_until.max(0).unsigned_abs() / 1_000,
         };
-        let reply = self
-            .context
-            .replicator
-            .oldest_cell(&tables.source.name, request)
-            .await?;
-        let closed_until = if reply.is_closed {
-            request.close_ms as i64 * 1_000
-        } else {
-            0
-        };
-        let at = self.now();
+        let reply = self.context.replicator.arrivals(&tables.source.name, request).await?;
+        let mut closed_until = 0;
+        if reply.is_closed {
+            closed_until = request.close_ms as i64 * 1_000;
+        }
+        let mut writes = Vec::new();
+        for span in reply.spans {
+            // A rollup has no buckets before 1970, and has yet to compute the buckets of the future.
+            let start = span.start.max(0);
+            let end = span.end.min(asked_at);
+            if start < end {
+                writes.push(Written {
+                    times: self.bucket_start(start)..self.bucket_end(end - 1),
+                    arrived_at: span.arrived_ms.saturating_mul(1_000).try_into().unwrap_or(i64::MAX),
+                });
+            }
+        }
+        let is_passive = |ownership: &Ownership| ownership.mode == ReplicationMode::ActivePassive;
+        let peers_take_writes = !tables.source.owner().is_some_and(is_passive);
         Ok(Some(Received {
-            at,
+            asked_at,
+            at: self.now(),
+            closed_until,
             complete_until: watermark.min(closed_until),
-            oldest_bucket: reply.timestamp.map(|oldest| self.bucket_start(oldest.min(at).max(0))),
+            peers_until: peers_take_writes.then_some(watermark),
+            writes,
         }))
     }
 

@@ -16,9 +16,20 @@ const PAGE_ROWS: usize = 4_096;
 pub(crate) struct Metadata<'a> {
     job: &'a Job,
     column: v1::Column,
-    /// Rows and their groups.
+    /// The rows of the current page that have not been passed, and their groups.
     page: VecDeque<(Bytes, Bytes)>,
-    is_last_page: bool,
+    /// Where the next page starts; `None` after the last page.
+    next_start: Option<Bytes>,
+    /// Covers all pages so far.
+    hasher: DefaultHasher,
+    rows: u64,
+}
+
+/// Identifies the groups of all rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Digest {
+    pub(crate) hash: u64,
+    pub(crate) rows: u64,
 }
 
 impl<'a> Metadata<'a> {
@@ -31,17 +42,21 @@ impl<'a> Metadata<'a> {
             job,
             column: v1::Column { family, qualifier },
             page: VecDeque::new(),
-            is_last_page: false,
+            next_start: Some(Bytes::new()),
+            hasher: DefaultHasher::new(),
+            rows: 0,
         })
     }
 
-    /// The row must not be less than the one before.
+    /// Returns the group of `row`, and passes all earlier rows.
     pub(crate) async fn group_of(&mut self, row: &Bytes) -> Result<Bytes> {
+        while self.page.back().is_none_or(|(last, _)| last < row)
+            && let Some(start) = self.next_start.take()
+        {
+            self.load(start).await?;
+        }
         while self.page.front().is_some_and(|(known, _)| known < row) {
             self.page.pop_front();
-        }
-        if self.page.is_empty() && !self.is_last_page {
-            self.load(row.clone()).await?;
         }
         Ok(match self.page.front() {
             Some((known, group)) if known == row => group.clone(),
@@ -49,19 +64,15 @@ impl<'a> Metadata<'a> {
         })
     }
 
-    /// A hash of all rows and their groups, and the number of rows.
-    pub(crate) async fn hash(mut self) -> Result<(u64, u64)> {
-        let (mut hasher, mut rows) = (DefaultHasher::new(), 0);
-        let mut next = Some(Bytes::new());
-        while let Some(start) = next.take() {
+    /// Reads the remaining rows. The result also covers the groups that [`Metadata::group_of`] has returned.
+    pub(crate) async fn digest(mut self) -> Result<Digest> {
+        while let Some(start) = self.next_start.take() {
             self.load(start).await?;
-            self.page.iter().for_each(|entry| entry.hash(&mut hasher));
-            rows += self.page.len() as u64;
-            if !self.is_last_page {
-                next = self.page.back().and_then(|(row, _)| RowRange::row(row).end);
-            }
         }
-        Ok((hasher.finish(), rows))
+        Ok(Digest {
+            hash: self.hasher.finish(),
+            rows: self.rows,
+        })
     }
 
     async fn load(&mut self, start: Bytes) -> Result<()> {
@@ -82,7 +93,13 @@ impl<'a> Metadata<'a> {
             let entry = |mut row: v1::Row| Some((row.key, group(row.cells.pop()?.data)));
             self.page.extend(message.rows.into_iter().filter_map(entry));
         }
-        self.is_last_page = self.page.len() < PAGE_ROWS;
+        for entry in &self.page {
+            entry.hash(&mut self.hasher);
+        }
+        self.rows += self.page.len() as u64;
+        if self.page.len() >= PAGE_ROWS {
+            self.next_start = self.page.back().and_then(|(row, _)| RowRange::row(row).end);
+        }
         Ok(())
     }
 }

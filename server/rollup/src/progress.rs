@@ -1,16 +1,22 @@
 //! [`Progress`]: decides which buckets are due, and what the status may claim. It does no I/O.
 
-use crate::audit::{Audit, Repair, cut_before, widen};
-use crate::job::{Received, Retention};
+use crate::audit::{Audit, Repair, cut_before, remove, widen};
+use crate::job::{CLOCK_MARGIN_MICROS, Received, Retention, Written};
 use crate::survey::Compared;
+use rangemap::RangeSet;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use tidemark_base::rollup::Status;
 
 /// After a comparison, buckets are computed again until they add up to this many cells of the source.
 const REPAIR_CELLS: u64 = 5_000_000;
 const REPAIR_RANGES_MAX: usize = 64;
+/// Two replies of the source can both list a write for this long, because the clocks differ, and because the tablets
+/// round its arrival up to a second.
+pub(crate) const REPEATED_MICROS_MAX: i64 = 2 * CLOCK_MARGIN_MICROS + 1_000_000;
+/// The hash of the metadata if the open buckets may have been grouped in different ways.
+const GROUPS_UNKNOWN: u64 = u64::MAX;
 
 /// A bucket that is not final and differs from the source.
 #[derive(Clone, Debug)]
@@ -30,7 +36,15 @@ pub(crate) struct Progress {
     /// The start of the last comparison, and the hash of the metadata that it saw.
     compared_at: i64,
     groups_hash: u64,
+    /// The next repair of a large table begins with the bucket that has waited longest.
+    is_turn_of_oldest: bool,
     audit: Audit,
+    /// The source that has replaced the status's source, until an audit has compared the buckets with it.
+    new_source_id: Option<String>,
+    /// The buckets that have received writes since they were last computed. Equal totals prove nothing there.
+    written: RangeSet<i64>,
+    /// `written` reflects every write that arrived before this time.
+    written_until: i64,
     /// The oldest reply of the source that no audit has followed yet.
     received: Option<Received>,
 }
@@ -59,7 +73,14 @@ impl Progress {
         status.refreshes.clear();
         // A client takes 0 for a release that has no audit to wait for.
         status.audited_at = status.audited_at.max(1);
+        // The previous worker may have known of writes that it had not handled yet.
+        let mut written_until = status.updated_at - CLOCK_MARGIN_MICROS;
+        if status.accounted_until > 0 {
+            written_until = written_until.min(status.accounted_until);
+        }
         Progress {
+            audit: Audit::resume(&status),
+            written_until,
             compared_at: status.updated_at,
             groups_hash: status.groups_hash,
             status,
@@ -70,8 +91,17 @@ impl Progress {
     /// Continues with another source, such as a restored one, which may have lost readings before `suspect_until`.
     pub(crate) fn replace_source(&mut self, source_id: String, suspect_until: i64) {
         self.status.expired_until = self.status.expired_until.max(suspect_until);
-        self.status.source_id = source_id;
         self.status.accounted_until = 0;
+        let stored = suspect_until..self.status.complete_until;
+        if self.status.source_id.is_empty() || stored.is_empty() {
+            self.status.source_id = source_id;
+            return;
+        }
+        // INV-172: no record says how the two sources differ. The status keeps the former source for now, so that the
+        // next worker starts this comparison again.
+        self.written.insert(stored);
+        self.new_source_id = Some(source_id);
+        self.forget_groups();
     }
 
     pub(crate) fn status(&self) -> &Status {
@@ -117,6 +147,37 @@ impl Progress {
         }
         self.audit.expire(status);
         cut_before(&mut status.lost, retention.kept_from);
+        self.expire_written();
+    }
+
+    /// Records as lost each bucket that has received writes and can no longer be computed (INV-172).
+    fn expire_written(&mut self) {
+        let status = &mut self.status;
+        let expired = status.complete_from..status.readable_from;
+        // The first reply about a new source lists that source's whole past.
+        if status.accounted_until > 0 {
+            for times in self.written.iter() {
+                let lost = times.start.max(expired.start)..times.end.min(expired.end);
+                if !lost.is_empty() {
+                    widen(&mut status.lost, &lost);
+                }
+            }
+        }
+        remove(&mut self.written, i64::MIN..expired.end);
+    }
+
+    /// Records the hash of the metadata that a computation has used. A device may move back before the next comparison,
+    /// which would then see no change.
+    pub(crate) fn grouped_by(&mut self, groups_hash: u64) {
+        if groups_hash != self.groups_hash {
+            self.forget_groups();
+        }
+    }
+
+    /// Makes the next comparison treat all open buckets as stale.
+    fn forget_groups(&mut self) {
+        self.groups_hash = GROUPS_UNKNOWN;
+        self.status.groups_hash = GROUPS_UNKNOWN;
     }
 
     /// The buckets to compute for the first time, given the end of those that are over and of those that may be final.
@@ -135,6 +196,14 @@ impl Progress {
     /// The buckets that follow the source.
     pub(crate) fn open(&self) -> Range<i64> {
         self.status.final_until..self.status.complete_until
+    }
+
+    /// Records that the buckets in `times` now equal the source, except the `kept` buckets, which were left unchanged.
+    pub(crate) fn stored(&mut self, times: &Range<i64>, kept: &RangeSet<i64>) {
+        for stored in kept.gaps(times) {
+            remove(&mut self.written, stored.clone());
+            self.audit.forget(stored);
+        }
     }
 
     /// Records buckets that were computed. `final_until` is what could be final before they were read.
@@ -170,7 +239,7 @@ impl Progress {
             }
             let known = before.get(&bucket.times.start);
             let needs_regrouping = groups_hash != self.groups_hash || known.is_some_and(|it| it.needs_regrouping);
-            if needs_regrouping || bucket.difference != Some(0) {
+            if needs_regrouping || bucket.difference != Some(0) || self.written.overlaps(&bucket.times) {
                 let stale = Stale {
                     bucket: bucket.clone(),
                     since: known.map_or(self.compared_at, |known| known.since),
@@ -185,8 +254,9 @@ impl Progress {
         self.to_repair(buckets)
     }
 
-    /// All stale buckets if that is little work, and otherwise those that lack the most.
-    fn to_repair(&self, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
+    /// All stale buckets if that is little work, and otherwise those that lack the most. Every second time, the
+    /// buckets that have waited longest come first, because late devices could keep them waiting for ever.
+    fn to_repair(&mut self, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
         let Some((first, last)) = self.stale.values().next().zip(self.stale.values().next_back()) else {
             return (Vec::new(), 0);
         };
@@ -198,6 +268,10 @@ impl Progress {
         }
         let mut worst: Vec<&Stale> = self.stale.values().collect();
         worst.sort_by_key(|stale| (Reverse(stale.bucket.difference), stale.since));
+        if self.is_turn_of_oldest {
+            worst.sort_by_key(|stale| stale.since);
+        }
+        self.is_turn_of_oldest = !self.is_turn_of_oldest;
         let (mut ranges, mut cells) = (Vec::new(), 0);
         for stale in worst.into_iter().take(REPAIR_RANGES_MAX) {
             if cells < REPAIR_CELLS {
@@ -227,11 +301,41 @@ impl Progress {
 
     /// Records a comparison of the final buckets up to `until`, which began at `at`. Returns true at the end of a pass.
     pub(crate) fn audited(&mut self, at: i64, buckets: &[Compared], until: i64) -> bool {
-        self.audit.compared(&mut self.status, at, buckets, until);
-        self.audit.finish(&mut self.status)
+        let times = self.to_audit().start..until;
+        self.audit.compared(&mut self.status, at, buckets, until, &self.written);
+        remove(&mut self.written, times);
+        let is_done = self.audit.finish(&mut self.status);
+        if is_done && let Some(source_id) = self.new_source_id.take() {
+            self.status.source_id = source_id;
+        }
+        is_done
     }
 
-    /// Records what the source has received since [`Status::accounted_until`], or `None` if the source's tablets keep
+    /// The time from which [`Progress::account_for`] needs to know the source's arrivals.
+    pub(crate) fn to_account_from(&self) -> i64 {
+        self.written_until
+    }
+
+    /// The time that the status may claim for a comparison that follows the reply `received`. `rollup wait` waits until
+    /// that time has passed the start of the command.
+    pub(crate) fn claimable_time(&self, received: &Received) -> i64 {
+        let mut time = received.asked_at;
+        // The next reply repeats the writes of the last seconds, and their buckets are then computed again. If the wait
+        // ended before that, a device that is moved after the wait would make such a bucket look wrong.
+        let is_repeated = |written: &Written| {
+            written.arrived_at >= received.closed_until && written.times.start < self.status.complete_until
+        };
+        if received.writes.iter().any(is_repeated) {
+            time -= REPEATED_MICROS_MAX;
+        }
+        if let Some(peers_until) = received.peers_until {
+            // The watermark is 0 while it is unknown, and a status takes 0 for "never".
+            time = time.min(peers_until.max(self.status.compared_at()).max(1));
+        }
+        time
+    }
+
+    /// Records what the source has received since [`Progress::to_account_from`], or `None` if the source's tablets keep
     /// no record of that (INV-172).
     pub(crate) fn account_for(&mut self, received: Option<Received>) {
         let status = &mut self.status;
@@ -239,14 +343,19 @@ impl Progress {
             status.accounted_until = 0;
             return;
         };
-        if let Some(oldest) = received.oldest_bucket
-            && status.accounted_until > 0
-        {
-            let expired = oldest.max(status.complete_from)..status.readable_from;
-            if !expired.is_empty() {
-                widen(&mut status.lost, &expired);
+        for written in &received.writes {
+            let mut times = written.times.clone();
+            // An audit has handled the final buckets, although an earlier worker may have left the open ones stale.
+            if written.arrived_at < status.accounted_until {
+                times.start = times.start.max(status.final_until);
+            }
+            if written.arrived_at >= self.written_until && !times.is_empty() {
+                self.written.insert(times);
             }
         }
+        self.written_until = self.written_until.max(received.closed_until);
+        self.expire_written();
+        let status = &mut self.status;
         if status.accounted_until == 0 {
             // The rollup or its source is new, or the tablets have no record of earlier writes.
             status.accounted_until = received.complete_until;
@@ -259,14 +368,14 @@ impl Progress {
         self.received.get_or_insert(received);
     }
 
-    /// The final buckets to compute again, because they have gained readings.
+    /// The final buckets to compute again, because they may have gained readings.
     pub(crate) fn to_raise(&self, buckets_max: usize, cells_max: u64) -> Option<Repair> {
         self.audit.to_repair(buckets_max, cells_max)
     }
 
     /// Records that the buckets of [`Progress::to_raise`] were computed, except the `kept` ones. A region that takes
     /// over before it has their cells finds the difference in its own audit.
-    pub(crate) fn raised(&mut self, times: &Range<i64>, kept: &BTreeSet<i64>) {
+    pub(crate) fn raised(&mut self, times: &Range<i64>, kept: &RangeSet<i64>) {
         self.audit.repaired(&mut self.status, times.end, kept);
     }
 

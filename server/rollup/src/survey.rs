@@ -1,12 +1,13 @@
 //! The totals of each bucket and column across all rows. The source's usually come from its summaries (ADR 84), so they
 //! cost a small part of computing the buckets.
 //!
-//! Equal totals do not prove equal groups: one site may have lost what another has gained. So a bucket is computed
-//! once more before it becomes final, whatever its totals.
+//! Equal totals do not prove equal groups: one site may have lost what another has gained. So a bucket that has
+//! received writes is computed again, whatever its totals (INV-172).
 
 use crate::job::Job;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use rangemap::RangeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use tidemark_base::Result;
 use tidemark_base::aggregate::{Number, Sample, SampleValue, Stats};
@@ -166,16 +167,16 @@ pub(crate) async fn compare(job: &Job, times: &Range<i64>) -> Result<(Vec<Compar
     Ok((compared.collect(), source.until))
 }
 
-/// The starts of the buckets that count readings which the source lacks.
-pub(crate) async fn purged(job: &Job, mut times: Range<i64>) -> Result<BTreeSet<i64>> {
-    let mut starts = BTreeSet::new();
+/// The buckets that count readings which the source lacks.
+pub(crate) async fn purged(job: &Job, mut times: Range<i64>) -> Result<RangeSet<i64>> {
+    let mut found = RangeSet::new();
     // A backfill has no buckets, and need not read the source again.
     while !times.is_empty() && !Survey::of_rollup(job, &times).await?.buckets.is_empty() {
         let (buckets, until) = compare(job, &times).await?;
-        starts.extend(buckets.iter().filter(|it| it.is_purged).map(|it| it.times.start));
+        found.extend(buckets.into_iter().filter(|it| it.is_purged).map(|it| it.times));
         times.start = until;
     }
-    Ok(starts)
+    Ok(found)
 }
 
 /// True if a group's `new` statistics can be those of its `stored` readings and of any further ones.

@@ -1,9 +1,9 @@
 //! One rollup's loop. Each round takes one step of every kind that is due, so a long refresh delays no new bucket.
 
-use crate::compute::{Lowering, compute};
+use crate::compute::{Lowering, compute, follow_arrivals};
 use crate::job::{Job, WRITES_ENDED_AFTER};
-use crate::metadata::Metadata;
-use crate::progress::Progress;
+use crate::metadata::{Digest, Metadata};
+use crate::progress::{Progress, REPEATED_MICROS_MAX};
 use crate::survey::{Survey, compare};
 use crate::takeover::wait_for_buckets;
 use std::collections::BTreeMap;
@@ -104,8 +104,11 @@ impl<'a> Worker<'a> {
     async fn start(job: &'a Job) -> Result<Worker<'a>> {
         let (retention, shape) = (job.retention()?, job.rollup().shape());
         let (region, found) = (&job.context.identity.region_name, job.status().await?);
-        // No bucket is written before the first status, so a new rollup has no former leader to wait for.
-        if !found.shape.is_empty() {
+        if found.shape.is_empty() {
+            // No bucket is written before the first status, so a new rollup has no former leader to wait for. After
+            // this pause, the tablets no longer report the source's existing readings as new arrivals.
+            tokio::time::sleep(Duration::from_micros(REPEATED_MICROS_MAX.unsigned_abs())).await;
+        } else {
             tokio::time::sleep(WRITES_ENDED_AFTER).await;
         }
         if found.region != *region {
@@ -113,7 +116,7 @@ impl<'a> Worker<'a> {
         }
         let saved = job.status().await?;
         let status = match saved.shape.as_str() {
-            "" => Progress::begin(shape, groups_hash(job).await?.0, retention),
+            "" => Progress::begin(shape, digest_of_groups(job).await?.hash, retention),
             stored if stored == shape => saved.clone(),
             stored => {
                 let message = format!("the table has buckets of another rollup: {stored}");
@@ -197,9 +200,7 @@ impl<'a> Worker<'a> {
         // INV-172: a status must not claim a later comparison until it lists the readings that expired unseen.
         let status = self.progress.status();
         if status.audited_at != self.saved.audited_at || status.updated_at != self.saved.updated_at {
-            let received = self.job.received_since(status.accounted_until).await?;
-            self.progress.expire(self.job.retention()?);
-            self.progress.account_for(received);
+            follow_arrivals(self.job, &mut self.progress).await?;
         }
         let status = self.progress.status();
         if *status != self.saved || refresh.is_some() {
@@ -288,15 +289,16 @@ impl<'a> Worker<'a> {
 
     /// Takes in late writes, deletes and changes of the metadata.
     async fn follow_source(&mut self) -> Result<()> {
-        let (at, mut rest) = (self.job.now(), self.progress.open());
-        let (hash, rows) = groups_hash(self.job).await?;
+        let at = follow_arrivals(self.job, &mut self.progress).await?;
+        let mut rest = self.progress.open();
+        let groups = digest_of_groups(self.job).await?;
         let mut buckets = Vec::new();
         while !rest.is_empty() {
             let (compared, until) = compare(self.job, &rest).await?;
             buckets.extend(compared);
             rest.start = until;
         }
-        let (ranges, cells) = self.progress.compared(at, hash, &buckets);
+        let (ranges, cells) = self.progress.compared(at, groups.hash, &buckets);
         let lowering = Lowering::From(self.progress.status().protected_until);
         for times in ranges {
             compute(self.job, &mut self.progress, times.clone(), lowering).await?;
@@ -308,11 +310,11 @@ impl<'a> Worker<'a> {
         } else {
             COMPARE_INTERVAL
         };
-        self.next_comparison = self.monotonic() + pause(cells + compared + rows * METADATA_ROW_CELLS).max(least);
+        self.next_comparison = self.monotonic() + pause(cells + compared + groups.rows * METADATA_ROW_CELLS).max(least);
         Ok(())
     }
 
-    /// Computes some final buckets that have gained readings, or else looks for further ones.
+    /// Computes some final buckets that may have gained readings, or else looks for further ones.
     async fn audit(&mut self) -> Result<()> {
         if let Some(repair) = self.progress.to_raise(self.step_buckets, STEP_CELLS) {
             let computed = compute(self.job, &mut self.progress, repair.times.clone(), Lowering::Never).await?;
@@ -321,7 +323,7 @@ impl<'a> Worker<'a> {
             self.next_audit = self.monotonic() + pause(repair.cells);
             return Ok(());
         }
-        let at = self.job.now();
+        let at = follow_arrivals(self.job, &mut self.progress).await?;
         let times = self.progress.to_audit();
         let (buckets, until) = if times.is_empty() {
             (Vec::new(), times.end)
@@ -360,10 +362,9 @@ fn pause(cells: u64) -> Duration {
     Duration::from_secs_f64(cells as f64 / CELLS_PER_SECOND as f64)
 }
 
-/// The hash of the metadata and its rows.
-async fn groups_hash(job: &Job) -> Result<(u64, u64)> {
+async fn digest_of_groups(job: &Job) -> Result<Digest> {
     match Metadata::of(job) {
-        Some(metadata) => metadata.hash().await,
-        None => Ok((0, 0)),
+        Some(metadata) => metadata.digest().await,
+        None => Ok(Digest::default()),
     }
 }

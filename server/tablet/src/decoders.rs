@@ -1,9 +1,9 @@
 //! The registry of this crate's decoders of untrusted bytes (log, disk, peers), which tests/decoders fuzzes. A new
 //! decoder needs a line here (checked by tests/tidy) and an example in `decoders_tests.rs` (checked by tests/decoders).
 
+use crate::apply::arrivals::Arrivals;
 use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
-use crate::apply::oldest_cells::OldestCells;
 use crate::apply::state::{Ack, ApplyState};
 use crate::changes::log::ChangeLog;
 use crate::changes::record::Record;
@@ -37,7 +37,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "ingest", |b| command(b, ingest::KIND)),
     ("tablet-command", "resend", |b| command(b, resend::KIND)),
     ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
-    ("tablet-state", "oldest cells", |b| OldestCells::decode(b).is_ok()),
+    ("tablet-state", "arrivals", |b| Arrivals::decode(b).is_ok()),
     ("tablet-state", "retirement", |b| Retirement::decode(b).is_ok()),
     ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),
     ("tablet-state", "sync state", |b| SyncState::decode(b).is_ok()),

@@ -177,7 +177,7 @@ fn commands() {
         command(
             "ingest",
             ingest::encode(&ingest::Ingest {
-                oldest_cells: Default::default(),
+                arrivals: Default::default(),
                 commit_ts: FIRST,
                 source: ingest::Source::Copy(copy_of_round(7)),
                 families: vec![tidemark_base::FamilyId(3)],
@@ -320,7 +320,7 @@ fn state_records() {
         state("deletes", deletes.encode()),
         state("late-list", LateList::default().encode()),
         // One mark: family 1, committed at 2 ms, with the timestamp 3.
-        state("oldest-cells", vec![0x0a, 6, 0x08, 1, 0x10, 2, 0x18, 3]),
+        state("arrivals", vec![0x0a, 11, 0x08, 1, 0x12, 1, 4, 0x1a, 1, 1, 0x22, 1, 6]),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),
         state("quarantine-rows", rows.encode()),

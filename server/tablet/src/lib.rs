@@ -92,6 +92,7 @@ pub mod tablet;
 mod tests;
 mod write_sampler;
 
+pub use apply::arrivals::Arrival;
 pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
 pub use changes::log::ChangeLog;

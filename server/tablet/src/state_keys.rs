@@ -25,8 +25,8 @@ pub(crate) const PREFIX_ACK: &[u8] = b"k";
 pub(crate) const KEY_ROWS_ELSEWHERE: &[u8] = b"l";
 /// The `ApplyState`.
 pub(crate) const KEY_APPLY_STATE: &[u8] = b"m";
-/// `OldestCells`, once the tablet has received a cell at cluster version 3.
-pub(crate) const KEY_OLDEST_CELLS: &[u8] = b"o";
+/// `Arrivals`, once the tablet has received a cell at cluster version 3.
+pub(crate) const KEY_ARRIVALS: &[u8] = b"o";
 /// `Deletes`: those that were at or below the purge horizon at a freeze.
 pub(crate) const KEY_PURGED: &[u8] = b"p";
 /// The key continues with a stream ID and `seq u64`. The value is a `QuarantineEntry`.
@@ -68,7 +68,7 @@ mod tests {
             PREFIX_ACK,
             KEY_ROWS_ELSEWHERE,
             KEY_APPLY_STATE,
-            KEY_OLDEST_CELLS,
+            KEY_ARRIVALS,
             KEY_PURGED,
             PREFIX_QUARANTINE,
             PREFIX_REPORT,

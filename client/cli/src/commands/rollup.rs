@@ -164,11 +164,11 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             if let Some(hole) = status.hole() {
                 return Err(Failure::new(ExitStatus::Partial, hole.describe(&name)).hint(hole.action(&name)));
             }
-            if status.accounted_until == 0 && status.complete_from < status.readable_from {
+            if status.accounted_until == 0 {
                 eprintln!(
-                    "note: the buckets before {} may lack late readings; the nodes begin to check that once \
-                     `tidemark cluster finalize` has run and all peers have been reached",
-                    time(status.readable_from)
+                    "note: the nodes may have compared only totals, which can miss a correction, or a late reading \
+                     for an expiring bucket; the full check begins once `tidemark cluster finalize` has run and all \
+                     peers have been reached"
                 );
             }
             watched.advise(&status);

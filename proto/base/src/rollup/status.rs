@@ -22,7 +22,8 @@ const REFRESH_PREFIX: &str = "refresh_";
 pub struct Status {
     /// The [shape](super::Rollup::shape) of the cells.
     pub shape: String,
-    /// Identifies the source's table and family, to notice a replacement.
+    /// Identifies the source's table and family, to notice a replacement. After a replacement, the value changes
+    /// once the nodes have compared the buckets with the new source.
     pub source_id: String,
     /// The region that wrote this.
     pub region: String,
@@ -44,7 +45,8 @@ pub struct Status {
     pub expired_until: i64,
     /// How far readings had expired under a TTL that was raised before the rollup began.
     pub raised_before: i64,
-    /// The buckets that are not final include all writes and deletes that the region had at this time.
+    /// The buckets that are not final include all writes and deletes that the region had at this time. If the source
+    /// is active-active, they also include those that its peers had.
     pub updated_at: i64,
     /// The final buckets had at least the readings that the source had at this time, apart from the spans below. It is
     /// 0 if a node of release 0.2.0 computes the rollup.
@@ -53,7 +55,7 @@ pub struct Status {
     /// spans below, even if it has expired since. The time is 0 until the region has run `cluster finalize` and has
     /// heard from its peers.
     pub accounted_until: i64,
-    /// The span of the final buckets that have gained readings, and that the nodes have yet to compute again.
+    /// The span of the final buckets that have received writes, and that the nodes have yet to compute again.
     pub gained: Option<Range<i64>>,
     /// The span of the buckets that were wrong or missing when their readings expired. Nothing can repair them.
     pub lost: Option<Range<i64>>,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_catalog::{CatalogView, LinkChange};
-use tidemark_proto::replication::{ListPosition, OldestCell, OldestCellRequest, TabletTotals};
+use tidemark_proto::replication::{Arrivals, ArrivalsRequest, ListPosition, TabletTotals};
 use tidemark_tablet::LateTotals;
 
 /// Tablets that are called at a time.
@@ -123,14 +123,14 @@ impl Replicator {
         across_splits(&self.inner.catalog, attempt).await
     }
 
-    /// Asks all tablets of the table how old the cells are that they have received, and combines their replies.
-    pub async fn oldest_cell(&self, table: &str, request: OldestCellRequest) -> Result<OldestCell> {
+    /// Asks all tablets of the table which timestamps they have received cells for, and combines the replies.
+    pub async fn arrivals(&self, table: &str, request: ArrivalsRequest) -> Result<Arrivals> {
         let attempt = |view: Arc<CatalogView>| async move {
             let tablets = tablet_ids(&view, table)?;
-            let replies: Vec<OldestCell> = self.call_leaders(&tablets, TabletCall::OldestCell(request)).await?;
-            Ok(OldestCell {
-                timestamp: replies.iter().filter_map(|reply| reply.timestamp).min(),
+            let replies: Vec<Arrivals> = self.call_leaders(&tablets, TabletCall::Arrivals(request)).await?;
+            Ok(Arrivals {
                 is_closed: replies.iter().all(|reply| reply.is_closed),
+                spans: replies.into_iter().flat_map(|reply| reply.spans).collect(),
             })
         };
         across_splits(&self.inner.catalog, attempt).await

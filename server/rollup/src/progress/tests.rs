@@ -141,33 +141,159 @@ fn gained(start: i64, cells: u64) -> Compared {
     }
 }
 
-/// INV-167
-#[test]
-fn a_reading_that_a_purged_bucket_gains_is_reported() {
-    let mut progress = backfilled();
-    let start = progress.status().readable_from + 10;
-    let purged = |cells| Compared {
-        is_purged: true,
-        ..bucket(start, cells, 1)
+/// A reply at the time `at`, which lists a write that has just arrived for the bucket that begins at `written`.
+fn reply(at: i64, written: Option<i64>) -> Received {
+    let to_write = |start: i64| Written {
+        times: start..start + 10,
+        arrived_at: at - 1,
     };
-    for cells in [9, 7, 7] {
-        progress.audited(1, &[purged(cells)], i64::MAX);
-        assert_eq!(progress.status().outdated, None);
-    }
-    for _ in 0..2 {
-        progress.audited(1, &[purged(8)], i64::MAX);
-        assert_eq!(progress.status().outdated, Some(start..start + 10));
+    Received {
+        asked_at: at,
+        at,
+        closed_until: at,
+        complete_until: at,
+        peers_until: None,
+        writes: written.into_iter().map(to_write).collect(),
     }
 }
 
+fn restarted(progress: &Progress) -> Progress {
+    Progress::resume(progress.status().clone(), "east", "1", 0)
+}
+
+/// INV-172
+#[test]
+fn a_write_to_a_purged_bucket_is_reported_even_if_its_totals_look_the_same() {
+    let mut progress = backfilled();
+    let purged = |cells| Compared {
+        is_purged: true,
+        ..bucket(110, cells, 1)
+    };
+    for cells in [9, 7] {
+        progress.audited(1, &[purged(cells)], 170);
+        assert_eq!(progress.status().outdated, None);
+    }
+    progress.account_for(Some(reply(1_000, Some(110))));
+    for _ in 0..2 {
+        progress.audited(1_000, &[purged(7)], 170);
+        assert_eq!(progress.status().outdated, Some(110..120));
+    }
+}
+
+/// INV-172
+#[test]
+fn a_final_bucket_with_new_writes_and_the_same_totals_is_compared_by_group() {
+    let mut progress = backfilled();
+    let unchanged = [bucket(110, 5, 0), bucket(120, 5, 0)];
+    progress.account_for(Some(reply(1_000, Some(110))));
+    assert!(!progress.audited(1_000, &unchanged, 170));
+    assert_eq!(progress.to_raise(9, 99).unwrap().times, 110..120);
+    progress.raised(&(110..120), &RangeSet::from_iter(Some(110..120)));
+
+    for progress in [&mut restarted(&progress), &mut progress] {
+        for at in [2_000, 3_000] {
+            assert!(progress.audited(at, &unchanged, 170));
+            assert_eq!(progress.status().outdated, Some(110..120));
+        }
+    }
+
+    // A second correction undoes the first.
+    progress.account_for(Some(reply(4_000, Some(110))));
+    assert!(!progress.audited(4_000, &unchanged, 170));
+    progress.stored(&(110..120), &RangeSet::new());
+    progress.raised(&(110..120), &RangeSet::new());
+    assert!(progress.audited(5_000, &[], 170));
+    assert_eq!(progress.status().outdated, None);
+}
+
+/// INV-172
+#[test]
+fn an_open_bucket_with_new_writes_and_the_same_totals_is_computed_again() {
+    let mut progress = backfilled();
+    let unchanged = [bucket(170, 5, 0), bucket(180, 5, 0)];
+    progress.compared(500, 0, &unchanged);
+    progress.account_for(Some(reply(1_000, Some(180))));
+    assert_eq!(progress.compared(1_000, 0, &unchanged).0.pop(), Some(180..190));
+    assert_eq!(progress.status().updated_at, 500);
+    progress.stored(&(180..190), &RangeSet::new());
+    progress.computed(&(180..190), 0);
+
+    // A reply repeats the earlier writes until an audit has followed them.
+    let mut repeated = reply(2_000, None);
+    repeated.writes = reply(1_000, Some(180)).writes;
+    progress.account_for(Some(repeated));
+    assert!(progress.compared(2_000, 0, &unchanged).0.is_empty());
+}
+
+/// INV-172
+#[test]
+fn the_next_worker_asks_again_for_the_writes_that_no_audit_has_handled() {
+    let seconds = |count: i64| count * 1_000_000;
+    let mut progress = backfilled();
+    progress.account_for(Some(reply(seconds(10), None)));
+    let written = reply(seconds(20), Some(110));
+    progress.account_for(Some(written.clone()));
+    progress.compared(seconds(30), 0, &[]);
+
+    let mut successor = restarted(&progress);
+    assert!(successor.to_account_from() <= written.writes[0].arrived_at);
+    successor.account_for(Some(written));
+    assert!(!successor.audited(seconds(40), &[bucket(110, 5, 0)], 170));
+}
+
+/// INV-172
+#[test]
+fn a_replaced_source_is_compared_by_group_also_after_a_restart() {
+    let mut progress = backfilled();
+    progress.replace_source("first".into(), 0);
+    progress.replace_source("restored".into(), 110);
+    assert!(!progress.audited(1_000, &[bucket(110, 5, 0)], 170));
+    assert_eq!(progress.status().source_id, "first", "a restart must begin again");
+    progress.raised(&(110..120), &RangeSet::new());
+    assert!(progress.audited(2_000, &[], 170));
+    assert_eq!(progress.status().source_id, "restored");
+    let (open, _) = restarted(&progress).compared(3_000, 0, &[bucket(170, 5, 0)]);
+    assert_eq!(open.first(), Some(&(170..180)));
+}
+
+#[test]
+fn a_device_that_moves_back_between_two_comparisons_is_regrouped() {
+    let mut progress = backfilled();
+    let unchanged = [bucket(170, 5, 0)];
+    progress.grouped_by(0);
+    assert!(progress.compared(1_000, 0, &unchanged).0.is_empty());
+    progress.grouped_by(7);
+    assert_eq!(progress.compared(2_000, 0, &unchanged).0.pop(), Some(170..180));
+}
+
+#[test]
+fn a_bucket_with_a_small_difference_does_not_wait_for_ever() {
+    let mut progress = backfilled();
+    let buckets = [bucket(170, REPAIR_CELLS, 1), bucket(190, REPAIR_CELLS, 900)];
+    progress.compared(500, 0, &[]);
+    assert_eq!(progress.compared(1_000, 0, &buckets).0.pop(), Some(190..200));
+    progress.computed(&(190..200), 0);
+    assert_eq!(progress.compared(2_000, 0, &buckets).0.pop(), Some(170..180));
+}
+
+#[test]
+fn a_comparison_claims_no_time_whose_writes_may_still_be_in_a_peer() {
+    let progress = backfilled();
+    let lagging = Received {
+        peers_until: Some(700),
+        ..reply(1_000, None)
+    };
+    assert_eq!(progress.claimable_time(&lagging), 700);
+    assert_eq!(progress.claimable_time(&reply(1_000, None)), 1_000);
+}
+
 /// Compares all buckets at the time `at`, and then asks the source.
-fn compare_and_account(progress: &mut Progress, at: i64, complete_until: i64, oldest_bucket: Option<i64>) {
+fn compare_and_account(progress: &mut Progress, at: i64, complete_until: i64, written: Option<i64>) {
     progress.compared(at, 0, &[]);
     assert!(progress.audited(at, &[], 170));
     progress.account_for(Some(Received {
-        at: at + 1,
         complete_until,
-        oldest_bucket,
+        ..reply(at + 1, written)
     }));
 }
 
@@ -180,10 +306,16 @@ fn a_reading_is_lost_if_its_bucket_expires_before_a_comparison_has_seen_it() {
     assert_eq!(progress.status().lost, None);
     compare_and_account(&mut progress, 3_000, 3_000, Some(100));
     assert_eq!(progress.status().accounted_until, 1_500, "a peer lags");
-    progress.expire(retention(120, 0));
     compare_and_account(&mut progress, 4_000, 4_000, Some(110));
-    assert_eq!(progress.status().lost, Some(110..120));
     assert_eq!(progress.status().accounted_until, 3_000);
+    progress.expire(retention(120, 0));
+    assert_eq!(
+        progress.status().lost,
+        Some(110..120),
+        "an audit has seen the first bucket"
+    );
+    compare_and_account(&mut progress, 5_000, 5_000, Some(100));
+    assert_eq!(progress.status().lost, Some(100..120));
     progress.account_for(None);
     assert_eq!(progress.status().accounted_until, 0, "a region that has not finalized");
 }
@@ -196,11 +328,7 @@ fn a_stale_open_bucket_holds_the_accounting_back_only_when_it_expires() {
     for at in [2_000, 3_000] {
         progress.compared(at, 0, &[bucket(170, 5, 1)]);
         progress.audited(at, &[], 170);
-        progress.account_for(Some(Received {
-            at,
-            complete_until: at,
-            oldest_bucket: Some(170),
-        }));
+        progress.account_for(Some(reply(at, Some(170))));
     }
     assert_eq!(progress.status().accounted_until, 2_000);
     progress.expire(retention(180, 0));
@@ -214,10 +342,10 @@ fn gained_buckets_are_computed_oldest_first_and_a_refusal_is_not_repeated() {
     assert!(!progress.audited(1_000, &buckets, 170));
     assert_eq!(progress.status().gained, Some(100..160));
     assert_eq!(progress.to_raise(9, 99).unwrap().times, 100..120);
-    progress.raised(&(100..120), &[110].into());
+    progress.raised(&(100..120), &RangeSet::from_iter(Some(110..120)));
     assert_eq!(progress.to_raise(9, 99).unwrap().times, 150..160);
     assert!(progress.status().audited_at < 1_000);
-    progress.raised(&(150..160), &[].into());
+    progress.raised(&(150..160), &RangeSet::new());
     assert!(progress.audited(2_000, &[], 170));
     assert_eq!(progress.status().audited_at, 1_000);
     assert_eq!(progress.status().gained, None);
@@ -225,6 +353,7 @@ fn gained_buckets_are_computed_oldest_first_and_a_refusal_is_not_repeated() {
 
     assert!(progress.audited(3_000, &[gained(110, 5)], 170));
     assert_eq!(progress.status().outdated, Some(110..120));
+    progress.account_for(Some(reply(4_000, Some(110))));
     assert!(!progress.audited(4_000, &[gained(110, 6)], 170));
 }
 

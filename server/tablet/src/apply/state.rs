@@ -4,9 +4,9 @@
 //! It is stored in the engine's state records, atomically with the row entries. [`TabletState`] is the in-memory copy,
 //! owned by apply. `state_keys.rs` lists the records.
 
+use crate::apply::arrivals::Arrivals;
 use crate::apply::batch_request_ids::{BatchRequestIds, WrittenInterval};
 use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
-use crate::apply::oldest_cells::OldestCells;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::window::Window;
 use crate::changes::log::ChangeLog;
@@ -17,7 +17,7 @@ use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
 use crate::retirement::Retirement;
 use crate::state_keys::{
-    KEY_APPLIED, KEY_APPLY_STATE, KEY_CHANGES, KEY_LATE, KEY_OLDEST_CELLS, KEY_PURGED, KEY_REPLAY, KEY_RETIREMENT,
+    KEY_APPLIED, KEY_APPLY_STATE, KEY_ARRIVALS, KEY_CHANGES, KEY_LATE, KEY_PURGED, KEY_REPLAY, KEY_RETIREMENT,
     KEY_ROWS_ELSEWHERE, KEY_SCHEMA, KEY_SYNC, PREFIX_ACK, PREFIX_BATCH_REQUEST_ID, PREFIX_CURSOR, PREFIX_QUARANTINE,
     PREFIX_RECENT, PREFIX_REPORT, PREFIX_REQUEST_ID,
 };
@@ -209,7 +209,7 @@ pub(crate) struct TabletState {
     /// All other deletes.
     pub(crate) recent_deletes: Deletes,
     pub(crate) late: LateList,
-    pub(crate) oldest_cells: OldestCells,
+    pub(crate) arrivals: Arrivals,
     pub(crate) changes: Option<Arc<ChangeLog>>,
     pub(crate) retirement: Option<Retirement>,
     /// The inherited part of `rows_applied` that other tablets report.
@@ -235,7 +235,7 @@ impl TabletState {
             purged_deletes: Arc::default(),
             recent_deletes: Deletes::default(),
             late: LateList::default(),
-            oldest_cells: OldestCells::default(),
+            arrivals: Arrivals::default(),
             changes: None,
             retirement: None,
             rows_elsewhere: 0,
@@ -254,8 +254,8 @@ impl TabletState {
         if let Some(bytes) = engine.state(KEY_LATE).map_err(fault)? {
             state.late = LateList::decode(&bytes).map_err(corrupt)?;
         }
-        if let Some(bytes) = engine.state(KEY_OLDEST_CELLS).map_err(fault)? {
-            state.oldest_cells = OldestCells::decode(&bytes).map_err(corrupt)?;
+        if let Some(bytes) = engine.state(KEY_ARRIVALS).map_err(fault)? {
+            state.arrivals = Arrivals::decode(&bytes).map_err(corrupt)?;
         }
         if let Some(bytes) = engine.state(KEY_CHANGES).map_err(fault)? {
             state.changes = Some(Arc::new(ChangeLog::decode(&bytes).map_err(corrupt)?));

@@ -12,7 +12,7 @@
 
 use super::Tablet;
 use super::files::Prepared;
-use crate::apply::oldest_cells::OldestCells;
+use crate::apply::arrivals::Arrivals;
 use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::{ApplyState, for_each};
 use crate::command::operation::ingest::Source;
@@ -216,7 +216,7 @@ impl Tablet {
         for cells in prepared.inline {
             self.propose_load(cells).await?;
         }
-        self.propose_files(Source::Backup, prepared.files, &OldestCells::default())
+        self.propose_files(Source::Backup, prepared.files, &Arrivals::default())
             .await?;
         Ok(count)
     }

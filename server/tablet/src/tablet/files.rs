@@ -1,7 +1,7 @@
 //! The leader's side of moving series blocks as files, for a restore and for a copy (ADR 90).
 
 use super::Tablet;
-use crate::apply::oldest_cells::OldestCells;
+use crate::apply::arrivals::Arrivals;
 use crate::command::operation::ingest::{self, Ingest, Source};
 use crate::propose::proposal::{Foreign, Proposal};
 use tidemark_base::Result;
@@ -60,7 +60,7 @@ impl Tablet {
         &self,
         source: Source,
         files: Vec<(BlockFiles, Vec<Attachment>)>,
-        oldest_cells: &OldestCells,
+        arrivals: &Arrivals,
     ) -> Result<()> {
         for (built, attachments) in files {
             let offer = Offer {
@@ -77,14 +77,14 @@ impl Tablet {
             };
             let families = built.families.clone();
             let bounds = built.origins.bounds().collect();
-            let oldest_cells = oldest_cells.clone();
+            let arrivals = arrivals.clone();
             let encode = Box::new(move |commit_ts| {
                 ingest::encode(&Ingest {
                     commit_ts,
                     source,
                     families,
                     bounds,
-                    oldest_cells,
+                    arrivals,
                 })
             });
             let proposal = |responder| Proposal::Timed(foreign, encode, attachments, responder);

@@ -1,11 +1,11 @@
 //! Decides whether a read as of a time is exact: nothing that it needs has been purged, or is still to come (R26).
 
 use super::Tablet;
-use crate::apply::oldest_cells::OldestCells;
+use crate::apply::arrivals::{Arrival, Arrivals};
 use crate::apply::state::ApplyState;
 use crate::error;
 use crate::state_keys::KEY_APPLY_STATE;
-use crate::state_keys::KEY_OLDEST_CELLS;
+use crate::state_keys::KEY_ARRIVALS;
 use tidemark_base::FamilyId;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result};
 use tidemark_engine::{CancelCheck, Engine, EngineError};
@@ -50,15 +50,15 @@ impl Tablet {
         Ok(self.replication_state().hlc_max >= hlc || self.pin_purge_horizon(Hlc::MIN).await? >= hlc)
     }
 
-    /// Returns a timestamp that no cell of the family precedes if it was committed at `since_ms` or later, or `None` if
-    /// there is no such cell. Leader only.
-    pub async fn oldest_cell_since(&self, family: FamilyId, since_ms: u64) -> Result<Option<i64>> {
+    /// Returns spans that cover the timestamp of every cell of the family that arrived at `since_ms` or later. Leader
+    /// only.
+    pub async fn arrivals_since(&self, family: FamilyId, since_ms: u64) -> Result<Vec<Arrival>> {
         self.read_index().await?;
         let read = move |engine: &dyn Engine, _: CancelCheck<'_>| {
-            let record = engine.state(KEY_OLDEST_CELLS)?.unwrap_or_default();
-            let oldest_cells = OldestCells::decode(&record)
-                .map_err(|error| EngineError::Inconsistent(format!("record of the oldest cells: {error}")))?;
-            Ok(oldest_cells.since(family, since_ms))
+            let record = engine.state(KEY_ARRIVALS)?.unwrap_or_default();
+            let arrivals = Arrivals::decode(&record)
+                .map_err(|error| EngineError::Inconsistent(format!("record of arrivals: {error}")))?;
+            Ok(arrivals.since(family, since_ms))
         };
         self.with_engine(read).await
     }

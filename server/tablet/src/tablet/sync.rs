@@ -3,7 +3,7 @@
 
 use super::Tablet;
 use super::files::Prepared;
-use crate::apply::oldest_cells::OldestCells;
+use crate::apply::arrivals::Arrivals;
 use crate::command::operation::clear_salvage;
 use crate::command::operation::import::{self, Copied, Import, Source};
 use crate::command::operation::ingest;
@@ -154,11 +154,11 @@ impl Tablet {
                 let has_readers = schema.changes_ms.is_some() && schema.versions.local >= ClusterVersion::BOUNDED_HEALS;
                 let is_known = has_readers && had_rows && known.includes(&entry_batch, &rejections)?;
                 let prepared = Prepared::new(engine, &entry_batch, &stays_inline, should_continue)?;
-                let oldest_cells = OldestCells::of_entry_batch(&schema, &entry_batch)
+                let arrivals = Arrivals::of_entry_batch(&schema, &entry_batch)
                     .map_err(|error| EngineError::Invalid(format!("invalid entry batch: {error}")))?;
-                Ok((Copied { round, is_known }, rejections, prepared, oldest_cells))
+                Ok((Copied { round, is_known }, rejections, prepared, arrivals))
             };
-            let (copied, rejections, prepared, oldest_cells) = self.with_engine(prepare).await?;
+            let (copied, rejections, prepared, arrivals) = self.with_engine(prepare).await?;
             for rejection in rejections {
                 self.propose_import(Source::Rejection(copied), rejection.tombstones, rejection.salvage)
                     .await?;
@@ -167,7 +167,7 @@ impl Tablet {
                 self.propose_import(Source::Copy(copied), entries, EntryBatch::default())
                     .await?;
             }
-            self.propose_files(ingest::Source::Copy(copied), prepared.files, &oldest_cells)
+            self.propose_files(ingest::Source::Copy(copied), prepared.files, &arrivals)
                 .await
         })
     }

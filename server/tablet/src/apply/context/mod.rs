@@ -9,7 +9,7 @@
 //! large. Each commit includes the position of its last complete entry, so replay after a crash resumes at exactly the
 //! right place. Only [`ApplyContext::commit_retention`] and [`ApplyContext::ingest`] commit a part of an entry.
 
-mod oldest_cells;
+mod arrivals;
 mod request_ids;
 
 use crate::apply::machine::durable_index;
@@ -22,7 +22,7 @@ use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
-use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_OLDEST_CELLS, KEY_PURGED, KEY_SCHEMA, KEY_SYNC};
+use crate::state_keys::{KEY_APPLIED, KEY_APPLY_STATE, KEY_ARRIVALS, KEY_PURGED, KEY_SCHEMA, KEY_SYNC};
 use crate::sync::deletes::Part;
 use crate::sync::state::SyncState;
 use crate::{clock_lead, error, mutants};
@@ -86,8 +86,8 @@ pub(crate) struct ApplyContext<'a> {
     before_entry: Effects,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
-    /// True if the next commit must also store the record of the oldest cells.
-    oldest_cells_changed: bool,
+    /// True if the next commit must also store the record of arrivals.
+    arrivals_changed: bool,
     /// A commit failed because the disk is full. None of its batch was written.
     no_space: bool,
 }
@@ -107,7 +107,7 @@ impl<'a> ApplyContext<'a> {
             batch,
             before_entry,
             dirty: false,
-            oldest_cells_changed: false,
+            arrivals_changed: false,
             no_space: false,
         }
     }
@@ -173,9 +173,8 @@ impl<'a> ApplyContext<'a> {
         }
         self.batch.put_state(KEY_APPLY_STATE, &self.state.apply_state.encode());
         self.batch.put_state(KEY_APPLIED, &self.state.applied.encode());
-        if std::mem::take(&mut self.oldest_cells_changed) {
-            self.batch
-                .put_state(KEY_OLDEST_CELLS, &self.state.oldest_cells.encode());
+        if std::mem::take(&mut self.arrivals_changed) {
+            self.batch.put_state(KEY_ARRIVALS, &self.state.arrivals.encode());
         }
         let full = std::mem::replace(&mut self.batch, self.engine.write_batch());
         self.before_entry = Effects::of(self.state, &*self.batch);

@@ -106,10 +106,10 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         return Ok(response::failed(&error));
     }
     ctx.import(&command.entries)?;
-    let oldest_cells = ctx.oldest_cells_of(&command.entries)?;
+    let arrivals = ctx.arrivals_of(&command.entries)?;
     match command.source {
-        Source::Copy(_) | Source::Rejection(_) => ctx.note_copied_cells(&oldest_cells),
-        Source::Repair { .. } => ctx.note_repaired_cells(&oldest_cells),
+        Source::Copy(_) | Source::Rejection(_) => ctx.note_copied_cells(&arrivals),
+        Source::Repair { .. } => ctx.note_repaired_cells(&arrivals),
     }
     let CommitTs { region, hlc, .. } = command.commit_ts;
     match command.source {

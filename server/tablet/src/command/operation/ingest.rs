@@ -1,17 +1,17 @@
 //! The ingest command: adds the files of series blocks that are attached to its entry (ADR 90).
 //!
 //! ```text
-//! ingest := 0x16 | commit_ts(14) | source | n varint, n x family u32 | n varint, n x commit_ts(14) | [oldest]
+//! ingest := 0x16 | commit_ts(14) | source | n varint, n x family u32 | n varint, n x commit_ts(14) | [arrivals]
 //! source := 0x00                 loaded from a backup
 //!         | 0x01 round u64       copied from a peer
 //!         | 0x02 round u64       the same, for blocks that the tablet has had
-//! oldest := slice                an `OldestCells` record, unless it is empty; since cluster version 3
+//! arrivals := slice              an `Arrivals` record, unless it is empty; since cluster version 3
 //! ```
 //! It has the effect of a load or an import of the same blocks. Apply does not read them, so the command lists their
 //! families, the least and the greatest commit timestamp of each epoch and region, and the age of their cells.
 
+use crate::apply::arrivals::Arrivals;
 use crate::apply::context::ApplyContext;
-use crate::apply::oldest_cells::OldestCells;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::operation::import::Copied;
 use crate::command::operation::load;
@@ -41,7 +41,7 @@ pub(crate) struct Ingest {
     pub(crate) source: Source,
     pub(crate) families: Vec<FamilyId>,
     pub(crate) bounds: Vec<CommitTs>,
-    pub(crate) oldest_cells: OldestCells,
+    pub(crate) arrivals: Arrivals,
 }
 
 pub(crate) fn encode(command: &Ingest) -> Bytes {
@@ -60,8 +60,8 @@ pub(crate) fn encode(command: &Ingest) -> Bytes {
     for bound in &command.bounds {
         put_commit_ts(&mut out, *bound);
     }
-    if !command.oldest_cells.is_empty() {
-        put_slice(&mut out, &command.oldest_cells.encode());
+    if !command.arrivals.is_empty() {
+        put_slice(&mut out, &command.arrivals.encode());
     }
     out.into()
 }
@@ -77,11 +77,11 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Ingest, Malformed> {
     let families = families.collect::<Result<_, _>>()?;
     let bounds = (0..r.length(r.remaining(), "too many bounds")?).map(|_| get_commit_ts(r));
     let bounds = bounds.collect::<Result<_, _>>()?;
-    let mut oldest_cells = OldestCells::default();
+    let mut arrivals = Arrivals::default();
     if !r.is_empty() {
-        oldest_cells = OldestCells::decode(r.slice(r.remaining(), "the oldest cells are too long")?)?;
-        if oldest_cells.is_empty() {
-            return Err(Malformed("the record of the oldest cells is empty"));
+        arrivals = Arrivals::decode(r.slice(r.remaining(), "the record of arrivals is too long")?)?;
+        if arrivals.is_empty() {
+            return Err(Malformed("the record of arrivals is empty"));
         }
     }
     Ok(Ingest {
@@ -89,7 +89,7 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Ingest, Malformed> {
         source,
         families,
         bounds,
-        oldest_cells,
+        arrivals,
     })
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn apply(
         });
     }
     ctx.state.apply_state.rows_applied += 1;
-    ctx.note_copied_cells(&command.oldest_cells);
+    ctx.note_copied_cells(&command.arrivals);
     let CommitTs { region, hlc, .. } = command.commit_ts;
     match command.source {
         Source::Backup => ctx.log_gap(Cause::Restore, region, hlc, TimestampRange::ALL),

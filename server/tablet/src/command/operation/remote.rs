@@ -104,8 +104,8 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     for (_, entry_batch) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
         let entries = entry_batch.clip(&shared_rows);
         ctx.import(&entries)?;
-        let oldest_cells = ctx.oldest_cells_of(&entries)?;
-        ctx.note_repaired_cells(&oldest_cells);
+        let arrivals = ctx.arrivals_of(&entries)?;
+        ctx.note_repaired_cells(&arrivals);
         ctx.log_entries(
             Cause::Repair,
             stream.region,

@@ -293,6 +293,57 @@ async fn one_late_reading_for_the_expiring_bucket_is_a_hole() {
     .await;
 }
 
+/// Swaps the readings of two devices at different sites, which leaves the totals over all sites unchanged.
+async fn swap(source: &Table, micros: i64) -> Result<()> {
+    let readings = cells(source).await?;
+    for (from, to) in [(0, 1), (1, 0)] {
+        let value = readings[&(device(from), "heat".to_owned(), micros)];
+        source
+            .put(device(to), "m", "heat", Timestamp::from_micros(micros), value)
+            .await?;
+    }
+    Ok(())
+}
+
+/// INV-172
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_correction_that_leaves_the_totals_unchanged_is_noticed_also_after_a_restart() {
+    run_test(async {
+        let mut cluster = TestCluster::one(1, "").await?;
+        run(&cluster, EAST, CREATE_SOURCE).await?;
+        let [source, rollup] = ["fleet", "sites"].map(|name| cluster.clients[EAST].table(name));
+        let [swapped, repeated, open] = [50, 40, 5].map(hours_ago);
+        write(&source, [swapped, repeated, open].into_iter()).await?;
+        write_sites(&source).await?;
+        let create = "rollup create sites --from fleet --every 1h --by meta:site";
+        run(&cluster, EAST, create).await?;
+
+        swap(&source, open).await?;
+        write(&source, [repeated].into_iter()).await?;
+        expect_equal(&cluster, EAST, "a swap in the window, and duplicates beyond it").await?;
+
+        // The first restart comes before the worker has seen the swap, and the second comes after the report.
+        run(&cluster, EAST, "rollup stop sites").await?;
+        swap(&source, swapped).await?;
+        run(&cluster, EAST, &format!("{create} --no-wait")).await?;
+        for restarts in [true, false] {
+            let cli = cluster.cli(EAST)?;
+            cli.rejected(&["rollup", "wait", "sites"], 5, &["rollup refresh"])
+                .await?;
+            let status = rollup.rollup_status().await?;
+            ensure!(status.outdated == Some(swapped..swapped + HOUR), "{status:?}");
+            if restarts {
+                cluster.world.regions[EAST].kill_all()?;
+                cluster.world.regions[EAST].start_all()?;
+                cluster.world.regions[EAST].wait_ready(TIMEOUT).await?;
+            }
+        }
+        run(&cluster, EAST, "rollup refresh sites --yes").await?;
+        expect_equal(&cluster, EAST, "a swap beyond the window, and a refresh").await
+    })
+    .await;
+}
+
 /// INV-135
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_lowers_no_bucket_even_if_the_ttl_is_raised_or_the_source_replaced() {
