@@ -114,6 +114,8 @@ Test for longer
            run one decoder, or each in turn, under libFuzzer (default: 60 s); targets: tests/decoders/corpus
 
 Measure
+  performance --victoria-metrics PATH [--scale F] [--resume]
+           measure a release, and write the tables of docs/PERFORMANCE.md and the README, and their chart
   bench [NAME] [FILTER]
            criterion benchmarks of the codecs, the head, the merge and the Raft log
            NAME: layouts or raft_log; series, throughput and ship_codecs print reports instead
@@ -673,6 +675,15 @@ run_floors() {
     exec "$TARGET/release/tidemark-floors" "$@"
 }
 
+# The script calls ./x for each measurement, and resolves the user's paths itself.
+run_performance() {
+    local script="$PWD/benches/performance.py"
+    require_linux
+    command -v python3 >/dev/null || install_packages python3
+    cd "$CALLER_DIR"
+    exec python3 "$script" "$@"
+}
+
 run_kafka_rate() {
     while (($#)); do
         case "$1:${2:-}" in
@@ -683,17 +694,25 @@ run_kafka_rate() {
         shift 2
     done
     install_kafka_broker
-    measure_gateway kafka
-}
-
-# Runs the module NAME_rate of tests/interop with release binaries.
-measure_gateway() {
     setup_with_kafka
+    # The test itself writes through the Rust client, so it must be optimized too.
     local build=("${OPTIMIZED_BUILD[@]}" --features interop)
-    build_optimized tidemarkd tidemark "tidemark-$1"
+    build_optimized tidemarkd tidemark tidemark-kafka
     cargo build "${build[@]}" --test interop
     say "measuring; keep other load off this machine"
-    TIDEMARK_TEST_PREBUILT=1 cargo test "${build[@]}" --test interop -- "$1_rate::"
+    TIDEMARK_TEST_PREBUILT=1 cargo test "${build[@]}" --test interop -- kafka_rate::
+}
+
+# A Java client makes the load, so the test that starts the programs comes from the test build.
+run_hbase_rate() {
+    local build=("${TEST_BUILD[@]}" --features interop)
+    prepare_hbase
+    setup_with_kafka
+    build_optimized tidemarkd tidemark tidemark-hbase
+    select_test_build
+    cargo build "${build[@]}" --test interop
+    say "measuring; keep other load off this machine"
+    TIDEMARK_TEST_BINARIES="$(realpath "$TARGET/release")" cargo test "${build[@]}" --test interop -- hbase_rate::
 }
 
 # The wrapper adds coverage instrumentation to the workspace crates only; dependencies are reused.
@@ -741,7 +760,9 @@ source tests/tools/dist.sh
 command="${1:-help}"
 [[ $# -eq 0 ]] || shift
 # The other commands pass --help to their program.
-if [[ " $* " =~ \ (--help|-h)\  && ! $command =~ ^(demo|simulate|nemesis|mutants|link|compare|floors)$ ]]; then command=help; fi
+if [[ " $* " =~ \ (--help|-h)\  && ! $command =~ ^(demo|simulate|nemesis|mutants|link|compare|floors|performance)$ ]]; then
+    command=help
+fi
 if (($#)) && [[ $command =~ ^(build|fmt|docs|hbase-rate)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
@@ -776,8 +797,9 @@ case "$command" in
     link) run_link "$@" ;;
     compare) run_compare "$@" ;;
     floors) run_floors "$@" ;;
+    performance) run_performance "$@" ;;
     kafka-rate) run_kafka_rate "$@" ;;
-    hbase-rate) prepare_hbase; measure_gateway hbase ;;
+    hbase-rate) run_hbase_rate ;;
     help | --help | -h) help ;;
     *) help >&2; die "unknown command '$command'" ;;
 esac

@@ -57,7 +57,11 @@ static BUILDS: [Build; 4] = [
 /// Returns the path of a workspace binary in the running executable's profile directory.
 ///
 /// Under cargo, the first call may block while the binary is rebuilt. `TIDEMARK_TEST_PREBUILT` disables that.
+/// `TIDEMARK_TEST_BINARIES` names another directory, for example with optimized binaries.
 pub fn binary(name: &str) -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os("TIDEMARK_TEST_BINARIES") {
+        return Ok(Path::new(&directory).join(name));
+    }
     let executable = std::env::current_exe()?;
     let dir = executable.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
     let dir = dir.context("the running executable has no parent directory")?;
