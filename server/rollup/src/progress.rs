@@ -251,12 +251,12 @@ impl Progress {
         self.compared_at = at;
         self.groups_hash = groups_hash;
         self.settle();
-        self.to_repair(buckets)
+        self.choose_repairs(buckets)
     }
 
     /// All stale buckets if that is little work, and otherwise those that lack the most. Every second time, the
     /// buckets that have waited longest come first, because late devices could keep them waiting for ever.
-    fn to_repair(&mut self, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
+    fn choose_repairs(&mut self, buckets: &[Compared]) -> (Vec<Range<i64>>, u64) {
         let Some((first, last)) = self.stale.values().next().zip(self.stale.values().next_back()) else {
             return (Vec::new(), 0);
         };
