@@ -136,7 +136,8 @@ def test_java_values_under_binary_keys_become_numbers(server: Node, tmp_path: Pa
     table.write(pa.Table.from_pylist([{"row": key, "timestamp": TIME, **java}, odd]))
     types = "d:type.a=float64,type.b=float32,type.c=int16,type.d=bool"
     cli(server, "table", "alter", "t", "--set-family", types)
-    with pytest.raises(tidemark.InvalidArgumentError, match=r"type\.a=float64\+bytes"):
+    mismatch = r"column d:a has type float64, but .* has a value of type bytes.*data-model\.md#new-columns"
+    with pytest.raises(tidemark.InvalidArgumentError, match=mismatch):
         table.scan().to_arrow()
     cli(server, "table", "alter", "t", "--set-family", "d:type.a=float64+bytes")
     numbers = {"row": key, "timestamp": TIME, "a": 21.5, "b": 0.5, "c": -2, "d": True}
