@@ -37,11 +37,7 @@ async fn typed_columns(cluster: &TestCluster, region: usize) -> Result<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invented_names_fail_no_write_and_give_their_place_back_in_both_regions() {
     run_test(async {
-        let mut world = tidemark_harness::World::prepare(WorldOptions::two(1))?;
-        for node in world.regions.iter_mut().flat_map(|region| &mut region.nodes) {
-            node.add_environment([("TIDEMARK_STORAGE__GC_INTERVAL".into(), "1s".into())]);
-        }
-        let cluster = TestCluster::start_prepared(world).await?;
+        let mut cluster = TestCluster::start(WorldOptions::two(1)).await?;
         cluster.add_peers().await?;
         run(
             &cluster,
@@ -68,10 +64,18 @@ async fn invented_names_fail_no_write_and_give_their_place_back_in_both_regions(
         ensure!(!typed_columns(&cluster, 0).await?.contains("m:junk-1\""));
 
         run(&cluster, 0, "delete fleet --prefix faulty --yes").await?;
+        // The passes become frequent only now. Otherwise, two of them could fall between a type and its first value.
+        let owner = cluster.world.regions[0].node(1)?;
+        owner.kill()?;
+        owner.add_environment([("TIDEMARK_STORAGE__GC_INTERVAL".into(), "1s".into())]);
+        owner.start()?;
         for region in [0, 1] {
             wait_for("the unused names to go", TIMEOUT, || async {
                 let listed = typed_columns(&cluster, region).await?;
-                Ok((listed.contains("m:door") && !listed.contains("junk")).then_some(()))
+                let remaining = listed.matches("m:junk-").count();
+                ensure!(listed.contains("m:door"), "region {region} has no type for m:door");
+                ensure!(remaining == 0, "region {region} still has {remaining} invented names");
+                Ok(Some(()))
             })
             .await?;
         }
