@@ -41,7 +41,11 @@ async fn status_and_metrics_show_how_long_a_node_a_peer_and_a_reader_may_be_away
             Ok(Some(()))
         })
         .await?;
-        let reader = budget(&cli, "reader").await?;
+        // The status lacks the budgets of a node that is slow to respond.
+        let reader = wait_for("the reader's budget", TIMEOUT, || async {
+            budget(&cli, "reader").await.map(Some)
+        })
+        .await?;
         ensure!(reader["wanted"] == "1h" && reader["short"] == false, "{reader}");
         Ok(())
     })

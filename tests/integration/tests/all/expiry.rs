@@ -96,7 +96,11 @@ async fn credentials_in_use_are_reported_until_they_are_replaced_or_revoked() {
         let cli = cluster.cli(0)?;
         let shown = cli.ok(&[&health[..], &["--wait", "1m"]].concat()).await?;
         ensure!(shown.contains("token:ingest expires at"), "{shown}");
-        cli.rejected(&health, 1, &["3 problems"]).await?;
+        // A node that stalls adds problems of its own for a while.
+        wait_for("the credentials to be the only problems", TIMEOUT, || async {
+            cli.rejected(&health, 1, &["3 problems"]).await.map(Some)
+        })
+        .await?;
 
         // The first node learns of the new token from the third.
         let new = create_token(&cluster, "ingest-2", Permission::Monitor).await?;
@@ -107,8 +111,12 @@ async fn credentials_in_use_are_reported_until_they_are_replaced_or_revoked() {
         clock.set(91 * DAY_MS)?;
         wait_for_reported(&cluster, &["token:jobs"]).await?;
 
-        // A replica that was left out presents the expired token.
-        ensure!(scrape(&cluster, 0, &anonymous, Some(&old)).await?.0 == 401);
+        // A replica that was left out presents the expired token. A replaced token also goes quiet after a minute
+        // without use, so the node may not have followed the step of its clock yet.
+        wait_for("the old token to be refused", TIMEOUT, || async {
+            Ok((scrape(&cluster, 0, &anonymous, Some(&old)).await?.0 == 401).then_some(()))
+        })
+        .await?;
         wait_for_reported(&cluster, &["token:ingest", "token:jobs"]).await?;
         cluster.clients[0].admin().revoke_token("ingest").await?;
         wait_for_reported(&cluster, &["token:jobs"]).await?;

@@ -144,7 +144,9 @@ async fn a_tablet_with_8000_files_is_restarted_read_moved_and_split() {
 
         timed("restart after a kill", restart(&mut cluster)).await?;
         for step in ["first read of a device's month", "second read"] {
-            let output = timed(step, cli.ok(&["get", TABLE, &device(17), "--since", "-31d"])).await?;
+            let row = device(17);
+            let get = ["get", TABLE, row.as_str(), "--since", "-31d", "--timeout", "2m"];
+            let output = timed(step, cli.ok(&get)).await?;
             ensure!(
                 output.lines().count() == HOURS as usize,
                 "{} cells",

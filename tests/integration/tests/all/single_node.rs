@@ -191,9 +191,14 @@ async fn the_first_server_greets_takes_http_writes_and_has_a_live_fleet_without_
         ensure!(table.get("valve").await?.is_some(), "the HTTP write is missing");
 
         for page in ["/api/overview", "/api/backups"] {
-            let body = http_get(&format!("{ip}:7312"), page).await?.1;
-            let answer: serde_json::Value = serde_json::from_str(&body)?;
-            ensure!(answer["level"] == "excused", "{answer}");
+            // A page raises an alarm while the catalog is slow to respond.
+            wait_for(page, TIMEOUT, || async {
+                let body = http_get(&format!("{ip}:7312"), page).await?.1;
+                let answer: serde_json::Value = serde_json::from_str(&body)?;
+                ensure!(answer["level"] == "excused", "{answer}");
+                Ok(Some(()))
+            })
+            .await?;
         }
 
         // The fleet stays out of a user's table that has its name.

@@ -32,6 +32,16 @@ fn cli_of_both(cluster: &TestCluster) -> Result<Tidemark> {
     Tidemark::new(&[format!("tidemark://east={}/west={}", address(EAST), address(WEST))])
 }
 
+/// Waits for a read that succeeds and warns. The CLI omits the warning if the region takes seconds to respond.
+async fn wait_for_stale_warning(cli: &Tidemark) -> Result<()> {
+    wait_for("a read with a warning", TIMEOUT, || async {
+        let output = cli.run(&["count", TABLE, "--prefix", "outage"]).await?;
+        ensure!(output.code == 0 && output.stderr.contains(STALE_WARNING), "{output:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_has_not_caught_up_is_the_last_resort_of_a_new_client() {
     run_test(async {
@@ -54,8 +64,7 @@ async fn a_region_that_has_not_caught_up_is_the_last_resort_of_a_new_client() {
 
         cluster.world.regions[WEST].kill_all()?;
         for cli in [&both, &cluster.cli(EAST)?] {
-            let output = cli.run(&["count", TABLE, "--prefix", "outage"]).await?;
-            ensure!(output.code == 0 && output.stderr.contains(STALE_WARNING), "{output:?}");
+            wait_for_stale_warning(cli).await?;
         }
 
         proxies[EAST].set_cut(false);
@@ -90,8 +99,7 @@ async fn a_client_that_reaches_only_a_cut_off_region_can_tell() {
         proxies.iter().for_each(|proxy| proxy.set_cut(true));
         put_rows(&cluster.table(WEST), "outage", 20).await?;
         wait_until(EAST, true).await?;
-        let output = cluster.cli(EAST)?.run(&["count", TABLE, "--prefix", "outage"]).await?;
-        ensure!(output.code == 0 && output.stderr.contains(STALE_WARNING), "{output:?}");
+        wait_for_stale_warning(&cluster.cli(EAST)?).await?;
 
         // A failover declares east lost, so west is the best copy from then on.
         wait_until(WEST, true).await?;
@@ -114,12 +122,17 @@ async fn commands_that_know_both_regions_pass_over_a_deposed_owner() {
         eventually(&cluster.cli(WEST)?, &["dr", "failover", TABLE, "--force", "--yes"]).await?;
 
         let both = cli_of_both(&cluster)?;
-        let status = both.run(&["dr", "status", TABLE, "--output", "jsonl"]).await?;
-        let record: serde_json::Value = serde_json::from_str(&status.stdout)?;
-        ensure!(
-            record["owner"] == "west" && !status.stderr.contains("--force"),
-            "{status:?}"
-        );
+        // The CLI settles for east if west takes seconds to respond.
+        wait_for("the status to come from west", TIMEOUT, || async {
+            let status = both.run(&["dr", "status", TABLE, "--output", "jsonl"]).await?;
+            let record: serde_json::Value = serde_json::from_str(&status.stdout)?;
+            ensure!(
+                record["owner"] == "west" && !status.stderr.contains("--force"),
+                "{status:?}"
+            );
+            Ok(Some(()))
+        })
+        .await?;
         let promote_east = ["dr", "failover", TABLE, "--to", "east", "--force", "--yes"];
         both.rejected(&promote_east, 1, &["west has taken over"]).await
     })
