@@ -70,8 +70,9 @@ struct Window {
 }
 
 impl<'a> Layers<'a> {
-    /// Reads the indexes. `chain` starts with the newest backup, and `rows` is not empty.
+    /// Reads the indexes. `chain` starts with the newest backup.
     pub(crate) async fn open(store: &'a Store, chain: &'a [Manifest], rows: &RowRange) -> Result<Layers<'a>> {
+        debug_assert!(!rows.is_empty(), "the range of rows is empty");
         let (mut layers, mut newest) = (Vec::new(), Vec::new());
         for manifest in chain.iter().rev() {
             let (id, mut own) = (&manifest.id, Vec::new());

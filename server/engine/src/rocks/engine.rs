@@ -90,7 +90,7 @@ impl Engine for RocksEngine {
     fn set_schema(&self, schema: Arc<TableSchema>) {
         {
             // A finishing flush also updates the compaction filter's schema. The lock orders the two updates.
-            let _writer = self.db.writer.lock();
+            let writer = self.db.writer.lock();
             self.db.schema.store(Some(schema.clone()));
             // All writes under the old schema are committed. If none is unflushed, replay after a crash starts at this
             // schema, so it counts as flushed.
@@ -98,7 +98,7 @@ impl Engine for RocksEngine {
                 0 => Some(schema.clone()),
                 _ => self.db.filter.schema(),
             };
-            self.db.filter.set_schemas(flushed, Some(&schema));
+            self.db.filter.set_schemas(&writer, flushed, Some(&schema));
         }
         self.series.forget_next_expiry();
         self.row_cache.set_schema(Some(&schema));

@@ -3,10 +3,11 @@
 //! A compaction sees only some files, so it keeps the tombstones of live families. `gc::policy` explains which cells it
 //! can still drop.
 
+use super::db::Writer;
 use crate::gc::policy::{GcContext, GcDecision, GcPolicy, Pass};
 use crate::range_entry::RangeEntries;
 use arc_swap::ArcSwapOption;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
@@ -66,8 +67,13 @@ impl FilterState {
     }
 
     /// Makes compactions use the families on which both schemas agree. Call this before the first commit under a new
-    /// schema and after each flush. Calls must be serialised.
-    pub(super) fn set_schemas(&self, flushed: Option<Arc<TableSchema>>, applied: Option<&TableSchema>) {
+    /// schema and after each flush. The writer's lock orders the calls.
+    pub(super) fn set_schemas(
+        &self,
+        _writer: &MutexGuard<'_, Writer>,
+        flushed: Option<Arc<TableSchema>>,
+        applied: Option<&TableSchema>,
+    ) {
         let both = flushed.zip(applied);
         self.schema
             .store(both.map(|(flushed, applied)| unchanged_families(&flushed, applied)));

@@ -43,7 +43,7 @@ impl Database {
                     writer.flushing_horizon
                 };
                 self.filter.set_flushed(state);
-                self.filter.set_schemas(schema, self.schema.load().as_deref());
+                self.filter.set_schemas(&writer, schema, self.schema.load().as_deref());
                 drop(writer);
                 self.begin_step()
             }

@@ -50,6 +50,7 @@ impl RecordBuilder {
     /// Adds a cell for which [`RecordBuilder::accepts`] is true.
     #[inline]
     pub(crate) fn push(&mut self, cell: &CellRef<'_>) {
+        debug_assert!(self.accepts(cell), "the cell belongs to another record");
         if self.timestamps.is_empty() {
             cell.row.clone_into(&mut self.row);
             (self.family, self.commit_ts) = (cell.family, cell.commit_ts);

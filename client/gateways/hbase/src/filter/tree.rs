@@ -145,8 +145,9 @@ impl Filter {
         }
     }
 
-    /// Begins a row. Must not be called once the filter [is done](Filter::is_done).
+    /// Begins a row, and returns true if the filter rejects the row's key.
     pub(super) fn rejects_key(&mut self, row: &[u8], budget: &mut Budget) -> Result<bool> {
+        debug_assert!(!self.is_done(), "a filter that is done cannot begin a row");
         Ok(match self {
             Filter::All(list) => list.all_reject_key(row, budget)?,
             Filter::Any(list) => list.any_reject_key(row, budget)?,
