@@ -75,6 +75,8 @@ pub(crate) struct Received {
     pub(crate) complete_until: i64,
     /// The same for the writes of the peers alone, if the source is active-active.
     pub(crate) peers_until: Option<i64>,
+    /// The source's tablets keep the record in every region, so the rollup can move without missing a write.
+    pub(crate) is_recorded_everywhere: bool,
     pub(crate) writes: Vec<Written>,
 }
 
@@ -233,6 +235,7 @@ impl Job {
             closed_until,
             complete_until: watermark.min(closed_until),
             peers_until: peers_take_writes.then_some(watermark),
+            is_recorded_everywhere: tables.source.versions.shared >= ClusterVersion::ARRIVALS,
             writes,
         }))
     }

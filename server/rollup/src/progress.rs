@@ -41,6 +41,8 @@ pub(crate) struct Progress {
     audit: Audit,
     /// The source that has replaced the status's source, until an audit has compared the buckets with it.
     new_source_id: Option<String>,
+    /// The source was replaced, and has not replied yet. Its first reply lists writes from before the replacement.
+    awaits_new_source: bool,
     /// The buckets that have received writes since they were last computed. Equal totals prove nothing there.
     written: RangeSet<i64>,
     /// `written` reflects every write that arrived before this time.
@@ -77,6 +79,8 @@ impl Progress {
         let mut written_until = status.updated_at - CLOCK_MARGIN_MICROS;
         if status.accounted_until > 0 {
             written_until = written_until.min(status.accounted_until);
+        } else if status.audited_at > 1 {
+            written_until = written_until.min(status.audited_at - CLOCK_MARGIN_MICROS);
         }
         Progress {
             audit: Audit::resume(&status),
@@ -92,6 +96,7 @@ impl Progress {
     pub(crate) fn replace_source(&mut self, source_id: String, suspect_until: i64) {
         self.status.expired_until = self.status.expired_until.max(suspect_until);
         self.status.accounted_until = 0;
+        self.awaits_new_source = true;
         let stored = suspect_until..self.status.complete_until;
         if self.status.source_id.is_empty() || stored.is_empty() {
             self.status.source_id = source_id;
@@ -147,6 +152,7 @@ impl Progress {
         }
         self.audit.expire(status);
         cut_before(&mut status.lost, retention.kept_from);
+        cut_before(&mut status.unverified, retention.kept_from);
         self.expire_written();
     }
 
@@ -154,8 +160,7 @@ impl Progress {
     fn expire_written(&mut self) {
         let status = &mut self.status;
         let expired = status.complete_from..status.readable_from;
-        // The first reply about a new source lists that source's whole past.
-        if status.accounted_until > 0 {
+        if !self.awaits_new_source {
             for times in self.written.iter() {
                 let lost = times.start.max(expired.start)..times.end.min(expired.end);
                 if !lost.is_empty() {
@@ -338,34 +343,58 @@ impl Progress {
     /// Records what the source has received since [`Progress::to_account_from`], or `None` if the source's tablets keep
     /// no record of that (INV-172).
     pub(crate) fn account_for(&mut self, received: Option<Received>) {
-        let status = &mut self.status;
         let Some(received) = received else {
-            status.accounted_until = 0;
+            self.status.accounted_until = 0;
+            self.status.has_record = false;
             return;
         };
+        self.mark_written(&received);
+        self.expire_written();
+        self.awaits_new_source = false;
+        if received.is_recorded_everywhere && !self.status.has_record {
+            // The record says nothing about earlier writes to the existing buckets. A new rollup has no buckets yet.
+            self.status.unverified = self.status.unverified_span();
+            self.status.has_record = true;
+        }
+        self.advance_accounting(received);
+    }
+
+    /// Adds the buckets of a reply's new writes to `written`.
+    fn mark_written(&mut self, received: &Received) {
         for written in &received.writes {
-            let mut times = written.times.clone();
-            // An audit has handled the final buckets, although an earlier worker may have left the open ones stale.
-            if written.arrived_at < status.accounted_until {
-                times.start = times.start.max(status.final_until);
+            if written.arrived_at < self.written_until {
+                continue;
             }
-            if written.arrived_at >= self.written_until && !times.is_empty() {
+            let mut times = written.times.clone();
+            // An audit has already handled such a write in the final buckets. An open bucket may still lack the write,
+            // because the previous worker may have stopped before it computed that bucket again.
+            if written.arrived_at < self.status.accounted_until {
+                times.start = times.start.max(self.status.final_until);
+            }
+            if !times.is_empty() {
                 self.written.insert(times);
             }
         }
         self.written_until = self.written_until.max(received.closed_until);
-        self.expire_written();
+    }
+
+    /// Advances `accounted_until` to the time of an earlier reply, once an audit that began after that reply has ended.
+    ///
+    /// That audit has handled every write of the earlier reply in the final buckets. An open bucket takes in its writes
+    /// at the latest when it becomes final.
+    fn advance_accounting(&mut self, latest: Received) {
         let status = &mut self.status;
-        if status.accounted_until == 0 {
-            // The rollup or its source is new, or the tablets have no record of earlier writes.
-            status.accounted_until = received.complete_until;
+        // The first time needs no audit if no write is waiting for an audit, as in a new rollup.
+        let first_written = self.written.first().map_or(i64::MAX, |times| times.start);
+        if status.accounted_until == 0 && status.gained.is_none() && first_written >= status.final_until {
+            status.accounted_until = latest.complete_until;
         }
-        // An audit that began after the earlier reply has seen all that had arrived by then. An open bucket takes in
-        // the rest when it becomes final.
         if let Some(earlier) = self.received.take_if(|earlier| earlier.at <= status.audited_at) {
             status.accounted_until = status.accounted_until.max(earlier.complete_until);
         }
-        self.received.get_or_insert(received);
+        if self.received.is_none() {
+            self.received = Some(latest);
+        }
     }
 
     /// The final buckets to compute again, because they may have gained readings.
@@ -382,6 +411,13 @@ impl Progress {
     /// Records a step of a refresh.
     pub(crate) fn refreshed(&mut self, times: &Range<i64>) {
         self.audit.refreshed(&mut self.status, times);
+        // A span cannot have a gap, so it shrinks only from its start. If its first bucket has expired, even during
+        // this step, the whole span stays.
+        let refreshed_from = times.start.max(self.status.readable_from);
+        let unverified = &mut self.status.unverified;
+        if unverified.as_ref().is_some_and(|span| span.start >= refreshed_from) {
+            cut_before(unverified, times.end);
+        }
     }
 }
 

@@ -47,10 +47,13 @@ pub(crate) enum Command {
         name: String,
     },
     Refresh(Refresh),
-    /// Stop reporting the buckets that are incomplete for good, because their readings have expired
+    /// Stop reporting the buckets that are lost, or that are unverified after an upgrade
     #[command(
         before_help = "Examples:\n  tidemark rollup accept telemetry_by_site",
-        after_help = "`rollup status` goes on listing these buckets as lost. A later hole is reported again."
+        after_help = "\
+A lost bucket is incomplete for good, because its readings have expired. An unverified bucket was computed before \
+`cluster finalize`, and may lack a correction. `rollup status` goes on listing both kinds of buckets. A later hole is \
+reported again."
     )]
     Accept {
         /// Rollup name
@@ -156,30 +159,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Create(create) => create.run(&client, context).await,
         Command::Status { name: None } => list(&client, context).await,
         Command::Status { name: Some(name) } => Watched::open(&client, &name).await?.describe(context).await,
-        Command::Wait { name } => {
-            let watched = Watched::open(&client, &name).await?;
-            watched.catch_up(context, false).await?;
-            let status = watched.table.rollup_status().await?;
-            print_record(context.format, &watched.fields(&status))?;
-            if let Some(hole) = status.hole() {
-                return Err(Failure::new(ExitStatus::Partial, hole.describe(&name)).hint(hole.action(&name)));
-            }
-            if status.accounted_until == 0 {
-                eprintln!(
-                    "note: the nodes may have compared only totals, which can miss a correction, or a late reading \
-                     for an expiring bucket; the full check begins once `tidemark cluster finalize` has run and all \
-                     peers have been reached"
-                );
-            }
-            watched.advise(&status);
-            Ok(())
-        }
-        Command::Accept { name } => {
-            let watched = Watched::open(&client, &name).await?;
-            let status = watched.table.rollup_status().await?;
-            watched.table.accept_lost_buckets(&status).await?;
-            watched.describe(context).await
-        }
+        Command::Wait { name } => wait(&client, context, &name).await,
+        Command::Accept { name } => accept(&client, context, &name).await,
         Command::Refresh(refresh) => refresh.run(&client, context).await,
         Command::Stop { name } => {
             let rollup = Watched::open(&client, &name).await?.rollup;
@@ -188,6 +169,45 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             Ok(())
         }
     }
+}
+
+async fn wait(client: &Client, context: &Context, name: &str) -> Result<()> {
+    let watched = Watched::open(client, name).await?;
+    watched.catch_up(context, false).await?;
+    let status = watched.table.rollup_status().await?;
+    print_record(context.format, &watched.fields(&status))?;
+    let unverified = Unverified::of(name, &status);
+    if let Some(hole) = status.hole() {
+        if let Some(unverified) = unverified {
+            unverified.warn();
+        }
+        return Err(Failure::new(ExitStatus::Partial, hole.describe(name)).hint(hole.action(name)));
+    }
+    if let Some(unverified) = unverified {
+        return Err(unverified.into_failure());
+    }
+    watched.advise(&status);
+    Ok(())
+}
+
+async fn accept(client: &Client, context: &Context, name: &str) -> Result<()> {
+    let watched = Watched::open(client, name).await?;
+    let status = watched.table.rollup_status().await?;
+    if status.acceptance().is_empty()
+        && let Some(unverified) = Unverified::of(name, &status)
+    {
+        return Err(unverified.into_failure());
+    }
+    watched.table.accept_rollup_buckets(&status).await?;
+    if let Some(span) = &status.lost {
+        eprintln!("accepted that {name} lacks readings within {}", format_span(span));
+    }
+    if let Some(span) = &status.unverified
+        && status.has_record
+    {
+        eprintln!("accepted that {name} is unverified within {}", format_span(span));
+    }
+    watched.describe(context).await
 }
 
 impl Create {
@@ -485,12 +505,14 @@ impl Watched {
             "incomplete"
         } else if status.purged.is_some() {
             "purged"
+        } else if status.unverified_span().is_some() {
+            "unverified"
         } else {
             "complete"
         }
     }
 
-    fn fields(&self, status: &RollupStatus) -> [(&'static str, Value); 16] {
+    fn fields(&self, status: &RollupStatus) -> [(&'static str, Value); 17] {
         let text = |text: &str| Value::from((!text.is_empty()).then_some(text));
         let time = |micros: i64| Value::from((!status.shape.is_empty()).then(|| format_time(micros)));
         let window = Duration::from_micros(self.rollup.window_micros.unsigned_abs());
@@ -511,6 +533,7 @@ impl Watched {
             ("lost", status.lost.as_ref().map(format_span).into()),
             ("error", text(&status.error)),
             ("readable_from", time(status.readable_from)),
+            ("unverified", status.unverified_span().as_ref().map(format_span).into()),
         ]
     }
 
@@ -525,6 +548,9 @@ impl Watched {
         let (name, source) = (self.table.name(), &self.rollup.source);
         if let Some(hole) = status.hole() {
             eprintln!("warning: {}; next: {}", hole.describe(name), hole.action(name));
+        }
+        if let Some(unverified) = Unverified::of(name, status) {
+            unverified.warn();
         }
         if let Some(span) = &status.purged {
             let span = format_span(span);
@@ -544,6 +570,42 @@ impl Watched {
                 "warning: {peer} has {source}, but not {name}; run: tidemark replication enable {name} --peer {peer}"
             );
         }
+    }
+}
+
+/// A report of the unverified buckets that no operator has accepted.
+struct Unverified {
+    message: String,
+    action: String,
+}
+
+impl Unverified {
+    /// Returns `None` if the rollup `name` has no such buckets.
+    fn of(name: &str, status: &RollupStatus) -> Option<Unverified> {
+        let times = status.unaccepted_unverified_span()?;
+        let message = format!(
+            "rollup {name} is unverified within {}: until an upgrade is finalized, the nodes compare only totals, \
+             and can miss a correction, or a reading that arrives just before it expires",
+            format_span(&times)
+        );
+        let accept = format!("run `tidemark rollup accept {name}` to keep these buckets as they are");
+        let action = if !status.has_record {
+            "run `tidemark cluster finalize` in every region, and then `tidemark rollup wait` again".to_owned()
+        } else if status.readable_from < times.end {
+            let refresh = format!("tidemark rollup refresh {name} --until {}", format_time(times.end));
+            format!("{accept}; if you have corrected readings, first run `{refresh}`")
+        } else {
+            accept
+        };
+        Some(Unverified { message, action })
+    }
+
+    fn warn(&self) {
+        eprintln!("warning: {}; next: {}", self.message, self.action);
+    }
+
+    fn into_failure(self) -> Failure {
+        Failure::new(ExitStatus::Partial, self.message).hint(self.action)
     }
 }
 

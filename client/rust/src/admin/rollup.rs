@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::ops::Range;
 use std::time::Duration;
 use tidemark_base::aggregate::Interval;
-use tidemark_base::rollup::{ACCEPTED_COLUMN, Grouping, Refresh, Rollup, STATUS_FAMILY, STATUS_ROW, Status};
+use tidemark_base::rollup::{Grouping, Refresh, Rollup, STATUS_FAMILY, STATUS_ROW, Status};
 use tidemark_base::{ErrorKind, Reason, ValueType};
 use tidemark_proto::v1::{self, rollup::Grouping as WireGrouping, rollup::Interval as WireInterval};
 
@@ -48,12 +48,17 @@ impl Table {
         Ok(Status::of_cells(texts))
     }
 
-    /// Accepts the buckets that `status` lists as lost, so that health and the metrics no longer report them.
-    pub async fn accept_lost_buckets(&self, status: &Status) -> Result<()> {
-        let Some(span) = status.acceptance() else {
+    /// Accepts the buckets that `status` lists as lost or as unverified. Health, the metrics and `rollup wait` then no
+    /// longer report these buckets.
+    pub async fn accept_rollup_buckets(&self, status: &Status) -> Result<()> {
+        let cells = status.acceptance();
+        if cells.is_empty() {
             return Ok(());
-        };
-        let request = RowMutation::new(STATUS_ROW).put(STATUS_FAMILY, ACCEPTED_COLUMN, SERVER_TIMESTAMP, span);
+        }
+        let mut request = RowMutation::new(STATUS_ROW);
+        for (qualifier, span) in cells {
+            request = request.put(STATUS_FAMILY, qualifier, SERVER_TIMESTAMP, span);
+        }
         self.mutate_row(request).await.map(drop)
     }
 

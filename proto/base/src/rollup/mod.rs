@@ -9,7 +9,7 @@
 
 mod status;
 
-pub use status::{ACCEPTED_COLUMN, Hole, Refresh, STATUS_FAMILY, STATUS_ROW, Status};
+pub use status::{Hole, Refresh, STATUS_FAMILY, STATUS_ROW, Status};
 
 use crate::aggregate::{Buckets, Interval, time_zone};
 use crate::error::{Error, Result};

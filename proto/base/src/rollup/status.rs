@@ -9,7 +9,9 @@ pub const STATUS_FAMILY: &str = "_rollup";
 /// The only row of that family.
 pub const STATUS_ROW: &[u8] = b"(status)";
 /// The column of [`Status::accepted`]. A client writes it, and the nodes only read it.
-pub const ACCEPTED_COLUMN: &str = "accepted";
+const ACCEPTED_COLUMN: &str = "accepted";
+/// The column of [`Status::accepted_unverified`]. A client writes it, and the nodes only read it.
+const ACCEPTED_UNVERIFIED_COLUMN: &str = "accepted_unverified";
 const REFRESH_PREFIX: &str = "refresh_";
 
 /// How far a rollup is. Times are in microseconds since the Unix epoch, and all but `updated_at` start a bucket.
@@ -55,6 +57,9 @@ pub struct Status {
     /// spans below, even if it has expired since. The time is 0 until the region has run `cluster finalize` and has
     /// heard from its peers.
     pub accounted_until: i64,
+    /// The source's tablets keep a record of their writes in every region, because every region has run
+    /// `cluster finalize`.
+    pub has_record: bool,
     /// The span of the final buckets that have received writes, and that the nodes have yet to compute again.
     pub gained: Option<Range<i64>>,
     /// The span of the buckets that were wrong or missing when their readings expired. Nothing can repair them.
@@ -66,6 +71,11 @@ pub struct Status {
     pub outdated: Option<Range<i64>>,
     /// The span of the final buckets that count readings which the source lacks. A refresh would lower them.
     pub purged: Option<Range<i64>>,
+    /// The span of the buckets that were computed before the source's tablets kept a record of their writes. Read it
+    /// through [`Status::unverified_span`], because the nodes add to it only when the record begins.
+    pub unverified: Option<Range<i64>>,
+    /// An operator has accepted the unverified buckets in this span as they are.
+    pub accepted_unverified: Option<Range<i64>>,
     /// A hash of the metadata by which the buckets that are not final are grouped.
     pub groups_hash: u64,
     /// Why the last step has failed; empty if it has not.
@@ -136,22 +146,47 @@ impl Status {
         if let Some(times) = self.outdated.clone() {
             return Some(Hole { times, is_lost: false });
         }
-        let mut times = self.lost.clone()?;
-        if let Some(accepted) = &self.accepted
-            && accepted.start <= times.start
-        {
-            times.start = times.start.max(accepted.end);
-        }
-        (!times.is_empty()).then_some(Hole { times, is_lost: true })
+        let times = without_accepted(self.lost.clone()?, self.accepted.as_ref())?;
+        Some(Hole { times, is_lost: true })
     }
 
-    /// The value of [`ACCEPTED_COLUMN`] that accepts the lost buckets, if there are any.
-    pub fn acceptance(&self) -> Option<String> {
-        self.lost.as_ref().map(format_range)
+    /// The span of the buckets that may have missed a write which left their totals unchanged (INV-172).
+    pub fn unverified_span(&self) -> Option<Range<i64>> {
+        let computed = self.complete_from..self.complete_until;
+        if self.has_record || computed.is_empty() {
+            return self.unverified.clone();
+        }
+        let earlier = self.unverified.clone().unwrap_or(computed.clone());
+        Some(earlier.start.min(computed.start)..earlier.end.max(computed.end))
+    }
+
+    /// The part of [`Status::unverified_span`] that no operator has accepted. An acceptance has no effect before the
+    /// record has begun, because the buckets can still miss further writes.
+    pub fn unaccepted_unverified_span(&self) -> Option<Range<i64>> {
+        let times = self.unverified_span()?;
+        if !self.has_record {
+            return Some(times);
+        }
+        without_accepted(times, self.accepted_unverified.as_ref())
+    }
+
+    /// The qualifiers and values of the cells that accept the lost and the unverified buckets.
+    pub fn acceptance(&self) -> Vec<(&'static str, String)> {
+        let mut cells = Vec::new();
+        if let Some(lost) = &self.lost {
+            cells.push((ACCEPTED_COLUMN, format_range(lost)));
+        }
+        if let Some(unverified) = &self.unverified
+            && self.has_record
+        {
+            cells.push((ACCEPTED_UNVERIFIED_COLUMN, format_range(unverified)));
+        }
+        cells
     }
 
     /// The qualifiers and values, without the cells that clients write.
-    pub fn cells(&self) -> [(&'static str, String); 21] {
+    pub fn cells(&self) -> [(&'static str, String); 23] {
+        let span = |times: &Option<Range<i64>>| times.as_ref().map(format_range).unwrap_or_default();
         [
             ("shape", self.shape.clone()),
             ("region", self.region.clone()),
@@ -164,12 +199,14 @@ impl Status {
             ("readable_from", format_time(self.readable_from)),
             ("raised_before", format_time(self.raised_before)),
             ("updated_at", format_time(self.updated_at)),
-            ("outdated", self.outdated.as_ref().map(format_range).unwrap_or_default()),
-            ("purged", self.purged.as_ref().map(format_range).unwrap_or_default()),
-            ("gained", self.gained.as_ref().map(format_range).unwrap_or_default()),
-            ("lost", self.lost.as_ref().map(format_range).unwrap_or_default()),
+            ("outdated", span(&self.outdated)),
+            ("purged", span(&self.purged)),
+            ("gained", span(&self.gained)),
+            ("lost", span(&self.lost)),
+            ("unverified", span(&self.unverified)),
             ("audited_at", format_time(self.audited_at)),
             ("accounted_until", format_time(self.accounted_until)),
+            ("has_record", self.has_record.to_string()),
             ("expired_until", format_time(self.expired_until)),
             ("source_id", self.source_id.clone()),
             ("groups_hash", self.groups_hash.to_string()),
@@ -206,8 +243,11 @@ impl Status {
             gained: parse_range(text("gained")),
             lost: parse_range(text("lost")),
             accepted: parse_range(text(ACCEPTED_COLUMN)),
+            unverified: parse_range(text("unverified")),
+            accepted_unverified: parse_range(text(ACCEPTED_UNVERIFIED_COLUMN)),
             audited_at: time("audited_at"),
             accounted_until: time("accounted_until"),
+            has_record: text("has_record") == "true",
             expired_until: time("expired_until"),
             source_id: text("source_id").to_owned(),
             groups_hash: text("groups_hash").parse().unwrap_or(0),
@@ -215,6 +255,16 @@ impl Status {
             refreshes: cells.iter().filter_map(refresh).collect(),
         }
     }
+}
+
+/// Returns the end of `times` that an acceptance does not cover.
+fn without_accepted(mut times: Range<i64>, accepted: Option<&Range<i64>>) -> Option<Range<i64>> {
+    if let Some(accepted) = accepted
+        && accepted.start <= times.start
+    {
+        times.start = times.start.max(accepted.end);
+    }
+    (!times.is_empty()).then_some(times)
 }
 
 fn format_time(micros: i64) -> String {
@@ -251,6 +301,8 @@ mod tests {
             complete_until: 1_772_362_800_000_000,
             updated_at: 1_772_362_861_000_123,
             outdated: Some(3_600_000_000..7_200_000_000),
+            has_record: true,
+            unverified: Some(0..3_600_000_000),
             groups_hash: u64::MAX,
             refreshes: vec![refresh.clone()],
             ..Status::default()

@@ -12,8 +12,14 @@ fn retention(source_from: i64, raised_from: i64) -> Retention {
 
 /// Complete from 100 to 200, and final up to 170.
 fn backfilled() -> Progress {
+    backfilled_after(Some(reply(0, None)))
+}
+
+/// The same, after this first reply of the source.
+fn backfilled_after(received: Option<Received>) -> Progress {
     let mut progress = Progress::resume(Progress::begin("shape".into(), 0, retention(100, 0)), "east", "1", 0);
     progress.expire(retention(100, 0));
+    progress.account_for(received);
     assert_eq!(progress.to_add(200, 170), 100..200);
     progress.computed(&(100..200), 170);
     assert_eq!(progress.open(), 170..200);
@@ -153,6 +159,7 @@ fn reply(at: i64, written: Option<i64>) -> Received {
         closed_until: at,
         complete_until: at,
         peers_until: None,
+        is_recorded_everywhere: true,
         writes: written.into_iter().map(to_write).collect(),
     }
 }
@@ -229,8 +236,7 @@ fn an_open_bucket_with_new_writes_and_the_same_totals_is_computed_again() {
 #[test]
 fn the_next_worker_asks_again_for_the_writes_that_no_audit_has_handled() {
     let seconds = |count: i64| count * 1_000_000;
-    let mut progress = backfilled();
-    progress.account_for(Some(reply(seconds(10), None)));
+    let mut progress = backfilled_after(Some(reply(seconds(10), None)));
     let written = reply(seconds(20), Some(110));
     progress.account_for(Some(written.clone()));
     progress.compared(seconds(30), 0, &[]);
@@ -373,4 +379,68 @@ fn a_hole_outlives_its_readings_until_an_operator_accepts_it() {
     assert_eq!(status.hole().unwrap().times, 110..130);
     status.accepted = status.lost.clone();
     assert_eq!(status.hole(), None);
+}
+
+/// INV-172
+#[test]
+fn buckets_from_before_the_record_are_unverified_until_they_are_refreshed() {
+    assert_eq!(backfilled().status().unverified_span(), None);
+    let mut progress = backfilled_after(None);
+    progress.account_for(Some(Received {
+        is_recorded_everywhere: false,
+        ..reply(500, None)
+    }));
+    progress.refreshed(&(100..200));
+    assert_eq!(progress.status().unverified_span(), Some(100..200));
+
+    progress.account_for(Some(reply(1_000, None)));
+    progress.computed(&(200..210), 170);
+    let mut progress = restarted(&progress);
+    progress.account_for(Some(reply(2_000, None)));
+    progress.refreshed(&(120..210));
+    assert_eq!(progress.status().unverified_span(), Some(100..200));
+    progress.refreshed(&(100..120));
+    assert_eq!(progress.status().unverified_span(), Some(120..200));
+    progress.refreshed(&(120..210));
+    assert_eq!(progress.status().unverified_span(), None);
+
+    // The rollup is restored in a region that has not finalized.
+    progress.account_for(None);
+    assert_eq!(progress.status().unverified_span(), Some(100..210));
+}
+
+/// INV-172
+#[test]
+fn unverified_buckets_outlive_their_readings_and_their_acceptance_hides_no_hole() {
+    let mut progress = backfilled_after(None);
+    assert!(progress.status().acceptance().is_empty());
+    progress.replace_source("restored".into(), 0);
+    progress.account_for(Some(reply(1_000, None)));
+    progress.expire(retention(110, 0));
+    progress.refreshed(&(100..200));
+    let mut status = progress.status().clone();
+    assert_eq!(status.unaccepted_unverified_span(), Some(100..200));
+    status.accepted_unverified = status.unverified.clone();
+    status.lost = Some(100..110);
+    assert_eq!(status.unaccepted_unverified_span(), None);
+    assert!(status.hole().is_some());
+}
+
+/// INV-172
+#[test]
+fn a_write_is_not_missed_while_the_progress_of_a_peer_is_unknown() {
+    let seconds = |count: i64| count * 1_000_000;
+    let unknown = |at, written| Received {
+        complete_until: 0,
+        ..reply(at, written)
+    };
+    let mut progress = backfilled();
+    assert!(progress.audited(seconds(10), &[], 170));
+    progress.account_for(Some(unknown(seconds(20), Some(110))));
+    progress.compared(seconds(30), 0, &[]);
+    progress.account_for(Some(reply(seconds(40), None)));
+    assert!(restarted(&progress).to_account_from() < seconds(20));
+
+    progress.expire(retention(120, 0));
+    assert_eq!(progress.status().lost, Some(110..120));
 }

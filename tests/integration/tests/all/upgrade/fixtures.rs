@@ -211,3 +211,62 @@ async fn the_data_and_the_backups_of_every_release_open() {
     })
     .await;
 }
+
+/// INV-172: the regions of the fixture have not finalized, so their tablets keep no record of their writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollup_from_before_the_finalization_is_complete_only_after_a_refresh() {
+    run_test(async {
+        let world = World::prepare(WorldOptions::two(1))?;
+        let dir = tempfile::tempdir()?;
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/0.2.0.tar.gz");
+        tar(&["--extract"], &archive, dir.path())?;
+        for region in &world.regions {
+            region.nodes[0].restore_from(&dir.path().join(&region.name))?;
+        }
+        let cluster = TestCluster::start_prepared(world).await?;
+        let cli = cluster.cli(EAST)?;
+        let east = async |command: &str| run(&cluster, EAST, command).await;
+        for region in [EAST, WEST] {
+            run(&cluster, region, "cluster confirm-move --yes").await?;
+        }
+        cluster.add_peers().await?;
+        east("table create fleet --family m:type=float64").await?;
+        east("put fleet a m:heat=1 --timestamp 2024-01-01").await?;
+        east("put fleet b m:heat=2 --timestamp 2024-01-01").await?;
+        for name in ["refreshed", "accepted"] {
+            east(&format!("rollup create {name} --from fleet --every 1h --by-prefix 1")).await?;
+        }
+
+        // The swap leaves the totals unchanged, so the nodes cannot notice it.
+        east("put fleet a m:heat=2 --timestamp 2024-01-01").await?;
+        east("put fleet b m:heat=1 --timestamp 2024-01-01").await?;
+        east("cluster finalize --yes").await?;
+        for command in ["wait", "accept"] {
+            cli.rejected(&["rollup", command, "accepted"], 5, &["cluster finalize"])
+                .await?;
+        }
+
+        run(&cluster, WEST, "cluster finalize --yes").await?;
+        for name in ["refreshed", "accepted"] {
+            let rollup = cluster.clients[EAST].table(name);
+            wait_for("the record to begin", TIMEOUT, || async {
+                Ok(rollup.rollup_status().await?.has_record.then_some(()))
+            })
+            .await?;
+            cli.rejected(&["rollup", "wait", name], 5, &["rollup accept", "rollup refresh"])
+                .await?;
+        }
+        east("rollup accept accepted").await?;
+        let status = east("rollup wait accepted").await?;
+        ensure!(status.contains(r#""state":"unverified""#), "{status}");
+
+        east("rollup refresh refreshed --yes").await?;
+        let status = east("rollup wait refreshed").await?;
+        ensure!(status.contains(r#""state":"complete""#), "{status}");
+        let row = cluster.clients[EAST].table("refreshed").get("a").await?;
+        let sum = row.and_then(|row| row.float64("m", "heat_sum"));
+        ensure!(sum == Some(2.0), "{sum:?}");
+        Ok(())
+    })
+    .await;
+}
