@@ -4,6 +4,8 @@
 # The hosts need the first line. The operator's machine is made from the same files, and needs the second.
 PACKAGES=systemd,dbus,openssh-server,sudo,python3,libssl3,ca-certificates,iproute2
 PACKAGES+=,ansible-core,openssh-client,curl,kcat,postgresql-client
+# Ansible needs this through a virtual package, which debootstrap does not resolve.
+PACKAGES+=,python3-cffi-backend
 # This machine's address on the hosts' network.
 OWN_IP=10.0.0.1
 
@@ -12,7 +14,8 @@ build_image() {
     [[ $(cat "$1.packages" 2>/dev/null) != "$PACKAGES" ]] || return 0
     rm -rf --one-file-system "$1"
     mkdir -p "$1"
-    unshare --mount debootstrap --variant=minbase --include="$PACKAGES" bookworm "$1" >/dev/null
+    unshare --mount debootstrap --variant=minbase --include="$PACKAGES" bookworm "$1" >/dev/null ||
+        { echo "cannot install Debian; see $1/debootstrap/debootstrap.log" >&2; return 1; }
     echo "$PACKAGES" >"$1.packages"
 }
 
