@@ -70,7 +70,10 @@ final class MixedWrites {
         List<Row> actions = new ArrayList<>();
         List<Mutation> mutations = new ArrayList<>();
         for (int count = 1 + random.nextInt(5); count > 0; count--) {
-            Mutation mutation = mutation(hasDeletes, hasIncrements);
+            // HBase stamps the puts of a conditional request before its increments. Whether a later put replaces an
+            // increment then depends on a tick of the clock.
+            boolean racesClock = kind == 3 && mutations.stream().anyMatch(Increment.class::isInstance);
+            Mutation mutation = mutation(hasDeletes, hasIncrements, hasDeletes && !racesClock);
             text.append("\n  ").append(mutation.getClass().getSimpleName()).append(mutation.toJSON());
             mutations.add(mutation);
             actions.add(mutation);
@@ -97,7 +100,7 @@ final class MixedWrites {
         return "kind " + kind + ": " + shown + " then " + show(table.get(new Get(row).readAllVersions()), true) + "\n";
     }
 
-    private Mutation mutation(boolean hasDeletes, boolean hasIncrements) throws IOException {
+    private Mutation mutation(boolean hasDeletes, boolean hasIncrements, boolean mayPutNow) throws IOException {
         int choice = random.nextInt(6);
         if (choice == 0 && hasIncrements) {
             Increment increment = new Increment(row).addColumn(family(), qualifier(), 1);
@@ -110,7 +113,7 @@ final class MixedWrites {
             return delete();
         }
         // HBase moves an increment past a put of the same millisecond, so a later put may or may not replace it.
-        return new Put(row).addColumn(family(), qualifier(), hasDeletes ? timestamp() : random.nextInt(PAST), value());
+        return new Put(row).addColumn(family(), qualifier(), mayPutNow ? timestamp() : random.nextInt(PAST), value());
     }
 
     private Delete delete() {
