@@ -370,9 +370,10 @@ impl Refresh {
             return Err(Failure::new(ExitStatus::Rejected, expired).hint("choose a later range"));
         }
         let source = &watched.rollup.source;
-        let mut consequences = vec![format!(
-            "readings that {source} no longer has leave these buckets for good"
-        )];
+        let mut consequences = vec![
+            "each device will count for the group that it has now".to_owned(),
+            format!("the buckets will permanently lose the readings that were deleted from {source}"),
+        ];
         if let Some(span) = purged.filter(|it| it.start < until.as_micros() && since.as_micros() < it.end) {
             consequences.push(format!("there are such readings within {}", format_span(&span)));
         }
@@ -444,8 +445,13 @@ impl Watched {
             if !is_new && !status.refreshes.is_empty() {
                 return Some("refreshing".to_owned());
             }
-            let as_of = status.compared_at();
-            (!is_new && as_of < started).then(|| format!("up to date as of {}", time(as_of)))
+            // Without the record, a node of 0.2.0 may compute the rollup, and such a node reports no audits. The final
+            // buckets are unverified then in any case.
+            let mut as_of = status.updated_at;
+            if status.has_record {
+                as_of = status.compared_at();
+            }
+            (!is_new && as_of < started).then(|| format!("up to date only as of {}", time(as_of)))
         };
         self.wait(context, remaining).await
     }
@@ -584,16 +590,18 @@ impl Unverified {
     fn of(name: &str, status: &RollupStatus) -> Option<Unverified> {
         let times = status.unaccepted_unverified_span()?;
         let message = format!(
-            "rollup {name} is unverified within {}: until an upgrade is finalized, the nodes compare only totals, \
-             and can miss a correction, or a reading that arrives just before it expires",
+            "rollup {name} is unverified within {}: a bucket that is computed before the upgrade to 0.3.0 is \
+             finalized can miss a correction, or a reading that arrives just before it expires",
             format_span(&times)
         );
         let accept = format!("run `tidemark rollup accept {name}` to keep these buckets as they are");
         let action = if !status.has_record {
-            "run `tidemark cluster finalize` in every region, and then `tidemark rollup wait` again".to_owned()
+            "upgrade every region, run `tidemark cluster finalize` in each, and then run this command again".to_owned()
         } else if status.readable_from < times.end {
-            let refresh = format!("tidemark rollup refresh {name} --until {}", format_time(times.end));
-            format!("{accept}; if you have corrected readings, first run `{refresh}`")
+            format!(
+                "if you have corrected readings, refresh their buckets with `tidemark rollup refresh {name} --since \
+                 TIME --until TIME`; the span may stay the same, so then {accept}"
+            )
         } else {
             accept
         };

@@ -100,7 +100,7 @@ impl Hole {
         if self.is_lost {
             return format!("rollup {name} is incomplete within {span}, and the missing readings have expired");
         }
-        format!("rollup {name} differs from its source within {span}, and following the source would lower a group")
+        format!("rollup {name} differs from its source within {span}: readings were corrected, moved or deleted")
     }
 
     /// The command that ends the report.
