@@ -195,7 +195,7 @@ roll_back_and_finalize() {
 }
 
 lose_credentials_and_a_region() {
-    local host
+    local host before
     on operator 'mv credentials kept'
     refused 'is missing, or is not the CA'
     operator 'test ! -e credentials; tidemark cert ca --cluster prod --dir credentials' &>/dev/null
@@ -208,6 +208,10 @@ lose_credentials_and_a_region() {
     play -e tidemark_rebuild=west
     operator 'tidemark --profile east --region-addresses west-1.example.com:7311 dr failback --all --yes' >/dev/null
     operator 'tidemark --profile west get telemetry device-17' | grep 21.5 >/dev/null
+    # The first run after the failback records west's grants again, and replaces the tokens that were lost with west.
+    before=$(runs tidemarkd "${NODES[@]}")
+    play
+    [[ $(runs tidemarkd "${NODES[@]}") == "$before" ]] || fail "the run after the failback has restarted a node"
     changes_nothing
     say "a lost CA and empty disks are refused, and a region is rebuilt on request"
 }
