@@ -233,6 +233,8 @@ impl<'a> RowWrite<'a> {
         }
         let puts = self.cells().enumerate().filter(|(_, cell)| cell.kind == CellKind::Put);
         let last_put: HashMap<_, _> = puts.map(|(at, cell)| (column(cell), at)).collect();
+        let plain_puts = self.mutations.iter().filter(|owner| owner.kind == MutationType::Put);
+        let stamped: BTreeSet<_> = plain_puts.flat_map(|owner| owner.cells.iter()).map(place).collect();
         let owners = self
             .mutations
             .iter()
@@ -242,16 +244,16 @@ impl<'a> RowWrite<'a> {
             if !mutation.is_delta() || !mutation.returns_results {
                 continue;
             }
-            let versions = versions(applied, &cell.family, &cell.qualifier);
+            // A put with its own timestamp is another version, which may remain although a delete masks the result.
+            let mut versions = versions(applied, &cell.family, &cell.qualifier)
+                .iter()
+                .filter(|version| version.timestamp_ms == cell.timestamp_ms || !stamped.contains(&place(version)));
+            let newest = versions.clone().next();
             let Some(mut own) = resolved.and_then(|resolved| resolved.get(at)).cloned() else {
-                cells.extend(versions.first().cloned());
+                cells.extend(newest.cloned());
                 continue;
             };
-            match versions
-                .iter()
-                .find(|version| version.value == own.value)
-                .or(versions.first())
-            {
+            match versions.find(|version| version.value == own.value).or(newest) {
                 Some(version) if last_put.get(&column(cell)) == Some(&at) => own = version.clone(),
                 _ if own.timestamp_ms != LATEST_TIMESTAMP => {}
                 version => own.timestamp_ms = version.map_or(now_ms, |version| version.timestamp_ms),
@@ -278,6 +280,11 @@ impl<'a> RowWrite<'a> {
 
 fn column(cell: &Cell) -> (&[u8], &[u8]) {
     (&cell.family, &cell.qualifier)
+}
+
+/// The family, the qualifier and the timestamp, which together identify a version.
+fn place(cell: &Cell) -> (&[u8], &[u8], i64) {
+    (&cell.family, &cell.qualifier, cell.timestamp_ms)
 }
 
 /// Turns an increment or append into the put of its result. Its own timestamp counts only for a column's first value.

@@ -145,6 +145,18 @@ fn a_result_is_returned_even_if_the_write_replaces_or_masks_it() {
 }
 
 #[test]
+fn a_masked_result_is_not_confused_with_an_older_put_of_the_write() {
+    let increment = proto(Increment, &[long("f:a", NOW, 1)]);
+    let older = proto(Put, &[long("f:a", 3, 40)]);
+    for protos in [[increment.clone(), older.clone()], [older, increment]] {
+        let write = write(&protos, None).unwrap();
+        let resolved = write.resolve(&[]).unwrap();
+        let result = returned(&write, &[long("f:a", 3, 40)], resolved.as_deref());
+        assert_eq!(result, Some(vec![long("f:a", 99, 1)]));
+    }
+}
+
+#[test]
 fn the_request_id_depends_on_the_nonce_the_table_and_the_row() {
     let id = |group, nonce, table: &str, row| {
         let mut proto = proto(Increment, &[in_row(row, long("f:a", NOW, 1))]);
