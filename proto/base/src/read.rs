@@ -168,6 +168,12 @@ impl ReadSpec {
         }
     }
 
+    /// True if the ranges ascend and do not overlap, as they do after [`ReadSpec::normalize`].
+    pub fn is_normalized(&self) -> bool {
+        self.ranges
+            .is_sorted_by(|a, b| a.end.as_ref().is_some_and(|end| *end <= b.start))
+    }
+
     /// Sorts the ranges, merges overlapping ones and drops empty ones, as [`ReadSpec::ranges`] requires. If all ranges
     /// are empty, one empty range is kept, because an empty list means every row.
     pub fn normalize(&mut self) -> Result<()> {

@@ -134,8 +134,8 @@ pub struct Request {
     pub timestamps: TimestampRange,
     /// All of these must hold.
     pub conditions: Vec<Condition>,
-    /// If set, only the rows whose key matches this regular expression are selected. The caller has validated the
-    /// expression.
+    /// If set, only the rows whose key matches this regular expression are selected. If the expression is invalid,
+    /// the read fails.
     pub row_regex: Option<String>,
     /// If set, only this many of each column's newest versions are selected. The conditions apply to those versions.
     pub latest: Option<u32>,
@@ -255,12 +255,15 @@ impl Selection {
         self.families.iter().map(|family| family.id).collect()
     }
 
-    /// Returns the read for the page that begins at `start`. The `ranges` must ascend and must not overlap. If `ranges`
-    /// is empty, the read selects no rows.
+    /// Returns the read for the page that begins at `start`. If `ranges` is empty, the read selects no rows.
     pub fn read_spec(&self, ranges: &[RowRange], start: &Position) -> ReadSpec {
         let rows = start.rows();
         let ranges = ranges.iter().map(|range| range.intersect(&rows));
         let mut ranges: Vec<RowRange> = ranges.filter(|range| !range.is_empty()).collect();
+        debug_assert!(
+            ranges.is_sorted_by(|a, b| a.end.as_ref().is_some_and(|end| *end <= b.start)),
+            "the ranges ascend and do not overlap"
+        );
         if ranges.is_empty() {
             // The engine reads every row if the list is empty, so the list gets one range that contains no key.
             ranges.push(RowRange {

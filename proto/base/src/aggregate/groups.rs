@@ -266,14 +266,18 @@ impl Aggregates {
     }
 
     /// The extremes of `stats` that are known to change nothing in the group that [`Aggregates::add_stats`] would
-    /// choose, without a row. That group must already have cells.
+    /// choose, without a row.
     pub fn reaches(&mut self, family: FamilyId, qualifier: &[u8], timestamp: i64, stats: &Stats) -> Extremes {
         self.select(&[], family, qualifier);
         self.enter_bucket(timestamp);
-        match self.slot() {
-            Some(slot) => self.table.stats(slot).reaches(stats),
-            None => Extremes::ALL,
-        }
+        let Some(slot) = self.slot() else { return Extremes::ALL };
+        let own = self.table.stats(slot);
+        // A group that only `slot` has created would appear in the result without cells.
+        debug_assert!(
+            *own != Stats::default() || !self.sorted.is_empty(),
+            "the group has cells"
+        );
+        own.reaches(stats)
     }
 
     /// The window, as far as it has shrunk.

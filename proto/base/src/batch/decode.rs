@@ -30,7 +30,7 @@ pub(super) fn read_header(r: &mut Reader<'_>) -> Result<(usize, u8), Malformed> 
     Ok((rows, flags))
 }
 
-/// Reads the dictionary. `batch` must be the buffer behind `r`: the qualifiers share its memory.
+/// Reads the dictionary. The qualifiers share the memory of `batch`. Panics if that is not the buffer behind `r`.
 pub(super) fn read_dictionary(r: &mut Reader<'_>, batch: &Bytes) -> Result<Dictionary, Malformed> {
     let (mut start, from) = (*r, r.position());
     let count = r.length(limits::FAMILIES_MAX, "too many families in the batch")?;

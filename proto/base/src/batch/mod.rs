@@ -120,10 +120,11 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// True if it affects a row of `range`, which must not be empty.
+    /// True if it affects a row of `range`.
     pub fn overlaps(&self, range: &RowRange) -> bool {
         match self {
             RowRef::Mutation { row, .. } => range.contains(row),
+            RowRef::RangeDelete { .. } if range.is_empty() => false,
             RowRef::RangeDelete { start, end, .. } => {
                 end.is_none_or(|end| *end > range.start[..]) && range.end.as_ref().is_none_or(|end| **start < end[..])
             }

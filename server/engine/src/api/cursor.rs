@@ -7,7 +7,7 @@ use tidemark_base::CellRef;
 pub trait CellCursor: Send {
     /// Moves to the next visible cell that passes the filter. Returns false at the end or at the row limit.
     fn advance(&mut self) -> Result<bool, EngineError>;
-    /// The current cell. Call this only after `advance` returned true.
+    /// The current cell. A debug build panics unless the last `advance` returned true.
     fn cell(&self) -> CellRef<'_>;
     /// True if the current cell is the first one returned for its row.
     fn is_row_start(&self) -> bool;

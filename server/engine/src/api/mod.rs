@@ -135,8 +135,8 @@ pub trait Engine: RowReader + Feed + Changes + Maintenance + Send + Sync {
     /// Bytes committed but not yet flushed.
     fn unflushed_bytes(&self) -> u64;
 
-    /// Writes a self-contained, fsynced copy into `dir`, which must not exist; hard links where possible. Writes may
-    /// continue meanwhile: the copy ends at a batch boundary, at or after the last commit before the call.
+    /// Writes a self-contained, fsynced copy into `dir`, with hard links where possible. Fails if `dir` exists. Writes
+    /// may continue meanwhile: the copy ends at a batch boundary, at or after the last commit before the call.
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError>;
 
     /// Removes all other rows, and clips range tombstones and limit entries to `rows`. It is cheap, and leaves the work

@@ -30,8 +30,8 @@ pub enum Access<'a> {
 
 /// Reads the rows of one tablet. Reads may run concurrently with each other and with the writer.
 pub trait RowReader: Sync {
-    /// Opens a cursor over a consistent snapshot. `spec` must be normalised. TTLs are evaluated at `now_micros`.
-    /// With a row selector, each batch of rows has a snapshot of its own.
+    /// Opens a cursor over a consistent snapshot. TTLs are evaluated at `now_micros`. With a row selector, each
+    /// batch of rows has a snapshot of its own. A debug build panics unless [`ReadSpec::is_normalized`] holds.
     fn read_with<'a>(
         &'a self,
         spec: &ReadSpec,

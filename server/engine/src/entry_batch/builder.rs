@@ -18,6 +18,8 @@ pub(super) struct EntryBatchBuilder {
     last: Option<(Kind, FamilyId)>,
     row: Vec<u8>,
     body: Vec<u8>,
+    /// The last record is a copy, so its last cell is unknown and no cell may extend it.
+    is_copy: bool,
     /// The last cell in `body`.
     qualifier: Vec<u8>,
     timestamp: i64,
@@ -74,7 +76,7 @@ impl EntryBatchBuilder {
     }
 
     pub(super) fn push_cell(&mut self, cell: CellRef<'_>) {
-        if self.last != Some((Kind::Cells, cell.family)) || self.row != cell.row {
+        if self.is_copy || self.last != Some((Kind::Cells, cell.family)) || self.row != cell.row {
             self.begin(Kind::Cells, cell.row, cell.family, Hlc::MIN);
             self.qualifier.clear();
             (self.timestamp, self.commit_ts) = (0, CommitTs::MIN);
@@ -103,10 +105,11 @@ impl EntryBatchBuilder {
         self.body.extend_from_slice(block);
     }
 
-    /// Copies a record of another entry batch. [`EntryBatchBuilder::push_cell`] must not be used on the same builder.
+    /// Copies a record of another entry batch.
     pub(super) fn push_record(&mut self, record: Record<'_>, greatest_hlc: Hlc) {
         self.begin(record.kind, record.row, record.family, greatest_hlc);
         self.body.extend_from_slice(record.body);
+        self.is_copy = true;
     }
 
     pub(super) fn push_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
@@ -166,6 +169,7 @@ impl EntryBatchBuilder {
             None => self.out.resize(HEADER_BYTES, 0),
         }
         self.body.clear();
+        self.is_copy = false;
         self.greatest_hlc = self.greatest_hlc.max(hlc);
         self.out.push(kind as u8);
         put_name(&mut self.out, &mut self.row, row);

@@ -24,7 +24,7 @@ impl Covering {
 
 /// Iterates over a snapshot of the row entries in key order.
 pub(crate) trait EntryIterator: Send {
-    /// Allows the iterator to omit cells outside the selection, but no tombstones. Call this before the first seek.
+    /// Allows the iterator to omit cells outside the selection, but no tombstones.
     fn restrict(&mut self, _selection: &dyn Fn() -> Selection) {}
     /// Moves to the first entry at or after `key`.
     fn seek(&mut self, key: &[u8]);

@@ -25,15 +25,19 @@ pub(crate) enum Rows<'a> {
 }
 
 impl Selection {
-    /// `ranges` must be normalised.
     pub(crate) fn new(plan: &Plan, ranges: &[RowRange], now_micros: i64) -> Selection {
         let live_from = |ttl: Option<i64>| ttl.map_or(i64::MIN, |ttl| now_micros.saturating_sub(ttl));
         let families = plan.families.iter();
+        let bounds = Vec::from_iter(ranges.iter().map(key::bounds));
+        debug_assert!(
+            bounds.is_sorted_by(|a, b| a.1 <= b.0),
+            "the ranges overlap or do not ascend"
+        );
         Selection {
             families: families.map(|f| (f.id, live_from(f.ttl_micros))).collect(),
             qualifiers: plan.qualifiers.clone(),
             is_latest: plan.latest == Some(1),
-            bounds: ranges.iter().map(key::bounds).collect(),
+            bounds,
         }
     }
 

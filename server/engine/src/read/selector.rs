@@ -63,6 +63,7 @@ impl<'a> SelectedRead<'a> {
         now_micros: i64,
         access: Access<'a>,
     ) -> Result<SelectedRead<'a>, EngineError> {
+        debug_assert!(spec.is_normalized(), "the ranges overlap or do not ascend");
         if matches!(access, Access::InMemory) {
             return Err(EngineError::NotInMemory("a selector may search many rows".to_owned()));
         }

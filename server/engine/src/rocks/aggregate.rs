@@ -133,6 +133,7 @@ impl RocksEngine {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
+        debug_assert!(spec.is_normalized(), "the ranges overlap or do not ascend");
         let reads_attributes = !spec.filter.selector.selects_all() || out.by_attribute().is_some();
         if in_memory && (reads_attributes || !names_few_rows(spec) || self.db.ranges.is_locked_exclusive()) {
             return Err(not_in_memory());

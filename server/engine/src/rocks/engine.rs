@@ -109,9 +109,7 @@ impl Engine for RocksEngine {
         writer.purge_horizon = Some(horizon);
         writer.flushing_horizon = writer.flushing_horizon.min(horizon);
         writer.sweep_horizon = writer.sweep_horizon.min(horizon);
-        if self.unflushed_bytes() == 0 || horizon < self.db.filter.purge_horizon() {
-            self.db.filter.set_purge_horizon(horizon);
-        }
+        self.db.filter.set_purge_horizon(horizon, self.unflushed_bytes());
     }
 
     fn limits(&self) -> Vec<VersionLimit> {

@@ -93,13 +93,17 @@ impl FilterState {
         Arc::make_mut(&mut self.flushed.lock().ranges).remove_all(removed);
     }
 
+    #[cfg(test)]
     pub(super) fn purge_horizon(&self) -> CommitTs {
         self.flushed.lock().purge_horizon
     }
 
-    /// Sets the horizon without a flush. It may advance only while every commit is flushed.
-    pub(super) fn set_purge_horizon(&self, horizon: CommitTs) {
-        self.flushed.lock().purge_horizon = horizon;
+    /// Sets the horizon without a flush. It does not advance while there are unflushed bytes.
+    pub(super) fn set_purge_horizon(&self, horizon: CommitTs, unflushed_bytes: u64) {
+        let mut flushed = self.flushed.lock();
+        if unflushed_bytes == 0 || horizon < flushed.purge_horizon {
+            flushed.purge_horizon = horizon;
+        }
     }
 
     /// The schema that compactions currently use.

@@ -71,13 +71,17 @@ pub(super) struct IndexedRows<'a> {
     keys: Option<Keys<'a>>,
     /// The buckets that have rows left, each with the first of them.
     buckets: Vec<(i64, Vec<u8>)>,
+    /// The key of the last search. The buckets only move forwards.
+    last_from: Vec<u8>,
 }
 
 impl<'a> IndexedRows<'a> {
-    /// The prefix of the first row at or after `from`, or a key after all rows. `None` if the index cannot tell, and
-    /// must not be asked again. `from` must not decrease.
+    /// The prefix of the first row at or after `from`, or a key after all rows. `None` if the index cannot tell.
     pub(super) fn first_from(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        debug_assert!(self.last_from[..] <= *from, "the search has moved backwards");
+        from.clone_into(&mut self.last_from);
         if self.keys.is_none() {
+            self.buckets.clear();
             self.keys = self.open()?;
         }
         let Some(keys) = &mut self.keys else { return Ok(None) };
@@ -144,6 +148,7 @@ impl Database {
             times,
             keys: None,
             buckets: Vec::new(),
+            last_from: Vec::new(),
         })
     }
 

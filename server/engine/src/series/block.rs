@@ -75,6 +75,7 @@ impl Encoder {
 
     /// Encodes a normalised set as a block.
     pub fn encode(&mut self, column_set: &ColumnSet) -> Vec<u8> {
+        debug_assert!(column_set.is_normalized(), "the set is not normalised");
         let mut out = vec![BLOCK];
         for part in parts(column_set) {
             self.segment.clear();
@@ -207,7 +208,7 @@ pub(crate) fn segments_as_blocks(block: &[u8]) -> Result<Vec<Vec<u8>>, Malformed
     Ok(blocks)
 }
 
-/// The block with `commit_ts` at every point, without decoding a value. Its timestamps must be distinct.
+/// The block with `commit_ts` at every point, without decoding a value.
 pub(super) fn with_commit_ts(block: &[u8], commit_ts: CommitTs, numbers: &mut Vec<i64>) -> Result<Vec<u8>, Malformed> {
     let (mut r, mut out, mut stamped) = (open(block)?, Vec::with_capacity(block.len() + 32), Vec::new());
     out.push(BLOCK);

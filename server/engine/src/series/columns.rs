@@ -48,6 +48,8 @@ pub struct ColumnSet {
     spare: Vec<Column>,
     /// Cached result of [`ColumnSet::is_plain`].
     plain: bool,
+    /// Entries were added or clipped since the set was last normalised.
+    is_changed: bool,
 }
 
 /// Clearing a set with more entries or arena bytes than this frees its memory.
@@ -78,6 +80,7 @@ impl ColumnSet {
         self.index.clear();
         self.arena.clear();
         self.plain = false;
+        self.is_changed = false;
         let spare_count = SPARE_MAX.saturating_sub(self.spare.len());
         for mut column in self.columns.drain(..).take(spare_count) {
             column.qualifier.clear();
@@ -105,6 +108,11 @@ impl ColumnSet {
     /// True if the set is known to be normalised, with one entry per coordinate.
     pub fn is_plain(&self) -> bool {
         self.plain
+    }
+
+    /// False from adding or clipping entries until the next [`ColumnSet::normalize`].
+    pub(super) fn is_normalized(&self) -> bool {
+        !self.is_changed
     }
 
     /// Number of entries.
@@ -135,6 +143,7 @@ impl ColumnSet {
 
     /// Finds or creates the column for `qualifier`, trying index `hint` first.
     fn column(&mut self, qualifier: &[u8], hint: usize) -> usize {
+        self.is_changed = true;
         if self
             .columns
             .get(hint)
@@ -203,11 +212,12 @@ impl ColumnSet {
         }
     }
 
-    /// Removes the entries outside `times`. Call it before normalising.
+    /// Removes the entries outside `times`. The set is then no longer normalised.
     pub(super) fn clip(&mut self, times: TimestampRange) {
         if self.points.iter().all(|point| times.contains(point.timestamp)) {
             return;
         }
+        self.is_changed = true;
         self.remove_entries(|_, point, _, _| times.contains(point.timestamp));
         self.remove_unused_points();
     }
@@ -233,6 +243,7 @@ impl ColumnSet {
 
     /// Finds a column in a normalised set.
     pub fn find(&self, qualifier: &[u8]) -> Option<usize> {
+        debug_assert!(self.is_normalized(), "the set is not normalised");
         self.columns
             .binary_search_by(|column| column.qualifier[..].cmp(qualifier))
             .ok()
@@ -281,6 +292,7 @@ impl ColumnSet {
 
     /// Sorts and deduplicates points, columns and entries into the canonical form.
     pub fn normalize(&mut self) {
+        self.is_changed = false;
         let map = self.normalize_points();
         let arena = &self.arena;
         let mut has_conflicts = false;
@@ -380,6 +392,7 @@ impl ColumnSet {
 
     /// Removes the overwritten entries of a normalised set. Fails with the qualifier and point of a conflict (R5).
     pub(crate) fn retain_winners(&mut self) -> Result<(), (Vec<u8>, Point)> {
+        debug_assert!(self.is_normalized(), "the set is not normalised");
         let mut is_winner = Vec::new();
         for column in self.columns.iter().filter(|_| !self.plain) {
             let point = |at: usize| column.points.get(at).map(|point| self.points[*point as usize]);

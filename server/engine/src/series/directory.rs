@@ -62,7 +62,7 @@ impl ColumnBounds {
     }
 }
 
-/// A decoded directory entry. Call [`DirectoryEntry::normalize`] between adding to it and reading it.
+/// A decoded directory entry. Additions leave it unsorted until [`DirectoryEntry::normalize`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DirectoryEntry {
     partition_micros: i64,
@@ -113,6 +113,11 @@ impl DirectoryEntry {
         (!self.is_too_wide).then(|| columns.map(|(name, bounds)| (&self.names[name.clone()], *bounds)))
     }
 
+    fn has_sorted_columns(&self) -> bool {
+        self.columns
+            .is_sorted_by(|a, b| self.names[a.0.clone()] < self.names[b.0.clone()])
+    }
+
     fn bounds_of(&self, qualifier: &[u8]) -> Option<ColumnBounds> {
         let found = (self.columns).binary_search_by(|(name, _)| self.names[name.clone()].cmp(qualifier));
         found.ok().map(|at| self.columns[at].1)
@@ -125,6 +130,7 @@ impl DirectoryEntry {
 
     /// The start of the newest listed partition that begins at or before `timestamp`.
     pub(crate) fn partition_at_or_before(&self, timestamp: i64) -> Option<i64> {
+        debug_assert!(self.runs.is_sorted(), "the entry is not normalised");
         self.newest_start?;
         let index = timestamp.div_euclid(self.partition_micros);
         let run = self.runs.partition_point(|run| run.0 <= index).checked_sub(1)?;
@@ -187,6 +193,7 @@ impl DirectoryEntry {
 
     /// The start of the newest block that may hold a column which `found` lacks; `None` if there is no such column.
     pub(crate) fn newest_missing_from(&self, found: &DirectoryEntry) -> Option<i64> {
+        debug_assert!(found.has_sorted_columns(), "the entry is not normalised");
         if found.is_too_wide {
             return None;
         }
@@ -199,6 +206,7 @@ impl DirectoryEntry {
 
     /// Takes the columns of `found`, which has seen the newest block of each. Returns false if they are the same.
     pub(crate) fn replace_columns(&mut self, mut found: DirectoryEntry) -> bool {
+        debug_assert!(self.has_sorted_columns(), "the entry is not normalised");
         // An older block may have a later commit. If this entry was too wide, `found` has seen all blocks.
         for (name, bounds) in &mut found.columns {
             if let Some(listed) = self.bounds_of(&found.names[name.clone()]) {

@@ -220,6 +220,7 @@ impl<G: RowFamilyCursor> SeriesIterator<G> {
 
 impl<G: RowFamilyCursor> EntryIterator for SeriesIterator<G> {
     fn restrict(&mut self, selection: &dyn Fn() -> Selection) {
+        debug_assert!(self.at.is_none(), "the iterator has already moved");
         self.row_family.selection = Some(selection());
     }
 

@@ -111,6 +111,7 @@ pub(super) fn with_commit_ts(
     let old = r.slice(segment.len(), "point table too long")?;
     let mut timestamps = Reader::new(old);
     ints::decode(&mut timestamps, points, numbers)?;
+    debug_assert!(numbers.is_sorted_by(|a, b| a < b), "the timestamps are not distinct");
     let mut table = Vec::with_capacity(timestamps.position() + 32);
     table.extend_from_slice(&old[..timestamps.position()]);
     table.push(0);

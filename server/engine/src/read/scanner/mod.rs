@@ -106,6 +106,8 @@ struct ColumnState {
 
 #[derive(Default)]
 struct CurrentCell {
+    /// The last advance returned true.
+    is_valid: bool,
     timestamp: i64,
     commit_ts: CommitTs,
     value: Vec<u8>,
@@ -124,7 +126,7 @@ enum Step {
 }
 
 impl<S: EntryIterator> Scanner<S> {
-    /// Creates a cursor positioned before the first cell. `spec` must be normalised.
+    /// Creates a cursor positioned before the first cell.
     pub(crate) fn new(
         mut iter: S,
         spec: &ReadSpec,
@@ -132,6 +134,7 @@ impl<S: EntryIterator> Scanner<S> {
         range_entries: Arc<RangeEntries>,
         now_micros: i64,
     ) -> Result<Scanner<S>, EngineError> {
+        debug_assert!(spec.is_normalized(), "the ranges overlap or do not ascend");
         let plan = Plan::new(&spec.filter, schema)?;
         let mut ranges = spec.ranges.clone();
         if ranges.is_empty() {
@@ -198,9 +201,10 @@ impl<S: EntryIterator> Scanner<S> {
     }
 
     /// Starts again with one row and other timestamps, keeping the snapshot and the compiled filter. The iterator must
-    /// cover them, and the read must have no row limit.
+    /// cover them. A row limit no longer applies.
     pub(crate) fn restart(&mut self, row: &[u8], timestamps: TimestampRange) {
         debug_assert!(!self.reverse, "a reverse read cannot restart");
+        self.rows_left = u64::MAX;
         self.end_row();
         self.ranges.clear();
         self.ranges.push(RowRange::row(row));
@@ -436,6 +440,7 @@ impl<S: EntryIterator> Scanner<S> {
 
 impl<S: EntryIterator> CellCursor for Scanner<S> {
     fn advance(&mut self) -> Result<bool, EngineError> {
+        self.cell.is_valid = false;
         loop {
             if self.visited > self.visited_max {
                 return Err(EngineError::NotInMemory("the read exceeded its visit limit".to_owned()));
@@ -450,6 +455,7 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
                 Phase::InRow => match self.step()? {
                     Step::Continue => {}
                     Step::Cell => {
+                        self.cell.is_valid = true;
                         self.cell.row_start = self.row.cells_returned == 0;
                         self.row.cells_returned = self.row.cells_returned.saturating_add(1);
                         if self.plan.cells_per_row.is_some_and(|n| self.row.cells_returned >= n) {
@@ -464,6 +470,7 @@ impl<S: EntryIterator> CellCursor for Scanner<S> {
     }
 
     fn cell(&self) -> CellRef<'_> {
+        debug_assert!(self.cell.is_valid, "the cursor is not at a cell");
         CellRef {
             row: &self.row.row,
             family: self.row.family.map_or(FamilyId(0), |at| self.plan.families[at].id),

@@ -27,6 +27,8 @@ const CELL_RECORDS_MAX: u64 = 64;
 pub(super) struct Exceptions {
     of_row: Vec<(TimestampRange, CommitTs)>,
     of_family: Vec<(TimestampRange, CommitTs)>,
+    /// The last family visited in the row. The iterator over the cell records only moves forwards.
+    family: Option<FamilyId>,
     reader: BlockReader,
 }
 
@@ -50,16 +52,21 @@ impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
             self.read_records(&row_family_prefix(&self.prefix, FamilyId(0)), &mut found)?;
         }
         self.exceptions.of_row = found;
+        self.exceptions.family = None;
         Ok(())
     }
 
-    /// Notes the tombstones of a row family, and returns the whole time blocks that must be scanned in any case. Call
-    /// it for the families in key order.
+    /// Notes the tombstones of a row family, and returns the whole time blocks that must be scanned in any case.
     pub(super) fn find_exceptions(
         &mut self,
         row_family: &[u8],
         window: TimeWindow,
     ) -> Result<Option<TimestampRange>, EngineError> {
+        debug_assert!(
+            self.exceptions.family <= Some(window.family),
+            "the families are not in key order"
+        );
+        self.exceptions.family = Some(window.family);
         let mut found = std::mem::take(&mut self.exceptions.of_family);
         found.clone_from(&self.exceptions.of_row);
         for tombstone in self.source.ranges.tombstones_of(&self.row, window.family) {
