@@ -48,7 +48,7 @@ const HOUSEKEEPING_CONCURRENCY: usize = 16;
 pub struct HostOptions {
     /// This node's ID.
     pub node: NodeId,
-    /// The node's only log store. The caller holds the lock on its directory.
+    /// The node's only log store.
     pub log: Arc<dyn LogStore>,
     /// A dedicated directory for checkpoints and received snapshots, on the same file system as the state machines.
     pub snapshot_dir: PathBuf,

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
-use tidemark_runtime::{ClockAnchor, ClockState, ClockVerdict, Holdback, PeerClock};
+use tidemark_runtime::{ClockAnchor, ClockState, ClockVerdict, Holdback, PeerClock, SharedClock};
 use tracing::{info, warn};
 
 /// How long writes are rejected while a step waits for evidence.
@@ -36,11 +36,13 @@ pub struct SavedTime {
 }
 
 impl SavedTime {
-    /// Continues from this time. Call it before any component reads the clock: the downtime counts as a step.
-    pub fn resume(&self, verdict: &ClockVerdict) {
+    /// Wraps the wall clock in a verdict that continues from this time. The downtime counts as a step.
+    pub fn resume(&self, clock: SharedClock) -> Arc<ClockVerdict> {
+        let verdict = ClockVerdict::new(clock);
         let saved = ClockAnchor::at(self.current_micros, verdict.wall().monotonic());
         let wall = ClockAnchor::now(verdict.wall());
         verdict.accept(if agree(saved, wall) { wall } else { saved }, self.holdback);
+        verdict
     }
 }
 

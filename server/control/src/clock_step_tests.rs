@@ -24,12 +24,11 @@ impl Node {
 
     fn restarted(gap_s: i64) -> Node {
         let clock = ManualClock::new(START + gap_s * 1_000_000);
-        let verdict = ClockVerdict::new(clock.shared());
         let saved = SavedTime {
             current_micros: START,
             holdback: Holdback::default(),
         };
-        saved.resume(&verdict);
+        let verdict = saved.resume(clock.shared());
         Node {
             monitor: StepMonitor::new(verdict.clone()),
             clock,

@@ -175,7 +175,7 @@ impl DataDir {
         VersionGate::new(ClusterVersion(self.identity().cluster_version), Box::new(record))
     }
 
-    /// Durably sets `log_begun`. Call this after the log exists on disk and before any Raft group runs.
+    /// Durably sets `log_begun`. From then on the directory does not open without its log.
     pub fn mark_log_begun(&self) -> Result<()> {
         self.update(|identity| identity.log_begun = true)
     }

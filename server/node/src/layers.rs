@@ -168,6 +168,7 @@ async fn create_log(data: &DataDir, log: &FileLog) -> Result<()> {
             .context("the Raft log was closed while it was being created")?
             .context("cannot create the Raft log")?;
     }
+    debug_assert!(log.segments() > 0, "the log exists on disk");
     data.mark_log_begun()
 }
 

@@ -354,15 +354,13 @@ fn secured(dialer: Dialer, settings: &Settings) -> Dialer {
 
 /// Wraps the wall clock, continuing from the time that the previous run saved.
 fn check_clock(wall: SharedClock, data: &DataDir) -> Arc<ClockVerdict> {
-    let verdict = ClockVerdict::new(wall);
     let path = data.join(saved_time::FILE);
-    match saved_time::load(&path) {
-        Some(saved) => saved.resume(&verdict),
-        None => {
-            verdict.set_first_reading(ClockAnchor::now(verdict.wall()));
-            saved_time::initialize(&path, verdict.now_micros(TimeKind::Current));
-        }
+    if let Some(saved) = saved_time::load(&path) {
+        return saved.resume(wall);
     }
+    let verdict = ClockVerdict::new(wall);
+    verdict.set_first_reading(ClockAnchor::now(verdict.wall()));
+    saved_time::initialize(&path, verdict.now_micros(TimeKind::Current));
     verdict
 }
 

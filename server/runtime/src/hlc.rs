@@ -36,8 +36,8 @@ impl HlcClock {
         first
     }
 
-    /// Records that a row entry with this value was applied, so all later values are greater. The caller must have
-    /// rejected values that are too far ahead (R8), or use `observe_within`.
+    /// Records that a row entry with this value was applied, so all later values are greater. It accepts any
+    /// value, because the wall clock may have been set back since. `observe_within` is for values from a peer (R8).
     pub fn observe(&mut self, hlc: Hlc) {
         self.last = self.last.max(hlc);
     }

@@ -234,7 +234,7 @@ impl Shared {
         Ok(found)
     }
 
-    /// Deletes every trimmed record, for an erasure. Call it after a flush. Blocks.
+    /// Deletes every record that was trimmed as of the last flush, for an erasure. Blocks.
     pub(crate) fn erase_trimmed_changes(engine: &dyn Engine) -> std::result::Result<(), EngineError> {
         durable_log(engine).map_or(Ok(()), |log| engine.drop_changes(log.trimmed.seq, true))
     }

@@ -63,9 +63,12 @@ impl ChangeLog {
 }
 
 impl ReplicationState {
-    /// For this region and each peer, the hlc through which the tablet has all its changes. `schema` must be at least
-    /// as recent as the state.
+    /// For this region and each peer, the hlc through which the tablet has all its changes.
     pub(crate) fn frontier(&self, schema: &TableSchema, range: &RowRange) -> Frontier {
+        debug_assert!(
+            schema.revision >= self.schema_revision,
+            "the schema is as recent as the state"
+        );
         // A new link's watermark starts at the peer's freeze, while the copy of its earlier writes is still to come.
         let is_copying = self.sync.is_some() || schema.sync.is_some();
         let mut frontier = Frontier::from([(schema.region.0.into(), self.hlc_max.0)]);

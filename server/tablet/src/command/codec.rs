@@ -46,7 +46,7 @@ pub(crate) fn get_range(r: &mut Reader<'_>) -> Result<RowRange, Malformed> {
     Ok(RowRange { start, end })
 }
 
-/// A slice of `whole` that shares its memory. `part` must come from a reader over `whole`.
+/// A slice of `whole` that shares its memory. Panics if `part` lies outside `whole`.
 pub(crate) fn share(whole: &Bytes, part: &[u8]) -> Bytes {
     whole.slice_ref(part)
 }

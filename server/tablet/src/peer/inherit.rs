@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Records read at a time. Each may be as large as a feed record.
 const PAGE: usize = 8;
 
-/// Call it once, on the parent's state as loaded with the child's range. It is deterministic (INV-21).
+/// Turns the parent's state, as loaded with the child's range, into the child's. It is deterministic (INV-21).
 pub(crate) fn narrow(ctx: &mut ApplyContext<'_>, is_left: bool) -> Result<(), StateMachineFault> {
     narrow_quarantine(ctx, is_left)?;
     narrow_cursors(ctx, is_left);

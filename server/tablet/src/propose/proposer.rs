@@ -139,7 +139,7 @@ impl Proposer {
         while !self.shutdown.is_cancelled() {
             let status = *self.status.borrow_and_update();
             if status.leader_ready {
-                self.lead(status.term).await;
+                self.lead(status).await;
                 self.reject_held();
                 continue;
             }
@@ -181,9 +181,10 @@ impl Proposer {
         }
     }
 
-    /// Proposes requests for as long as this node is leader in `term`.
-    async fn lead(&mut self, term: u64) {
-        self.timestamps.begin_term();
+    /// Proposes requests for as long as this node is leader in the term of `ready`.
+    async fn lead(&mut self, ready: LeaderStatus) {
+        let term = ready.term;
+        self.timestamps.begin_term(ready);
         self.closes.on_activity(self.shared.clock.monotonic());
         if self.shared.schema().is_none()
             && let Some(schema) = self.initial_schema.clone()
@@ -290,14 +291,7 @@ impl Proposer {
                 }
             }
             Proposal::Conditional(write, responder) => self.conditionals.push_back((write, responder, permit)),
-            Proposal::Derived(derive, responder) => match self.derive(term, derive).await {
-                Ok(Some(write)) => {
-                    self.batcher.hold((write, responder, permit));
-                    self.submit_held(term).await;
-                }
-                Ok(None) => reply(responder, Ok(Default::default())),
-                Err(error) => reply(responder, Err(error)),
-            },
+            Proposal::Derived(derive, responder) => self.propose_derived(term, derive, responder, permit).await,
             Proposal::Remote(command, foreign, responder) => {
                 let greatest_hlc = mutant!(HlcNotMerged => Hlc::MIN, else foreign.greatest_hlc);
                 if let Err(error) = self.timestamps.observe_remote(greatest_hlc) {

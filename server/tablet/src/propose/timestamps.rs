@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
 use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Precision, Reason, Result, TableSchema, limits};
+use tidemark_consensus::LeaderStatus;
 use tidemark_runtime::{HlcClock, TimeKind};
 
 /// Assigns the timestamps of one tablet. Owned by its proposer.
@@ -35,8 +36,9 @@ impl TimestampAllocator {
         }
     }
 
-    /// Advances past everything that earlier leaders assigned. All their entries must have been applied.
-    pub(crate) fn begin_term(&mut self) {
+    /// Advances past everything that earlier leaders assigned.
+    pub(crate) fn begin_term(&mut self, status: LeaderStatus) {
+        debug_assert!(status.leader_ready, "the entries of earlier terms are applied");
         self.observe(self.shared.replication().hlc_max);
         self.shared.assigned_hlc.store(0, Ordering::SeqCst);
         self.assigned_at = self.shared.clock.monotonic();

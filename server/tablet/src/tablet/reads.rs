@@ -31,11 +31,7 @@ impl Tablet {
         should_continue: CancelCheck<'_>,
         each: CellVisitor<'_>,
     ) -> Result<ReadEnd> {
-        debug_assert!(
-            spec.ranges
-                .is_sorted_by(|a, b| a.end.as_ref().is_some_and(|end| *end <= b.start)),
-            "the ranges are normalised"
-        );
+        debug_assert!(spec.is_normalized(), "the ranges overlap or do not ascend");
         self.check_loaded(&spec.filter)?;
         let engine = self.engine().map_err(error::engine_error)?;
         let reader = Reader {
@@ -134,8 +130,8 @@ impl Tablet {
         }
     }
 
-    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to `out`, and returns that. `spec` must
-    /// be normalised. Cancellation and `guard` work as in [`Tablet::digest`].
+    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to `out`, and returns that.
+    /// Cancellation and `guard` work as in [`Tablet::digest`].
     pub async fn aggregate<A: Accumulator + Send + 'static>(
         &self,
         mut spec: ReadSpec,
@@ -173,6 +169,7 @@ impl Tablet {
         let rows = &self.descriptor().range;
         let ranges = spec.ranges.iter().map(|range| range.intersect(rows));
         spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
+        debug_assert!(spec.is_normalized(), "the ranges overlap or do not ascend");
         !spec.ranges.is_empty() && spec.filter.timestamps.from <= spec.filter.timestamps.to
     }
 }

@@ -53,8 +53,8 @@ impl Tablet {
         let _ = self.watch_replication().wait_for(|_| self.is_retired()).await;
     }
 
-    /// Creates the engine of a child of this retired tablet, atomically and without copying data. The child must have
-    /// no engine yet. [`Tablet::start`] makes it the child.
+    /// Creates the engine of a child of this retired tablet, atomically and without copying data. It never replaces
+    /// an engine that the child has already. [`Tablet::start`] makes the new engine the child.
     pub fn clone_child(&self, child: TabletId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let shared = self.shared().clone();

@@ -31,7 +31,7 @@ impl Tablet {
 }
 
 impl Store {
-    /// Opens a cursor. `spec` must be normalised. TTLs are evaluated at `now_micros`.
+    /// Opens a cursor. TTLs are evaluated at `now_micros`. A debug build panics unless `spec` is normalised.
     pub fn read<'a>(&'a self, spec: &ReadSpec, now_micros: i64, access: Access<'a>) -> Result<Cursor<'a>> {
         self.tablet.check_loaded(&spec.filter)?;
         self.engine
@@ -110,7 +110,7 @@ impl Cursor<'_> {
         self.0.advance().map_err(engine_error)
     }
 
-    /// The current cell. Call this only after [`Cursor::advance`] returned true.
+    /// The current cell. A debug build panics unless the last [`Cursor::advance`] returned true.
     pub fn cell(&self) -> CellRef<'_> {
         self.0.cell()
     }

@@ -18,7 +18,7 @@ use crate::changes::log::PendingChanges;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, encode_write};
 use crate::peer::late::{Arrivals, late_below};
-use crate::peer::quarantine::family_of;
+use crate::peer::quarantine::{family_not_live, family_of};
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
@@ -437,11 +437,18 @@ impl<'a> ApplyContext<'a> {
         seq
     }
 
-    /// Writes the entries of a local row. The caller has checked that all its families are live.
+    /// Writes the entries of a local row.
     pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) -> Result<(), StateMachineFault> {
         if !self.state.range.contains(row.key()) {
             return Err(fault("INV-86: a local row is outside the tablet's range"));
         }
+        debug_assert!(
+            self.state
+                .schema
+                .as_ref()
+                .is_none_or(|schema| family_not_live(schema, row).is_none()),
+            "all families of a local row are live"
+        );
         self.put_row(row, commit_ts, &[], false);
         self.state.record_entry(commit_ts);
         let apply_state = &mut self.state.apply_state;

@@ -2,15 +2,36 @@
 
 use super::Proposer;
 use crate::error;
-use crate::propose::proposal::{Derive, QueuedWrite};
+use crate::propose::proposal::{AppliedBatch, Derive, QueuedWrite, Responder, reply};
 use futures::StreamExt;
 use std::sync::atomic::Ordering;
 use tidemark_base::{Error, Hlc, Result};
-use tidemark_runtime::spawn_blocking;
+use tidemark_runtime::{Permit, spawn_blocking};
 
 impl Proposer {
-    /// The caller must submit the result before any other proposal.
-    pub(super) async fn derive(&mut self, term: u64, derive: Derive) -> Result<Option<QueuedWrite>> {
+    /// Computes the write and submits it, with no other proposal in between.
+    pub(super) async fn propose_derived(
+        &mut self,
+        term: u64,
+        derive: Derive,
+        responder: Responder<AppliedBatch>,
+        permit: Permit,
+    ) {
+        debug_assert!(
+            self.batcher.is_empty(),
+            "a held write would come between the read and its commit"
+        );
+        match self.derive(term, derive).await {
+            Ok(Some(write)) => {
+                self.batcher.hold((write, responder, permit));
+                self.submit_held(term).await;
+            }
+            Ok(None) => reply(responder, Ok(Default::default())),
+            Err(error) => reply(responder, Err(error)),
+        }
+    }
+
+    async fn derive(&mut self, term: u64, derive: Derive) -> Result<Option<QueuedWrite>> {
         let (mut status, shutdown, shared) = (self.status.clone(), self.shutdown.clone(), self.shared.clone());
         let deposed = async move {
             let ended = status.wait_for(|status| !status.leader_ready || status.term != term);
