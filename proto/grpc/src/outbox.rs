@@ -15,6 +15,7 @@ use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -65,17 +66,25 @@ type Caller = oneshot::Sender<Reply>;
 type Queues<R> = BTreeMap<<R as Route>::Key, Vec<Queued<R>>>;
 
 /// The writes of one task that wait to be sent.
-pub struct Outbox<R: Route>(Mutex<Queues<R>>);
+pub struct Outbox<R: Route> {
+    queues: Mutex<Queues<R>>,
+    /// True while [`Outbox::run`] polls its work. A write that is queued at another time may never be sent.
+    is_polling: AtomicBool,
+}
 
 impl<R: Route> Default for Outbox<R> {
     fn default() -> Outbox<R> {
-        Outbox(Mutex::default())
+        Outbox {
+            queues: Mutex::default(),
+            is_polling: AtomicBool::new(false),
+        }
     }
 }
 
 impl<R: Route> Outbox<R> {
-    /// Sends a write. It must be awaited by the future that is passed to [`Outbox::run`].
+    /// Sends a write for the work of [`Outbox::run`].
     pub async fn write(&self, route: R, request: WriteRequest) -> Reply {
+        debug_assert!(self.is_polling.load(Ordering::Relaxed), "the outbox runs the writer");
         let (caller, reply) = oneshot::channel();
         let key = route.key();
         let write = Queued { route, request, caller };
@@ -88,7 +97,9 @@ impl<R: Route> Outbox<R> {
         let mut work = pin!(work);
         let mut rpcs = FuturesUnordered::new();
         poll_fn(|cx| {
+            self.is_polling.store(true, Ordering::Relaxed);
             let output = work.as_mut().poll(cx);
+            self.is_polling.store(false, Ordering::Relaxed);
             if output.is_pending() {
                 let queues = std::mem::take(&mut *self.queues());
                 rpcs.extend(queues.into_values().map(send));
@@ -100,7 +111,7 @@ impl<R: Route> Outbox<R> {
     }
 
     fn queues(&self) -> MutexGuard<'_, Queues<R>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -337,7 +337,7 @@ impl Command {
         Ok(ranges)
     }
 
-    /// Returns the same command for those of its rows that are also in `range`, which must include some of them.
+    /// Returns the same command for those of its rows that are also in `range`.
     pub(crate) fn within(&self, range: &RowRange) -> Result<Command> {
         let bounds = self.bounds()?.intersect(range);
         let inside = |rows: &Vec<Key>| rows.iter().filter(|row| bounds.contains(&row.0)).cloned().collect();
@@ -345,8 +345,9 @@ impl Command {
             rows: self.rows.as_ref().map(inside),
             prefix: None,
             parts_per_tablet: None,
-            start: Some(Key(bounds.start)),
-            end: bounds.end.map(Key),
+            start: Some(Key(bounds.start.clone())),
+            // Inverted bounds would be rejected.
+            end: bounds.end.map(|end| Key(end.max(bounds.start))),
             ..self.clone()
         })
     }

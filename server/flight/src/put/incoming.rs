@@ -30,7 +30,7 @@ pub(crate) enum Payload {
     Other,
 }
 
-/// The state of one stream. The caller must reject a schema with nested types before it passes the next message.
+/// The state of one stream.
 #[derive(Default)]
 pub(crate) struct Incoming {
     schema: Option<SchemaRef>,
@@ -47,6 +47,8 @@ impl Incoming {
 
     /// Fails with `REQUEST_INVALID` or `REQUEST_TOO_LARGE`, after which the stream must end.
     pub(crate) fn decode(&mut self, data: &FlightData) -> Result<Payload> {
+        // `check_buffers` cannot find the buffers of nested types.
+        debug_assert!(!self.has_nested_types(), "a schema with nested types ends the stream");
         if data.data_header.is_empty() {
             return Ok(Payload::Other);
         }
@@ -57,6 +59,11 @@ impl Incoming {
         // Arrow's reader panics on some inconsistent headers.
         let decoded = catch_unwind(AssertUnwindSafe(|| self.read(data)));
         decoded.unwrap_or_else(|_| Err(malformed("its header is inconsistent")))
+    }
+
+    fn has_nested_types(&self) -> bool {
+        let mut fields = self.schema.iter().flat_map(|schema| schema.fields().iter());
+        fields.any(|field| field.data_type().is_nested())
     }
 
     fn read(&mut self, data: &FlightData) -> Result<Payload> {

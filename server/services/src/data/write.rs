@@ -193,7 +193,7 @@ async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Resu
 }
 
 /// Writes the sub-batches of a plan and merges their results. Without an `order`, a write that the local replica
-/// rejects may be retried on another node. It must be awaited by the future that `outbox` runs.
+/// rejects may be retried on another node.
 pub async fn execute(
     context: &ServiceContext,
     call: &Call,

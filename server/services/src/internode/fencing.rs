@@ -57,8 +57,8 @@ pub(super) fn check(
 /// INV-122. The sender comes first, so that a node of a copied cluster cannot stop an original.
 fn check_generations(context: &ServiceContext, view: &CatalogView, header: &RequestHeader) -> Result<()> {
     let (generations, sender) = (context.nodes.generations(), view.nodes.get(&NodeId(header.from)));
-    if sender.is_some_and(|record| record.incarnation == header.from_incarnation) {
-        generations.check_sender(header)?;
+    if let Some(record) = sender {
+        generations.check_sender(header, &record.incarnation)?;
     }
     generations.check_receiver(header).map_err(|error| {
         context.nodes.note_rejection(&error);

@@ -88,8 +88,12 @@ impl Generations {
         }
     }
 
-    /// Records the sender's generation, or rejects it with `NODE_ROLLED_BACK`. Its incarnation must be verified.
-    pub(super) fn check_sender(&self, header: &RequestHeader) -> Result<()> {
+    /// Records the sender's generation, or rejects it with `NODE_ROLLED_BACK`. Ignores a sender that does not
+    /// have the `incarnation` of its catalog record.
+    pub(super) fn check_sender(&self, header: &RequestHeader, incarnation: &str) -> Result<()> {
+        if header.from_incarnation != incarnation {
+            return Ok(());
+        }
         let Some(sent) = header.from_generation else {
             return Ok(());
         };
@@ -146,7 +150,7 @@ mod tests {
         Generations::new(Generation { process, number }, BTreeMap::new())
     }
 
-    /// Every node of these tests has the default ID.
+    /// Every node of these tests has the default ID and an empty incarnation.
     fn request(sender: &Generations) -> RequestHeader {
         sender.header(NodeId(0))
     }
@@ -156,13 +160,13 @@ mod tests {
     fn an_old_copy_is_rejected_in_both_directions_however_far_it_counts() {
         let (other, original) = (started(1, 0), started(2, 5));
         original.announce(9);
-        other.check_sender(&request(&original)).unwrap();
+        other.check_sender(&request(&original), "").unwrap();
         assert!(other.take_contact());
         for start in [0, 5, 8] {
             let copy = started(3, start);
             copy.announce(100);
             for checked in [
-                other.check_sender(&request(&copy)),
+                other.check_sender(&request(&copy), ""),
                 copy.check_receiver(&request(&other)),
             ] {
                 assert_eq!(checked.unwrap_err().reason(), Reason::NodeRolledBack);
@@ -173,7 +177,7 @@ mod tests {
             .expect_err("the same process was restored");
         assert!(!other.take_contact());
         other
-            .check_sender(&request(&started(4, 9)))
+            .check_sender(&request(&started(4, 9)), "")
             .expect("the current directory is still accepted");
     }
 
@@ -190,7 +194,7 @@ mod tests {
         for order in 0..6usize.pow(4) {
             let other = started(9, 0);
             for at in (0..4).map(|digit| order / 6usize.pow(digit) % 6) {
-                assert!(other.check_sender(&requests[at]).is_ok() || at < 4, "{order}");
+                assert!(other.check_sender(&requests[at], "").is_ok() || at < 4, "{order}");
                 running.check_receiver(&request(&other)).unwrap();
             }
         }

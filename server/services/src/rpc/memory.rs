@@ -47,7 +47,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const READ_PATH: &str = "/tidemark.v1.Data/Read";
 const JOIN_PATH: &str = "/tidemark.internal.v1.Internode/Join";
 
-/// Wraps `inner`. Requests must have the extensions that the server adds.
+/// Wraps `inner`. A request without the [`Connection`] that the server adds passes unaccounted.
 pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
     let (identity, turns) = (Arc::new(context.identity.clone()), context.admission.turns.clone());
     HttpService::new(tower::service_fn(move |request: http::Request<Body>| {

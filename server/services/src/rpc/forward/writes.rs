@@ -51,8 +51,7 @@ impl Route for WriteRoute {
     }
 }
 
-/// Forwards a write, and returns what a call of `Data.Write` would. It must be awaited by the future that `outbox`
-/// runs.
+/// Forwards a write, and returns what a call of `Data.Write` would.
 pub async fn forward_write(
     context: &ServiceContext,
     outbox: &Outbox,
