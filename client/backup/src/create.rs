@@ -7,7 +7,7 @@ use crate::id::BackupId;
 use crate::index::{Count, Piece};
 use crate::inventory::{Backup, State, list_at, origin};
 use crate::lease::{Holder, LEASE, Lease, PartRows, RENEWAL};
-use crate::manifest::{MANIFEST, Manifest, Part, Source, Span, StoredFamily, encode_checked};
+use crate::manifest::{Manifest, Part, Source, Span, StoredFamily, StoredManifest, encode_checked};
 use crate::page::{PageWriter, Replaced};
 use crate::part::{Interrupted, OBJECT_BYTES, PartWriter, unencodable};
 use crate::store::Store;
@@ -127,9 +127,9 @@ pub async fn create(
         job.holder.release().await;
     }
     let manifest = copied?;
-    store.put(&job.id, MANIFEST, encode_checked(&manifest)?).await?;
+    let stored = StoredManifest::put(store, &manifest).await?;
     notes.extend(job.notes(&manifest));
-    notes.extend(crate::report::report(&job.table, &manifest, store.url(), lag.as_ref()).await);
+    notes.extend(crate::report::report(&job.table, &stored, store.url(), lag.as_ref()).await);
     Ok(Created { manifest, notes, lag })
 }
 

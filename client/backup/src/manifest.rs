@@ -204,6 +204,20 @@ impl StoredFamily {
     }
 }
 
+/// A manifest that is in the store, so its backup is finished.
+pub(crate) struct StoredManifest<'a>(&'a Manifest);
+
+impl<'a> StoredManifest<'a> {
+    pub(crate) async fn put(store: &Store, manifest: &'a Manifest) -> Result<StoredManifest<'a>> {
+        store.put(&manifest.id, MANIFEST, encode_checked(manifest)?).await?;
+        Ok(StoredManifest(manifest))
+    }
+
+    pub(crate) fn manifest(&self) -> &'a Manifest {
+        self.0
+    }
+}
+
 impl Manifest {
     /// How many cells the table had. `None` if the backup has skipped unchanged cells without counting them.
     pub fn table_cells(&self) -> Option<u64> {

@@ -226,7 +226,7 @@ impl<'a> PartWriter<'a> {
         Ok(())
     }
 
-    /// Call it before adding to an object and not after, so that the progress has the piece of its last page.
+    /// A full object is written only before the next addition, so that the progress has the piece of its last page.
     async fn make_room(&mut self) -> Result<()> {
         if self.pages_bytes + self.days.bytes >= self.object_bytes {
             self.close_days().await?;

@@ -1,16 +1,22 @@
 //! Tells the region of a complete backup, so that its console can show the age of the last one.
 
 use crate::coverage::StandbyLag;
-use crate::manifest::Manifest;
+use crate::manifest::StoredManifest;
 use crate::now_ms;
 use std::time::Duration;
 use tidemark_client::Table;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Call it once the manifest is stored (INV-145). Returns a note if the backup does not count. It never fails, because
-/// the backup is sound either way.
-pub(crate) async fn report(table: &Table, manifest: &Manifest, url: &str, lag: Option<&StandbyLag>) -> Option<String> {
+/// Reports a finished backup (INV-145). Returns a note if the backup does not count. It never fails, because the backup
+/// is sound either way.
+pub(crate) async fn report(
+    table: &Table,
+    stored: &StoredManifest<'_>,
+    url: &str,
+    lag: Option<&StandbyLag>,
+) -> Option<String> {
+    let manifest = stored.manifest();
     let note = |cause: &str| Some(format!("the console will not count this backup: {cause}"));
     if manifest.partial.is_some() {
         return note("it is partial");

@@ -3,7 +3,7 @@
 //! Writes cells to Parquet files in the layout of `tidemark-arrow`, and reads any flat Parquet file, in a directory or
 //! an object store (ADR 58). `tidemark export` and `tidemark import` do the scanning and the writing to the cluster.
 //!
-//! The interface is synchronous, like the CLI's other formats. It must be called within a multi-threaded Tokio runtime.
+//! The interface is synchronous, like the CLI's other formats. Its I/O panics outside a multi-threaded Tokio runtime.
 //!
 //! **Must not depend on:** server internals.
 //!

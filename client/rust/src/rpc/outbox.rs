@@ -41,7 +41,7 @@ impl Route for Target {
     }
 }
 
-/// Sends a write, perhaps in one RPC with others. It must be awaited by the future that `outbox` runs.
+/// Sends a write, perhaps in one RPC with others.
 pub(crate) async fn write_shared(outbox: &Outbox, target: &Target, request: v1::WriteRequest) -> Outcome {
     if request.packed.len() > SHARED_BYTES_MAX {
         return write_alone(target, request).await;

@@ -344,7 +344,7 @@ impl Table {
         }
     }
 
-    /// Encodes a packed batch. `rows` must not be empty.
+    /// Encodes a packed batch. Panics if `rows` is empty.
     fn encode<'a>(
         &self,
         target: &Target,

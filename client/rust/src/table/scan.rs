@@ -118,7 +118,7 @@ impl ScanRequest {
         self
     }
 
-    /// Fails if a range is inverted. Call it before using `ranges`.
+    /// Fails if `ranges` is empty because a range was inverted.
     pub(crate) fn check_ranges(&self) -> Result<()> {
         self.range_error.clone().map_or(Ok(()), |error| Err(error.into()))
     }

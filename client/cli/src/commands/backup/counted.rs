@@ -1,5 +1,6 @@
 //! Keeps the console from counting a backup that `verify` or `prune` finds missing or damaged (INV-145).
 
+use super::Location;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
 use std::time::Duration;
@@ -13,8 +14,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Counted(Result<RegionBackups>);
 
 impl Counted {
-    /// Call it before listing the store, or a backup that finishes in between would seem to be missing.
-    pub(super) async fn fetch(context: &Context) -> Counted {
+    /// Asks the regions and then lists the location. In the other order, a backup that finishes in between would seem
+    /// to be missing.
+    pub(super) async fn fetch_and_list(
+        context: &Context,
+        location: &Location,
+    ) -> Result<(Counted, Store, Vec<Backup>)> {
         let fetch = async {
             if !context.has_address()? {
                 return Err(Failure::usage("no --address or --profile was given"));
@@ -22,7 +27,9 @@ impl Counted {
             let client = context.client_with_timeout(TIMEOUT).await?;
             Ok(client.admin().backups().await?)
         };
-        Counted(fetch.await)
+        let counted = Counted(fetch.await);
+        let (store, all) = location.list().await?;
+        Ok((counted, store, all))
     }
 
     /// `before` is the listing with which the command began. A read-only store cannot record the `damaged` backups.

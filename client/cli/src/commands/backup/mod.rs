@@ -432,8 +432,7 @@ async fn list(list: List, context: &Context) -> Result<()> {
 }
 
 async fn verify(verify: Verify, context: &Context) -> Result<()> {
-    let counted = Counted::fetch(context).await;
-    let (store, all) = verify.location.list().await?;
+    let (counted, store, all) = Counted::fetch_and_list(context, &verify.location).await?;
     let is_finished = |backup: &&Backup| !matches!(backup.state, State::Running | State::Incomplete);
     let chosen: Vec<&Backup> = match &verify.backup {
         Some(id) => vec![backups::select(&store, &all, Some(id), None)?],
@@ -518,8 +517,8 @@ fn precedes_rollback(all: &[Backup], backup: &Backup) -> bool {
 }
 
 async fn prune(prune: Prune, context: &Context) -> Result<()> {
-    let counted = Counted::fetch(context).await;
-    let ((store, all), retention) = (prune.location.list().await?, prune.retention());
+    let (counted, store, all) = Counted::fetch_and_list(context, &prune.location).await?;
+    let retention = prune.retention();
     let plan = backups::plan_prune(&all, &retention)?;
     let (mut removed, mut immutable) = (plan.remove.clone(), Vec::new());
     if !prune.dry_run && !removed.is_empty() {
