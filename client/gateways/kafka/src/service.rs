@@ -29,7 +29,7 @@ pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// How often a corrupt batch is read again, since its broker may have been repaired.
 const CORRUPT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Ingests until SIGTERM, SIGINT or `--until`. Blocks, and must not be called within a Tokio runtime.
+/// Ingests until SIGTERM, SIGINT or `--until`. It blocks, and panics in a Tokio task.
 ///
 /// # Errors
 ///

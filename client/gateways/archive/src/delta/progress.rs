@@ -36,8 +36,12 @@ impl Job {
         }
     }
 
-    /// Another job for the same rows, such as one step of a backfill. The name must begin with a letter.
+    /// Another job for the same rows, such as one step of a backfill.
     pub fn child(&self, name: String) -> Job {
+        debug_assert!(
+            name.starts_with(char::is_alphabetic),
+            "the job's directory would be deleted as an old token"
+        );
         let mut job = self.clone();
         job.path.push(name);
         job
@@ -150,9 +154,11 @@ impl Archive {
         Ok(number)
     }
 
-    /// `version` must be a commit of the job, so that the job's current object is not among the old ones. The
-    /// directories of other jobs sort after all numbers.
-    pub(super) async fn delete_old_progress(&self, job: &Job, version: u64) -> object_store::Result<()> {
+    /// Deletes the objects that are much older than that of `current`. The directories of other jobs sort after all
+    /// numbers.
+    pub(super) async fn delete_old_progress(&self, current: &Version) -> object_store::Result<()> {
+        let job = &current.job;
+        let version = current.transaction.map_or(0, |number| number as u64 >> RANDOM_BITS);
         let first_kept = (version.saturating_sub(PROGRESS_VERSIONS_KEPT) << RANDOM_BITS) as i64;
         let first_kept = self.progress_path(job, first_kept);
         let mut objects = self.location.objects.list(Some(&self.progress_directory(job)));

@@ -124,13 +124,15 @@ impl Archive {
                 .build(&*self.engine);
             snapshot = next.map_err(cannot("read the Delta log"))?;
             if self.transaction_id(&snapshot, job)? == Some(number) {
-                return Ok(Outcome::Committed(Box::new(Version {
-                    snapshot: self.checkpoint_if_due(snapshot, job).await,
+                let mut committed = Box::new(Version {
+                    snapshot,
                     format: base.format,
                     job: job.clone(),
                     transaction: Some(number),
                     progress: Some(progress),
-                })));
+                });
+                committed.snapshot = self.checkpoint_if_due(&committed).await;
+                return Ok(Outcome::Committed(committed));
             }
         }
         Err(ArchiveError::Store {
@@ -154,12 +156,13 @@ impl Archive {
     }
 
     /// A failure only leaves the log longer, and the next commit tries again.
-    async fn checkpoint_if_due(&self, snapshot: SnapshotRef, job: &Job) -> SnapshotRef {
+    async fn checkpoint_if_due(&self, committed: &Version) -> SnapshotRef {
+        let snapshot = committed.snapshot.clone();
         let commits = snapshot.version() - snapshot.log_segment().checkpoint_version.unwrap_or(0);
         if commits < CHECKPOINT_COMMITS as u64 {
             return snapshot;
         }
-        if let Err(error) = self.delete_old_progress(job, snapshot.version()).await {
+        if let Err(error) = self.delete_old_progress(committed).await {
             tracing::warn!("cannot delete old tokens: {}", describe(&error));
         }
         match snapshot.checkpoint(&*self.engine, None) {

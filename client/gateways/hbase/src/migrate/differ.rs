@@ -74,7 +74,7 @@ impl<'a> Differ<'a> {
     }
 }
 
-/// Takes the first cell. A side must be empty only at its end.
+/// Takes the first cell. An empty side counts as ended.
 fn merge(theirs: &mut VecDeque<Cell>, ours: &mut VecDeque<Cell>) -> Option<Sides> {
     let order = match (theirs.front(), ours.front()) {
         (Some(theirs), Some(ours)) => scan_order(theirs, ours),

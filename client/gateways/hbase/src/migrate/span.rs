@@ -41,8 +41,9 @@ impl Span {
         }
     }
 
-    /// The part before `row`, which must be in the span. `None` if that is empty.
+    /// The part before `row`, or `None` if that is empty.
     pub(crate) fn before(&self, row: &[u8]) -> Option<Span> {
+        let row = if self.ends_after(row) { row } else { &self.end[..] };
         (row > &self.start[..]).then(|| Span {
             end: Bytes::copy_from_slice(row),
             ..self.clone()
@@ -91,6 +92,7 @@ mod tests {
     fn nothing_is_before_the_first_row() {
         let span = Span::row(&Bytes::new(), b"a");
         assert_eq!(span.before(b"a"), None);
+        assert_eq!(span.before(b"z"), Some(span.clone()));
         assert_eq!(Span::default().before(b"a").unwrap().end, "a");
     }
 

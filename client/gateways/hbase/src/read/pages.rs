@@ -100,8 +100,9 @@ impl Pages {
         Ok(pages)
     }
 
-    /// `results` must have room, and all earlier rows. A row that needs no matcher may be added there instead.
+    /// The next piece. A row that needs no matcher may be added to `results` instead.
     pub(super) async fn next(&mut self, catalog: &Catalog, results: &mut Results) -> Result<Option<Piece>> {
+        debug_assert!(!results.is_full(), "the results have no room for a row");
         let rows_wanted = results.rows_wanted() as u64;
         loop {
             if self.open_row.as_ref().is_some_and(|row| row.is_unwanted) {

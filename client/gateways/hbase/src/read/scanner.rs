@@ -30,6 +30,7 @@ pub(super) struct Scanner {
     is_exhausted: bool,
     /// The filter accepts no row beyond this region, though it does not get to see one.
     is_last_region: bool,
+    has_failed: bool,
 }
 
 impl Scanner {
@@ -56,12 +57,20 @@ impl Scanner {
             pending: VecDeque::new(),
             is_row_complete: false,
             is_last_region,
+            has_failed: false,
         })
     }
 
     /// Adds results until there is no room or no row, but at least one. If it is cancelled, no cell is lost: each is in
-    /// `results` or still in the scanner. After an error the scanner must not be used again.
+    /// `results` or still in the scanner.
     pub(super) async fn fill(&mut self, catalog: &Catalog, results: &mut Results) -> Result<()> {
+        debug_assert!(!self.has_failed, "the scanner may have lost cells in an earlier error");
+        let filled = self.add_results(catalog, results).await;
+        self.has_failed = filled.is_err();
+        filled
+    }
+
+    async fn add_results(&mut self, catalog: &Catalog, results: &mut Results) -> Result<()> {
         loop {
             results.take(&mut self.pending, self.is_row_complete);
             if results.is_full() || self.is_finished() {
@@ -71,6 +80,10 @@ impl Scanner {
                 if self.source.prefers_pause() && !results.parts.is_empty() {
                     return Ok(());
                 }
+                debug_assert!(
+                    !self.is_row_complete || self.pending.is_empty(),
+                    "a row that the source adds to the results would overtake this one"
+                );
                 let Some(piece) = self.source.next(catalog, results).await? else {
                     self.is_exhausted = true;
                     continue;

@@ -38,11 +38,12 @@ pub(crate) fn cell_block_meta(cells: &CellBlock) -> Option<pb::CellBlockMeta> {
     (length != Some(0)).then_some(pb::CellBlockMeta { length })
 }
 
-/// Encodes a frame with its length, which must fit into 31 bits.
+/// Encodes a frame with its length.
 pub(crate) fn encode(header: &impl Message, message: Option<&[u8]>, cells: &CellBlock) -> Vec<u8> {
     const GROWS: &str = "a vector has room for everything";
     let delimited = |length: usize| prost::length_delimiter_len(length) + length;
     let length = delimited(header.encoded_len()) + message.map_or(0, |it| delimited(it.len())) + cells.encoded_len();
+    debug_assert!(i32::try_from(length).is_ok(), "HBase reads a frame's length as signed");
     let mut out = Vec::with_capacity(4 + length);
     out.put_u32(length as u32);
     header.encode_length_delimited(&mut out).expect(GROWS);

@@ -19,7 +19,7 @@ use tidemark_tls::{Protocol, Tls};
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 
-/// Runs the command, or else serves until SIGTERM or SIGINT. Blocks, and must not be called within a Tokio runtime.
+/// Runs the command, or else serves until SIGTERM or SIGINT. It blocks, and panics in a Tokio task.
 ///
 /// # Errors
 ///

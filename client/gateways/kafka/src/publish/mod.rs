@@ -37,7 +37,7 @@ const PAGES_IN_FLIGHT_MAX: usize = 64;
 /// How long a process that stops tries to store its last token.
 const LAST_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Publishes until SIGTERM or SIGINT. Blocks, and must not be called within a Tokio runtime.
+/// Publishes until SIGTERM or SIGINT. It blocks, and panics in a Tokio task.
 ///
 /// # Errors
 ///

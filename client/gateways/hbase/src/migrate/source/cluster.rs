@@ -113,7 +113,8 @@ impl Source {
         let regions = self.regions(table).await?;
         let region = locate(&regions, &span.start).context("hbase:meta has no region for a row")?;
         let address = region.address.as_deref().context("a region has no server")?;
-        let scan = RegionScan::new(self.connection(address).await?, region.name.clone(), span, since_ms);
+        let connection = self.connection(address).await?;
+        let scan = RegionScan::new(connection, region.name.clone(), &region.span, span, since_ms);
         Ok((scan, region.span.end.clone()))
     }
 
@@ -162,7 +163,8 @@ impl Source {
             end: format!("{table} ,,").into(),
         };
         let connection = self.connection(&address_of(&znode.server)).await?;
-        let mut scan = RegionScan::new(connection, Bytes::from_static(META_REGION), &span, None);
+        let name = Bytes::from_static(META_REGION);
+        let mut scan = RegionScan::new(connection, name, &Span::default(), &span, None);
         let mut listing = Listing::default();
         while let Some(cells) = scan.next().await? {
             cells.into_iter().try_for_each(|cell| listing.push(cell))?;

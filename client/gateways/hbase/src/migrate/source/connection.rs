@@ -19,12 +19,14 @@ const SCANNER_EXCEPTIONS: [&str; 4] = [
     ".LeaseException",
 ];
 
-/// After a call has failed or was cancelled, the connection must be dropped.
+/// Carries one call at a time.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) address: String,
     stream: TcpStream,
     calls: u32,
+    /// False after a call has failed or was cancelled, which may leave a part of a frame in the stream.
+    is_usable: bool,
 }
 
 impl Connection {
@@ -53,6 +55,7 @@ impl Connection {
             stream: connect.await.with_context(|| format!("cannot connect to {address}"))?,
             address: address.to_owned(),
             calls: 0,
+            is_usable: true,
         })
     }
 
@@ -62,8 +65,11 @@ impl Connection {
         method: &str,
         request: &impl Message,
     ) -> Result<(R, Vec<Cell>)> {
+        debug_assert!(self.is_usable, "an earlier call has failed or was cancelled");
+        self.is_usable = false;
         let result = timeout(SOURCE_CALL_TIMEOUT, self.exchange(method, request.encode_to_vec())).await;
         let result = result.unwrap_or_else(|_| Err(anyhow!("timed out")));
+        self.is_usable = result.is_ok();
         result.with_context(|| format!("{method} failed on {}", self.address))
     }
 

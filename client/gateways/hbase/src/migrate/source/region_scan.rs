@@ -17,8 +17,18 @@ pub(crate) struct RegionScan {
 }
 
 impl RegionScan {
-    /// The server does not check that the span starts in the region, so the caller must.
-    pub(crate) fn new(connection: Connection, region_name: Bytes, span: &Span, since_ms: Option<i64>) -> RegionScan {
+    pub(crate) fn new(
+        connection: Connection,
+        region_name: Bytes,
+        region_rows: &Span,
+        span: &Span,
+        since_ms: Option<i64>,
+    ) -> RegionScan {
+        // The server does not check this.
+        debug_assert!(
+            region_rows.start <= span.start && region_rows.ends_after(&span.start),
+            "the span starts outside the region"
+        );
         let family = (!span.family.is_empty()).then(|| pb::Column {
             family: span.family.clone(),
             qualifier: Vec::new(),
