@@ -116,7 +116,7 @@ pub(crate) async fn setup(scenario: &Scenario) -> turmoil::Result {
             tokio::time::sleep(PAUSE).await;
         }
     }
-    changes::turn_on(scenario, &clients[HOME]).await
+    changes::turn_on(scenario, &clients).await
 }
 
 /// Registers all other regions as peers of `region`.

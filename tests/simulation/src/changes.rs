@@ -4,7 +4,7 @@
 //! compares what follows from those changes with a scan. A reader may keep a deleted cell only if the stream has said
 //! that it may lack deletes.
 
-use crate::audit::{PAUSE, connect_all, until_done};
+use crate::audit::{HOME, PAUSE, connect_all, until_done};
 use crate::control::{Control, Stage};
 use crate::scenario::Scenario;
 use crate::workload::{FAMILY, SHARED};
@@ -40,13 +40,25 @@ struct Coordinate {
 }
 
 /// Turns on the logs of the tables that the regions share from the start. Only the failover client's is never trimmed.
-pub(crate) async fn turn_on(scenario: &Scenario, client: &Client) -> turmoil::Result {
-    let admin = client.admin();
+///
+/// Returns when every region has the setting. A region that took writes before its log began would report a true gap.
+pub(crate) async fn turn_on(scenario: &Scenario, clients: &[Client]) -> turmoil::Result {
+    let admin = clients[HOME].admin();
     for table in tables(scenario) {
         let change = TableChange::default().changes(if table == SHARED { SHORT_LOG } else { LONG_LOG });
         until_done("table alter", || admin.alter_table(table, change.clone())).await?;
     }
+    for client in clients {
+        while !has_log(client, failover::TABLE).await {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
     Ok(())
+}
+
+async fn has_log(client: &Client, table: &str) -> bool {
+    let found = client.admin().get_table(table).await;
+    found.is_ok_and(|table| table.changes_window.is_some())
 }
 
 fn tables(scenario: &Scenario) -> impl Iterator<Item = &'static str> {
