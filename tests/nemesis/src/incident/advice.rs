@@ -34,6 +34,8 @@ pub(super) struct Advice {
     pub(super) assumes_loss: bool,
     /// It sets aside a copy that has taken conditional writes without the others.
     pub(super) follows_conditional_writes: bool,
+    /// It is a step in deploying the damaged region again, with empty disks.
+    pub(super) redeploys: bool,
 }
 
 /// The commands in `text`, which was printed in the region `here`. `intact` is a region that has lost no data.
@@ -68,6 +70,7 @@ pub(super) fn commands(text: &str, here: usize, intact: usize) -> Vec<Advice> {
             line,
             assumes_loss,
             follows_conditional_writes: text.contains("set its copy aside"),
+            redeploys: text.contains("with empty disks"),
         });
         lead = rest;
     }

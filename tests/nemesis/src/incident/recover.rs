@@ -3,6 +3,7 @@
 use super::advice::{self, Advice};
 use super::ledger::Content;
 use super::load::{Load, connect};
+use super::plan::Deployment;
 use super::shell::{Output, records};
 use super::steps::LONG_TTL;
 use super::{Incident, REGIONS, Run, SHORT_TTL, TABLE};
@@ -33,6 +34,8 @@ enum Response {
     RunEverywhere,
     /// Renames the table of the damaged region, whichever table the advice offers to remove.
     SetAside(usize),
+    /// Stops the damaged region, fails over if that region is the owner, deploys it with empty disks, and fails back.
+    Redeploy(usize),
 }
 
 impl Run<'_> {
@@ -93,6 +96,7 @@ impl Run<'_> {
                     self.incident.damaged = Some(region);
                     self.set_aside(region).await?
                 }
+                Response::Redeploy(region) => self.redeploy(region, &advice).await?,
                 Response::RunEverywhere => {
                     for peer in self.peers_of(advice.region) {
                         let output = self.command(peer, &advice.line).await?;
@@ -108,6 +112,18 @@ impl Run<'_> {
             pending.extend(self.advice_in(advice.region, &output));
         }
         Ok(false)
+    }
+
+    async fn redeploy(&mut self, damaged: usize, failover: &Advice) -> Result<Output> {
+        self.kill(damaged).await?;
+        let owner = self.describe(failover.region).await?.field("owner");
+        if owner.as_deref() == Some(REGIONS[damaged]) {
+            let output = self.command(failover.region, &failover.line).await?;
+            ensure!(output.is_ok(), "the advised failover has failed: {}", output.error());
+            self.incident.promoted = Some(failover.region);
+        }
+        self.wipe(damaged, Deployment::Bare).await?;
+        self.command(failover.region, "dr failback --all --yes").await
     }
 
     /// The commands that the output suggests, the first one last.
@@ -142,6 +158,7 @@ impl Run<'_> {
             ["replication", "resync", ..] if !self.is_intact() || is_overdue => Some(Response::Run),
             ["replication", "disable", ..] if is_overdue => Some(Response::Run),
             ["replication", "enable" | "resume", ..] | ["dr", "switchover" | "failback", ..] => Some(Response::Run),
+            ["dr", "failover", ..] if advice.redeploys => self.incident.damaged.map(Response::Redeploy),
             ["table", "rename", TABLE, ..] if is_overdue && advice.follows_conditional_writes => {
                 Some(Response::SetAside(advice.region))
             }

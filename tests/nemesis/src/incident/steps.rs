@@ -159,7 +159,7 @@ impl Run<'_> {
         self.start(region).await
     }
 
-    async fn wipe(&mut self, region: usize, deployment: Deployment) -> Result<()> {
+    pub(super) async fn wipe(&mut self, region: usize, deployment: Deployment) -> Result<()> {
         self.kill(region).await?;
         self.node(region).wipe()?;
         // The old cluster must never start again.
