@@ -28,6 +28,8 @@ impl ClusterVersion {
     pub const FIRST_AND_LAST: ClusterVersion = ClusterVersion(3);
     /// The first version in which a tablet records which timestamps it has received cells for, and when.
     pub const ARRIVALS: ClusterVersion = ClusterVersion(3);
+    /// Every tablet tells a resync whether it has recently raised a TTL or a version limit.
+    pub const REPORTED_RAISES: ClusterVersion = ClusterVersion(3);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {

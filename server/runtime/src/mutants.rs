@@ -108,6 +108,10 @@ pub enum Mutant {
     HorizonIgnored,
     /// Copied cells are not judged against the purged deletes, so deleted data returns in a resync (INV-51).
     PurgedDeleteForgotten,
+    /// A resync keeps a history window that includes a late raise of a TTL, and so copies its tombstone (INV-97).
+    RaiseKeptInHistory,
+    /// A resync keeps a link that holds back a late raise of a TTL, and so copies its tombstone (INV-97).
+    HeldRaiseCopied,
     /// A replica applies copied entries before its owed sweep, so its own tombstones decide what is visible (INV-48).
     OwedSweepSkipped,
     /// A third region's cell is judged as the sender's own, so a write that never arrived counts as deleted (INV-51).

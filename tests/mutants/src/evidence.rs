@@ -209,6 +209,8 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
         Mutant::BootstrapSkipped
         | Mutant::PurgedDeleteForgotten
+        | Mutant::RaiseKeptInHistory
+        | Mutant::HeldRaiseCopied
         | Mutant::OwedSweepSkipped
         | Mutant::RelayedCellTrusted => sync_tests(mutant),
         Mutant::SealSkipsDirectory
@@ -465,6 +467,20 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
             ),
             scenario("relink", &[RESYNC]),
         ],
+        Mutant::RaiseKeptInHistory => vec![file(
+            Layer::Groups,
+            REPLICATION,
+            "regions",
+            "raises::a_ttl_that_was_raised_without_the_link_deletes_nothing",
+            &["cells in east with WithoutLink, history: true"],
+        )],
+        Mutant::HeldRaiseCopied => vec![file(
+            Layer::Groups,
+            REPLICATION,
+            "regions",
+            "raises::a_raise_that_the_link_holds_back_deletes_nothing",
+            &["cells in east with OnHeldLink, history: false"],
+        )],
         Mutant::RelayedCellTrusted => vec![rules(
             TABLET,
             "tests::sync::a_relayed_cell_is_judged_by_the_history_with_its_writer",

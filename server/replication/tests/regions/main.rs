@@ -10,6 +10,7 @@ mod identity;
 mod links;
 mod outages;
 mod ownership;
+mod raises;
 mod receiving;
 mod recovery;
 mod rounds;

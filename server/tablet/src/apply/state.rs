@@ -411,6 +411,7 @@ impl TabletState {
                 .collect(),
             purge_horizon: self.apply_state.purge_horizon,
             gc_horizon: self.apply_state.gc_horizon(),
+            ttl_raised_hlc: self.recent_deletes.last_expiry_hlc(),
             late: self.late.totals,
             salvaged_cells: self.sync.salvage.cells,
             sync: self.sync.round.clone(),

@@ -71,6 +71,8 @@ pub struct ReplicationState {
     /// The horizon that garbage collection uses. It equals `purge_horizon`, or is less while the table keeps history
     /// (R26).
     pub gc_horizon: CommitTs,
+    /// No tombstone of a raised TTL has a greater hlc, apart from those that a sync round has swept.
+    pub ttl_raised_hlc: Hlc,
     /// Cells in the salvage list.
     pub salvaged_cells: u64,
     /// The size of the list of late writes.

@@ -303,6 +303,12 @@ impl Deletes {
             .is_some_and(|extent| extent.last_hlc > hlc)
     }
 
+    /// The hlc of the latest tombstone of a raised TTL, or the minimum.
+    pub(crate) fn last_expiry_hlc(&self) -> Hlc {
+        let expiries = self.ranges.iter().filter(|item| item.kind == Kind::Expiry);
+        expiries.map(|item| item.extent.last_hlc).fold(Hlc::MIN, Hlc::max)
+    }
+
     /// False if this delete of a client is certainly not among the summarized ones.
     pub(crate) fn may_include(&self, tombstone: &TombstoneRef<'_>) -> bool {
         if !matches!(tombstone.scope, Scope::RowRange { .. }) {

@@ -13,6 +13,7 @@ use crate::peer::status::{PeerQuarantine, ReplicationState};
 use crate::propose::proposal::{Foreign, Proposal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -176,6 +177,29 @@ impl Tablet {
     /// The replication state as of the last apply.
     pub fn replication_state(&self) -> Arc<ReplicationState> {
         self.inner.shared.replication()
+    }
+
+    /// True if the tablet has raised a TTL or a version limit above its garbage collection horizon.
+    ///
+    /// The entries that record the old setting would then survive a freeze. A copy would take them to regions that
+    /// never had that setting, and they would delete cells there (INV-97).
+    pub fn has_unpurged_raise(&self) -> Result<bool> {
+        let shared = &self.inner.shared;
+        let state = self.replication_state();
+        if state.ttl_raised_hlc > state.gc_horizon.hlc {
+            return Ok(true);
+        }
+        let engine = shared.engine().map_err(|e| error::engine(&shared.descriptor, e))?;
+        let mut lowest_limits = BTreeMap::new();
+        for limit in engine.limits() {
+            let versions = limit.max_versions.unwrap_or(u32::MAX);
+            let lowest = lowest_limits.entry(limit.family).or_insert(versions);
+            if versions > *lowest && limit.commit_ts > state.gc_horizon {
+                return Ok(true);
+            }
+            *lowest = versions.min(*lowest);
+        }
+        Ok(false)
     }
 
     /// Subscribes to the replication state, which is republished after every apply.

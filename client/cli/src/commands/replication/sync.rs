@@ -135,7 +135,8 @@ pub(super) async fn resync(resync: Resync, context: &Context) -> Result<()> {
         .await
         .is_ok_and(|info| info.history_window.is_some())
     {
-        consequences.push("the table's history stays, unless its length differs between the regions".to_owned());
+        let unless = "its length differs between the regions, or it includes a raise of a TTL or a version limit";
+        consequences.push(format!("the table's history stays, unless {unless}"));
     }
     confirm(&action, &consequences, resync.yes)?;
     let done = admin.resync_replication(table, &peer, resync.options.into()).await?;

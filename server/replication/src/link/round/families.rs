@@ -16,11 +16,12 @@ pub(crate) struct Reconciled {
 }
 
 impl Reconciled {
-    /// True if the member must raise a TTL. The raise writes a tombstone for what has expired until then (R10), which
-    /// would also delete cells that the coordinator has rightly kept.
-    pub(crate) fn raises_ttl(&self) -> bool {
+    /// True if the member must raise a TTL or a version limit. The member's entries then record that the old setting
+    /// was in force until now (R10, R11), which would also delete cells that the coordinator has rightly kept.
+    pub(crate) fn raises_retention(&self) -> bool {
         self.member.changes.iter().any(|change| match change {
             SchemaChange::Ttl { from, to, .. } => to.unwrap_or(i64::MAX) > from.unwrap_or(i64::MAX),
+            SchemaChange::MaxVersions { from, to, .. } => to.unwrap_or(u32::MAX) > from.unwrap_or(u32::MAX),
             _ => false,
         })
     }
@@ -178,7 +179,7 @@ mod tests {
             let both = run(east, west, RESYNC).unwrap();
             assert_eq!(both.coordinator.changes, []);
             assert_eq!(both.member.families.live[0].settings, east.live[0].settings);
-            assert_eq!(both.raises_ttl(), raises);
+            assert_eq!(both.raises_retention(), raises);
         }
     }
 

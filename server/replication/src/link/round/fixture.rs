@@ -2,7 +2,7 @@
 
 use super::MemberState;
 use serde_json::{from_value, json};
-use tidemark_catalog::{LinkRecord, TableRecord};
+use tidemark_catalog::{LinkRecord, Membership, SyncPhase, TableRecord};
 
 /// The regions r0, r1, … with IDs from 1. Each has table `t` and has registered the others.
 pub(super) fn unlinked(count: usize) -> Vec<MemberState> {
@@ -22,6 +22,7 @@ pub(super) fn unlinked(count: usize) -> Vec<MemberState> {
         table: Some(from_value(table.clone()).unwrap()),
         had_rows: None,
         has_rows: Some(true),
+        has_raise: Some(false),
     };
     (0..count).map(member).collect()
 }
@@ -40,8 +41,9 @@ pub(super) fn link(members: &mut [MemberState], one: usize, other: usize, token:
         let record = json!({
             "region": peer + 1, "state": "enabled", "since_ms": 1, "linked_at_ms": 1, "link": 1, "token": token
         });
-        let links = &mut members[at].table.as_mut().unwrap().links;
-        links.insert(format!("r{peer}"), from_value(record).unwrap());
+        let table = table_mut(members, at);
+        table.links.insert(format!("r{peer}"), from_value(record).unwrap());
+        table.regions.insert(format!("r{peer}"), Membership::Linked);
     }
 }
 
@@ -52,4 +54,13 @@ pub(super) fn link_mut(members: &mut [MemberState], at: usize, peer: usize) -> &
 
 pub(super) fn table_mut(members: &mut [MemberState], at: usize) -> &mut TableRecord {
     members[at].table.as_mut().unwrap()
+}
+
+/// Lets member `at` finish a round that has given it a new link with `peer`. The peer's record stays as it was.
+pub(super) fn finish_round(members: &mut [MemberState], at: usize, peer: usize, round: u64) {
+    link_mut(members, at, peer).token = round;
+    let record = json!({
+        "id": round, "coordinator": 1, "phase": SyncPhase::Done, "started_ms": 1, "plan": {"members": []}
+    });
+    table_mut(members, at).sync = Some(from_value(record).unwrap());
 }

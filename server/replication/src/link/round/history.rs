@@ -69,14 +69,13 @@ impl Survey {
     /// INV-99: rejects a round with a region whose disks are older than the rebuild of `other`. It would take the only
     /// complete copy for a new one, and decide on its own old data.
     pub(super) fn check_remembers_rebuild(&self, at: &MemberState, other: &MemberState) -> Result<()> {
-        let is_finished = other
-            .table
-            .as_ref()
-            .is_some_and(|table| table.unfinished_round().is_none());
-        let has_forgotten = knows_as_another_cluster(at, other)
-            && !knows_as_another_cluster(other, at)
-            && other.link(&at.name).is_some_and(|link| link.token > at.round_id());
-        if !(is_finished && has_forgotten) {
+        let Some(rebuilt) = other.table.as_ref().filter(|table| table.unfinished_round().is_none()) else {
+            return Ok(());
+        };
+        // The operator may have removed the link since, because it was broken.
+        let was_linked_later = rebuilt.regions.contains_key(&at.name) && other.round_id() > at.round_id();
+        let has_forgotten = knows_as_another_cluster(at, other) && !knows_as_another_cluster(other, at);
+        if !(was_linked_later && has_forgotten) {
             return Ok(());
         }
         let (stale, good) = (&at.name, &other.name);
@@ -85,8 +84,9 @@ impl Survey {
              confirmed writes of {good}"
         );
         let action = format!(
-            "export what only {stale} has, and stop it; run in region {good}: tidemark dr failover --all; deploy \
-             {stale} with empty disks, and run in region {good}: tidemark dr failback --all"
+            "export what only {stale} has, and stop it; if {good} names {stale} as the owner, run in region {good}: \
+             tidemark dr failover --all; deploy {stale} with empty disks, and run in region {good}: tidemark dr \
+             failback --all"
         );
         Err(self.rejection(Reason::WouldLoseData, message).action(action))
     }

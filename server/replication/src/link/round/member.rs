@@ -18,8 +18,8 @@ use tidemark_tablet::Tablet;
 
 /// How many tablets are asked for their status at a time.
 const TABLET_CALLS_MAX: usize = 16;
-/// How long a survey waits to learn whether a table has rows.
-const HAS_ROWS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a survey waits for the tablets.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Serves [`TabletCall::SyncStatus`]. Within a round these facts stay true, so a stale response only delays it.
 pub(crate) async fn serve_status(tablet: &Tablet, linearizable: bool) -> Result<TabletSync> {
@@ -36,7 +36,18 @@ pub(crate) async fn serve_status(tablet: &Tablet, linearizable: bool) -> Result<
         copied: done.map(|(region, _)| u32::from(region.0)).collect(),
         purgeable_revision: schema.map_or(0, |schema| schema.revision),
         has_rows: state.rows_applied > 0,
+        has_raise: Some(tablet.has_unpurged_raise()?),
+        schema_revision: state.schema_revision,
     })
+}
+
+/// True if any of a table's tablets says so, and false if all of them deny it. `answers` lacks the silent tablets.
+fn any_tablet(tablets: usize, answers: impl Iterator<Item = bool>) -> Option<bool> {
+    let answers: Vec<bool> = answers.collect();
+    if answers.contains(&true) {
+        return Some(true);
+    }
+    (answers.len() == tablets).then_some(false)
 }
 
 impl LinkAdmin {
@@ -68,13 +79,15 @@ impl LinkAdmin {
         let mut state = MemberState::of(view, table);
         let Some(table) = view.table(table) else { return state };
         let tablets: Vec<_> = view.tablets_of(table.id).map(|tablet| tablet.id).collect();
+        let count = tablets.len();
         let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletCall::SyncStatus(true));
-        let all = stream::iter(tablets).map(call).buffer_unordered(TABLET_CALLS_MAX);
-        let has_rows = all.try_any(|tablet: TabletSync| std::future::ready(tablet.has_rows));
-        state.has_rows = tokio::time::timeout(HAS_ROWS_TIMEOUT, has_rows)
-            .await
-            .ok()
-            .and_then(Result::ok);
+        let calls = stream::iter(tablets).map(call).buffer_unordered(TABLET_CALLS_MAX);
+        let results: Vec<Result<TabletSync>> = calls.take_until(tokio::time::sleep(SURVEY_TIMEOUT)).collect().await;
+        let responses = results.iter().flatten();
+        state.has_rows = any_tablet(count, responses.clone().map(|tablet| tablet.has_rows));
+        // A tablet with an old schema may have a raise ahead of it.
+        let current = responses.filter(|tablet| tablet.schema_revision >= table.revision);
+        state.has_raise = any_tablet(count, current.filter_map(|tablet| tablet.has_raise));
         state
     }
 
@@ -161,9 +174,13 @@ impl LinkAdmin {
         let (ours, now) = (TableFamilies::of(table), Stamp::new(self.clock.now_ms(), view.region));
         let resync = plan.resync.then_some(now);
         let both = reconcile(&table.name, caller, families, &here.name, &ours, resync)?;
-        if both.raises_ttl() && !here.unlinks_first {
-            let message = format!("a TTL has changed since the round was planned with {}", here.name);
-            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
+        if both.raises_retention() && (!here.unlinks_first || plan.keeps_history) {
+            let message = format!(
+                "the round was planned without a TTL or a version limit of {}",
+                here.name
+            );
+            let action = format!("repeat the command; if {caller} runs release 0.2.0, upgrade {caller} first");
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message).action(action));
         }
         // The tombstone of a raise must stay here. Without peers it enters no feed, and the freeze purges it.
         for (peer, link) in table.live_links().filter(|_| here.unlinks_first) {

@@ -43,6 +43,9 @@ pub(crate) struct MemberState {
     pub(crate) had_rows: Option<bool>,
     /// Whether the table has ever had a row. Only a survey asks, and it may not find out.
     pub(crate) has_rows: Option<bool>,
+    /// Whether a tablet has a raise that it has not purged. See [`tidemark_tablet::Tablet::has_unpurged_raise`]. Only a
+    /// survey asks, and it may not find out.
+    pub(crate) has_raise: Option<bool>,
 }
 
 impl MemberState {
@@ -60,6 +63,7 @@ impl MemberState {
             table: table.cloned(),
             had_rows: frozen.map(|frozen| frozen.had_rows),
             has_rows: None,
+            has_raise: None,
         }
     }
 
@@ -73,6 +77,7 @@ impl MemberState {
             table: self.table.as_ref().map(TableRecord::to_json),
             had_rows: self.had_rows,
             has_rows: self.has_rows,
+            has_raise: self.has_raise,
         }
     }
 
@@ -90,6 +95,7 @@ impl MemberState {
             table: state.table.as_deref().map(TableRecord::from_json).transpose()?,
             had_rows: state.had_rows,
             has_rows: state.has_rows,
+            has_raise: state.has_raise,
         })
     }
 
@@ -112,6 +118,11 @@ impl MemberState {
     /// True unless it is known to have no rows.
     pub(crate) fn may_have_rows(&self) -> bool {
         self.table.is_some() && self.has_rows != Some(false)
+    }
+
+    /// True unless it is known to have no entries that record a raised TTL or version limit.
+    pub(crate) fn may_have_raise(&self) -> bool {
+        self.table.is_some() && self.has_raise != Some(false)
     }
 
     /// The history of its table; empty without one.

@@ -204,7 +204,7 @@ impl Survey {
         let epoch = |member: &MemberState| Some(member.table.as_ref()?.ownership.as_ref()?.epoch);
         member.table.as_ref().and_then(TableRecord::primary) == Some(RegionId(member.region))
             && self.members.iter().all(|other| epoch(other) <= epoch(member))
-            && !self.is_rolled_back(member)
+            && !self.has_lost_data(member)
             && !self.is_rebuilt(member)
     }
 
@@ -278,11 +278,8 @@ impl Survey {
                 kept: self.members.iter().filter_map(kept).collect(),
             }
         };
-        let length = |member: &MemberState| member.table.as_ref().map_or(0, |table| table.history_micros);
-        let length_here = length(self.coordinator());
-        let has_same_window = |member: &MemberState| length(member) == length_here || !member.may_have_rows();
         RoundPlan {
-            keeps_history: self.resync && length_here > 0 && self.members.iter().all(has_same_window),
+            keeps_history: self.has_one_window(),
             history: self.history().to_owned(),
             signing_key: None,
             resync: self.resync,
@@ -290,6 +287,14 @@ impl Survey {
             ownership: None,
             members: self.members.iter().map(member).collect(),
         }
+    }
+
+    /// True if this is a resync, and the table has a history window of the same length in all regions with rows.
+    fn has_one_window(&self) -> bool {
+        let length = |member: &MemberState| member.table.as_ref().map_or(0, |table| table.history_micros);
+        let length_here = length(self.coordinator());
+        let has_same_window = |member: &MemberState| length(member) == length_here || !member.may_have_rows();
+        self.resync && length_here > 0 && self.members.iter().all(has_same_window)
     }
 
     fn role(&self, member: &MemberState) -> MemberRole {
@@ -311,11 +316,10 @@ impl Survey {
 
 /// True if `other` has an established link with this copy, from a sync round that `member` has never seen.
 fn predates_link(member: &MemberState, other: &MemberState) -> bool {
-    let membership = member.table.as_ref().and_then(|table| table.regions.get(&other.name));
-    member.history() == other.history()
-        && member.link(&other.name).is_none()
-        && matches!(membership, None | Some(Membership::Left))
-        && (other.link(&member.name)).is_some_and(|link| link.was_established() && link.token > member.round_id())
+    let own_token = member.link(&other.name).map_or(0, |link| link.token);
+    let last_seen = member.round_id().max(own_token);
+    let is_unseen = |link: &LinkRecord| link.was_established() && link.token > last_seen;
+    member.history() == other.history() && other.link(&member.name).is_some_and(is_unseen)
 }
 
 pub(super) fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
@@ -326,7 +330,7 @@ pub(super) fn knows_as_another_cluster(at: &MemberState, other: &MemberState) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::link::round::fixture::{link, link_mut, mesh, table_mut, unlinked};
+    use crate::link::round::fixture::{finish_round, link, link_mut, mesh, table_mut, unlinked};
     use MemberRole::{Joining, Merging, Source};
 
     fn survey(members: &[MemberState], resync: bool) -> Survey {
@@ -385,9 +389,26 @@ mod tests {
     fn disks_from_before_a_peers_rebuild_are_not_merged() {
         let mut members = mesh(2);
         members[0].peers[0].cluster_id = Some("lost".into());
+        finish_round(&mut members, 1, 0, 9);
         assert_eq!(rejected(&members, true).0, Reason::WouldLoseData);
+        for membership in [Membership::Abandoned(9), Membership::Left] {
+            let rebuilt = table_mut(&mut members, 1);
+            rebuilt.links.clear();
+            rebuilt.regions.insert("r0".into(), membership);
+            assert_eq!(rejected(&members, true).0, Reason::WouldLoseData);
+        }
         members[1].table = None;
         survey(&members, true).check().unwrap();
+    }
+
+    /// INV-99.
+    #[test]
+    fn disks_with_an_earlier_link_are_not_merged_after_conditional_writes() {
+        let mut members = mesh(2);
+        finish_round(&mut members, 0, 1, 9);
+        survey(&members, true).check().unwrap();
+        table_mut(&mut members, 1).unchecked_writes = true;
+        assert_eq!(rejected(&members, true).0, Reason::TableMismatch);
     }
 
     #[test]

@@ -8,12 +8,13 @@ use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan};
 use crate::peer_check::known_peer;
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
-use tidemark_base::ClusterVersion;
-use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
+use std::time::Duration;
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, MergeMode, PeerRecord, RoundPlan, SigningKey, Stamp, TableFamilies, TableRecord,
 };
 use tidemark_proto::replication::StatusRequest;
+use tidemark_runtime::mutant;
 
 /// A round that has been planned. Nothing has changed yet.
 pub(crate) struct Proposal {
@@ -54,9 +55,13 @@ impl Proposal {
         resync.members = survey.members.iter().map(|member| member.name.clone()).collect();
         // A healthy link carries schema changes by itself, except for those of retention.
         let differs = |theirs: &TableRecord| retention_differs(&TableFamilies::of(table), &TableFamilies::of(theirs));
+        // A link that holds back a late raise (INV-98) also keeps its tombstone from being purged before the copy.
         let is_new = |member: &&MemberState| {
-            survey.healthy_token(here, member).is_none() || member.table.as_ref().is_some_and(differs)
+            survey.healthy_token(here, member).is_none()
+                || member.table.as_ref().is_some_and(differs)
+                || (survey.resync && member.may_have_raise() && !mutant!(HeldRaiseCopied))
         };
+        let mut raising = None;
         for member in survey.others().iter().filter(is_new) {
             if member.name == peer {
                 (enabled.created_at_peer, resync.creates_table) = (member.table.is_none(), member.table.is_none());
@@ -75,6 +80,9 @@ impl Proposal {
             if survey.resync {
                 unlinking.insert(member.name.clone());
             }
+            if both.raises_retention() {
+                raising = Some(member);
+            }
             for (merged, name) in [(&both.coordinator, &here.name), (&both.member, &member.name)] {
                 let changes = merged.changes.iter();
                 let notes = changes.map(|change| format!("the table is altered in {name}: {change}"));
@@ -86,18 +94,56 @@ impl Proposal {
             }
             families = both.coordinator.families;
         }
+        let mut plan = survey.plan(&unlinking);
+        plan.ownership = Some(survey.ownership(mode)?);
+        if plan.keeps_history
+            && let Some(cause) = why_history_ends(&survey, raising)?
+        {
+            plan.keeps_history = false;
+            resync
+                .notes
+                .push(format!("the table's history starts again, because {cause}"));
+        }
         Ok(Proposal {
             table: table.id,
-            plan: RoundPlan {
-                ownership: Some(survey.ownership(mode)?),
-                ..survey.plan(&unlinking)
-            },
+            plan,
             survey,
             families,
             enabled,
             resync,
         })
     }
+}
+
+/// INV-97: only a freeze that empties the history window purges the entries of a recent raise. `raising` is a member
+/// in which this resync raises a setting.
+///
+/// Fails while a member's tablets are slow to respond, because a later attempt may keep the history.
+fn why_history_ends(survey: &Survey, raising: Option<&MemberState>) -> Result<Option<String>> {
+    mutant!(RaiseKeptInHistory => return Ok(None));
+    let raised = survey.members.iter().find(|member| member.has_raise == Some(true));
+    if let Some(member) = raising.or(raised) {
+        return Ok(Some(format!(
+            "it includes a raise of a TTL or a version limit in {}",
+            member.name
+        )));
+    }
+    let Some(unknown) = survey.members.iter().find(|member| member.may_have_raise()) else {
+        return Ok(None);
+    };
+    let name = &unknown.name;
+    let version = unknown.table.as_ref().map(|table| table.versions.local);
+    if version < Some(ClusterVersion::REPORTED_RAISES) && unknown.has_rows.is_some() {
+        return Ok(Some(format!("{name} has not finished its upgrade from release 0.2.0")));
+    }
+    let message = format!(
+        "a tablet of table {} in {name} does not respond, or has an old schema",
+        survey.table
+    );
+    let error = Error::unavailable(Reason::SyncPending, message, Duration::from_secs(1));
+    Err(error.action(format!(
+        "run in region {name}: tidemark cluster health; then repeat this command"
+    )))
 }
 
 impl LinkAdmin {
