@@ -110,7 +110,7 @@ pub enum Mutant {
     PurgedDeleteForgotten,
     /// A resync keeps a history window that includes a late raise of a TTL, and so copies its tombstone (INV-97).
     RaiseKeptInHistory,
-    /// A resync keeps a link that holds back a late raise of a TTL, and so copies its tombstone (INV-97).
+    /// A copy imports the tombstone of a late raise of a TTL, which the stream has held back (INV-98).
     HeldRaiseCopied,
     /// A replica applies copied entries before its owed sweep, so its own tombstones decide what is visible (INV-48).
     OwedSweepSkipped,

@@ -478,8 +478,8 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
             Layer::Groups,
             REPLICATION,
             "regions",
-            "raises::a_raise_that_the_link_holds_back_deletes_nothing",
-            &["cells in east with OnHeldLink, history: false"],
+            "raises::a_resync_copies_no_raise_that_the_stream_holds_back",
+            &["the copy has deleted a cell"],
         )],
         Mutant::RelayedCellTrusted => vec![rules(
             TABLET,

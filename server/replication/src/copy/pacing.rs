@@ -105,8 +105,12 @@ impl Setback {
     /// True if the setback clears by itself: a sweep, an election, a busy peer or a round that is being replaced.
     pub(super) fn is_wait(&self) -> bool {
         let error = self.error();
-        matches!(error.reason(), Reason::SyncPending | Reason::Superseded)
-            || Cause::from_error(error).backoff(error) != BackoffKind::Exponential
+        match error.reason() {
+            Reason::SyncPending | Reason::Superseded => true,
+            // The peer holds back a late raise until an operator acts (INV-98).
+            Reason::TableMismatch => false,
+            _ => Cause::from_error(error).backoff(error) != BackoffKind::Exponential,
+        }
     }
 
     /// The delay before jitter, after `failures` attempts without progress that took `stuck_for` together.

@@ -5,6 +5,7 @@
 //!          -> memory available?                                         else BUSY
 //!          -> decompress, validate every block                          else MESSAGE_MALFORMED
 //!          -> commit timestamps within the clock offset?                else PEER_CLOCK_AHEAD (R8)
+//!          -> no tombstone of a TTL that was raised late?               else BUSY (INV-98)
 //!          -> clip -> each tablet's leader                              BUSY during a write stall
 //! ```
 //! The entry batch is validated once, here, because an invalid block would fail the commit on every replica.
@@ -15,6 +16,7 @@ use crate::call::{FromReply, TabletCall, TabletReply, across_splits, call_tablet
 use crate::link::rollback::check_not_rolled_back;
 use crate::peer_check::check_peer;
 use crate::protocol::{RegionIdentity, TabletAccess};
+use crate::receive::retention::Raise;
 use crate::ship::shipper::ShipperDeps;
 use crate::status::metrics::ReplicationMetrics;
 use bytes::Bytes;
@@ -25,7 +27,7 @@ use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, SyncPhase};
 use tidemark_proto::replication::{FilterResponse, TabletCopyRequest};
-use tidemark_runtime::{ByteBudget, Permit, SharedClock};
+use tidemark_runtime::{ByteBudget, Permit, SharedClock, mutant};
 use tidemark_tablet::{CopyFilter, CopyOrigin, EntryBatch, Tablet};
 use tokio::sync::Semaphore;
 
@@ -42,6 +44,13 @@ const SERVING_MS: u64 = 1_000;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 type Target = (TabletId, RowRange);
+
+/// An entry batch that has been validated and divided among the tablets.
+struct Unpacked {
+    greatest_hlc: Hlc,
+    raises: Vec<Raise>,
+    parts: Vec<(TabletId, EntryBatch)>,
+}
 
 fn tablet_request(from: &RegionIdentity, scope: &CopyScope, entry_batch: Bytes) -> TabletCopyRequest {
     TabletCopyRequest {
@@ -151,15 +160,25 @@ impl CopyTarget {
             let bytes = decompress(codec, &packed, declared).map_err(|error| corrupt_entry_batch(error.message()))?;
             let entry_batch = EntryBatch::decode(bytes).map_err(corrupt_entry_batch)?;
             entry_batch.validate_with(pause).map_err(corrupt_entry_batch)?;
-            let mut parts = Vec::new();
-            partition(&entry_batch, &tablets, &mut parts);
-            Ok::<_, Error>((entry_batch.greatest_hlc(), parts))
+            let mut unpacked = Unpacked {
+                greatest_hlc: entry_batch.greatest_hlc(),
+                raises: Vec::new(),
+                parts: Vec::new(),
+            };
+            entry_batch.visit_tombstones(|tombstone| unpacked.raises.extend(Raise::of(tombstone)));
+            partition(&entry_batch, &tablets, &mut unpacked.parts);
+            Ok::<_, Error>(unpacked)
         };
         let validation = self.validations.acquire().await;
-        let (greatest_hlc, parts) = compute(declared as usize, unpack).await??;
+        let unpacked = compute(declared as usize, unpack).await??;
         drop(validation);
-        self.check_clock_offset(greatest_hlc)?;
-        for group in parts.chunks(TABLET_CALLS_MAX) {
+        self.check_clock_offset(unpacked.greatest_hlc)?;
+        let table = view.table_or_error(&scope.table)?;
+        for raise in &unpacked.raises {
+            mutant!(HeldRaiseCopied => break);
+            raise.check(table, &view.region_name, &from.name, self.clock.now_micros())?;
+        }
+        for group in unpacked.parts.chunks(TABLET_CALLS_MAX) {
             let mut imports = Vec::new();
             for (tablet, part) in group {
                 let request = tablet_request(from, scope, part.bytes().clone());

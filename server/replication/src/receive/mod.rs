@@ -3,4 +3,4 @@
 
 pub mod partition;
 pub(crate) mod receiver;
-mod retention;
+pub(crate) mod retention;

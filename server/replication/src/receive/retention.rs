@@ -15,9 +15,8 @@ use crate::protocol::Ship;
 use crate::receive::partition::{Decoded, DecodedBatch};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result};
+use tidemark_base::{Error, ErrorKind, FamilyId, Reason, Result, Scope, TombstoneRef};
 use tidemark_catalog::{CatalogView, FamilyRecord, SchemaChange, TableFamilies, TableRecord};
-use tidemark_tablet::RetentionChange;
 
 /// A running `table alter` reaches both regions within a few round trips, and should not block the stream.
 const ATTEMPTS_MAX: u32 = 5;
@@ -65,10 +64,15 @@ impl Doubts {
             match record {
                 Decoded::Write { batch, .. } => doubts.dropped.extend(batch.families().iter().filter(is_dropped)),
                 Decoded::Retention { change, .. } => {
+                    for &(family, through_micros) in &change.expired {
+                        let raise = Raise {
+                            family,
+                            through_micros,
+                            written_ms: change.report.commit_ts.ms(),
+                        };
+                        raise.check(table, &view.region_name, peer, now_micros)?;
+                    }
                     for family in &table.families {
-                        if is_late_raise(change, family, now_micros) {
-                            return Err(late_raise(&table.name, family, &view.region_name, peer));
-                        }
                         let (id, kept) = (family.settings.id, family.settings.max_versions.unwrap_or(u32::MAX));
                         let mut limits = change.limits.iter().filter(|limit| limit.family == id);
                         if limits.any(|limit| limit.max_versions.is_some_and(|max| max < kept)) {
@@ -106,14 +110,44 @@ impl Doubts {
     }
 }
 
-/// True if the change has a tombstone that was written long after the family's TTL was set, over cells that are visible
-/// here. The sender's catalog had the raise in time, but its tablet was down.
-fn is_late_raise(change: &RetentionChange, family: &FamilyRecord, now_micros: i64) -> bool {
-    let delay_ms = change.report.commit_ts.ms().saturating_sub(family.stamps.ttl.ms);
-    let expired_here = now_micros.saturating_sub(family.settings.ttl_micros.unwrap_or(i64::MAX));
-    let harmless = expired_here.saturating_add(RAISE_DELAY_MS_MAX as i64 * 1_000);
-    let covers_cells = |&(id, through): &(FamilyId, i64)| id == family.settings.id && through > harmless;
-    delay_ms > RAISE_DELAY_MS_MAX && change.expired.iter().any(covers_cells)
+/// The tombstone with which a tablet has recorded the raise of a TTL (R10).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Raise {
+    family: FamilyId,
+    /// The last timestamp that had expired.
+    through_micros: i64,
+    written_ms: u64,
+}
+
+impl Raise {
+    /// `None` for a client's delete. Only a raised TTL writes a range tombstone for one family.
+    pub(crate) fn of(tombstone: TombstoneRef<'_>) -> Option<Raise> {
+        let Scope::RowRange { family, .. } = tombstone.scope else {
+            return None;
+        };
+        Some(Raise {
+            family: family?,
+            through_micros: tombstone.timestamps.to,
+            written_ms: tombstone.commit_ts.ms(),
+        })
+    }
+
+    /// Fails with `BUSY` if the raise is late. It applies to a copy as it does to a stream.
+    pub(crate) fn check(&self, table: &TableRecord, here: &str, peer: &str, now_micros: i64) -> Result<()> {
+        match table.families.iter().find(|family| self.is_late(family, now_micros)) {
+            Some(family) => Err(late_raise(&table.name, family, here, peer)),
+            None => Ok(()),
+        }
+    }
+
+    /// True if the tombstone was written long after the family's TTL was set, over cells that are visible here. The
+    /// sender's catalog had the raise in time, but its tablet was down.
+    fn is_late(&self, family: &FamilyRecord, now_micros: i64) -> bool {
+        let delay_ms = self.written_ms.saturating_sub(family.stamps.ttl.ms);
+        let expired_here = now_micros.saturating_sub(family.settings.ttl_micros.unwrap_or(i64::MAX));
+        let harmless = expired_here.saturating_add(RAISE_DELAY_MS_MAX as i64 * 1_000);
+        self.family == family.settings.id && delay_ms > RAISE_DELAY_MS_MAX && self.through_micros > harmless
+    }
 }
 
 fn late_raise(table: &str, family: &FamilyRecord, here: &str, peer: &str) -> Error {
@@ -138,9 +172,8 @@ fn hold(message: String) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{CommitTs, FamilySettings, Hlc, RowRange};
+    use tidemark_base::FamilySettings;
     use tidemark_catalog::Stamps;
-    use tidemark_tablet::RetentionReport;
 
     const DAY_MS: i64 = 86_400_000;
     const RAISED_MS: i64 = 1_000 * DAY_MS;
@@ -154,19 +187,12 @@ mod tests {
         };
         (family.settings.ttl_micros, family.stamps.ttl.ms) = (Some(days * DAY_MS * 1_000), RAISED_MS as u64);
         let now_ms = RAISED_MS + delay_ms;
-        let change = RetentionChange {
-            report: RetentionReport {
-                commit_ts: CommitTs {
-                    hlc: Hlc::from_ms(now_ms as u64),
-                    ..CommitTs::MIN
-                },
-                rows: RowRange::all(),
-                families: Vec::new(),
-            },
-            expired: vec![(family.settings.id, (now_ms - 30 * DAY_MS) * 1_000)],
-            limits: Vec::new(),
+        let raise = Raise {
+            family: family.settings.id,
+            through_micros: (now_ms - 30 * DAY_MS) * 1_000,
+            written_ms: now_ms as u64,
         };
-        is_late_raise(&change, &family, now_ms * 1_000)
+        raise.is_late(&family, now_ms * 1_000)
     }
 
     #[test]

@@ -1,13 +1,18 @@
 //! A region that raises a TTL or a version limit later than its peer records that the old setting was in force until
-//! then. A resync must not copy that record to the peer, whether or not the table keeps history (INV-97).
+//! then. No sync round may copy that record to the peer, whether or not the table keeps history (INV-97, INV-98).
 
-use crate::support::{Region, east_and_west, until, until_equal};
+use crate::support::{Region, east_and_west, tablet_settings, until, until_equal};
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, FamilyId};
-use tidemark_catalog::{Command, FamilyChange, SyncPhase};
+use tidemark_catalog::{Command, FamilyChange, MergeMode, SyncPhase, TableFamilies};
+use tidemark_replication::LinkStatus;
 use tidemark_runtime::Clock;
 
 const HOUR: i64 = 3_600_000_000;
+/// Longer than the lower TTL.
+const RAISE_DELAY: Duration = Duration::from_secs(2 * 3_600);
+const HELD: &str = "holds the stream back";
+const COPY_HELD: &str = "the copy is failing: east holds the stream back: west has raised the TTL of family m late";
 const HISTORY_ENDS: &str = "the table's history starts again";
 
 /// A setting that would delete some of the cells that a test writes, and a setting that keeps them all.
@@ -45,8 +50,6 @@ enum Late {
     InTheResync,
     /// West has raised the setting since the link was removed.
     WithoutLink,
-    /// West has raised the setting, and east holds back the stream with that change (INV-98).
-    OnHeldLink,
 }
 
 async fn keep_history(region: &Region) {
@@ -71,12 +74,12 @@ async fn put_aged(region: &Region, row: &str, ages_hours: &[i64]) {
     region.write("t", &batch.finish().unwrap()).await;
 }
 
-async fn until_round_ends(regions: [&Region; 2]) {
+async fn until_round_ends(regions: &[&Region]) {
     for region in regions {
         until("the round ends", || region.phase("t") == Some(SyncPhase::Done)).await;
         region.table_ready("t").await;
     }
-    until_equal("t", &regions).await;
+    until_equal("t", regions).await;
 }
 
 /// Creates the table in east with the lower setting, and links the regions.
@@ -89,42 +92,48 @@ async fn link(east: &Region, west: &Region, setting: FamilyChange, has_history: 
     // A tablet without rows writes no tombstone for a raise.
     put_aged(east, "b", &[0]).await;
     east.replicator.enable("t", "west").await.unwrap();
-    until_round_ends([east, west]).await;
+    until_round_ends(&[east, west]).await;
+}
+
+/// East raises the TTL and takes a cell. West's tablets raise the TTL two hours later, as if they had been down.
+async fn raise_on_held_link(east: &Region, west: &Region) {
+    east.change_family("t", ttl_raise().to).await;
+    // East refuses old timestamps until west has reported the raise, so the cell must grow old instead.
+    put_aged(east, "a", &[0]).await;
+    until_equal("t", &[east, west]).await;
+    for region in [east, west] {
+        region.skew(RAISE_DELAY);
+    }
+    let merge = Command::MergeFamilies {
+        table: west.view().table("t").unwrap().id,
+        families: TableFamilies::of(east.view().table("t").unwrap()),
+        mode: MergeMode::Newest,
+    };
+    west.catalog.execute(merge).await.unwrap();
+    let is_held = |link: &LinkStatus| link.cause.contains(HELD);
+    west.until_status("t", "the stream is held", is_held).await;
+}
+
+fn cells_of_row_a(region: &Region) -> usize {
+    region.cells("t").into_keys().filter(|key| key.0 == b"a").count()
 }
 
 async fn check_resync(raise: Raise, late: Late, has_history: bool) {
     let (_wires, east, west) = east_and_west(131).await;
     link(&east, &west, raise.from, has_history).await;
-    if !matches!(late, Late::OnHeldLink) {
-        east.replicator.disable("t", "west", true).await.unwrap();
-    }
+    east.replicator.disable("t", "west", true).await.unwrap();
     east.change_family("t", raise.to.clone()).await;
-    let expected = match late {
-        // East refuses old timestamps until west has reported the raise, so the cell must grow old instead.
-        Late::OnHeldLink => {
-            put_aged(&east, "a", &[0]).await;
-            until_equal("t", &[&east, &west]).await;
-            for region in [&east, &west] {
-                region.skew(Duration::from_secs(2 * 3_600));
-            }
-            1
-        }
-        Late::InTheResync | Late::WithoutLink => {
-            put_aged(&east, "a", &[0, 4, 8]).await;
-            3
-        }
-    };
-    if !matches!(late, Late::InTheResync) {
+    put_aged(&east, "a", &[0, 4, 8]).await;
+    if matches!(late, Late::WithoutLink) {
         west.change_family("t", raise.to).await;
     }
 
     let plan = east.replicator.resync("t", "west", false).await.unwrap();
-    until_round_ends([&east, &west]).await;
+    until_round_ends(&[&east, &west]).await;
     for region in [&east, &west] {
-        let cells = region.cells("t").into_keys();
-        let kept = cells.filter(|(row, ..)| row == b"a").count();
+        let kept = cells_of_row_a(region);
         assert_eq!(
-            kept, expected,
+            kept, 3,
             "cells in {} with {late:?}, history: {has_history}",
             region.name
         );
@@ -149,10 +158,60 @@ async fn a_ttl_that_was_raised_without_the_link_deletes_nothing() {
     }
 }
 
+/// Waits until east holds back west's copy, and then follows the advice. East is the first of `all`, and west the second.
+async fn check_copy_is_held(all: &[&Region]) {
+    let (east, west) = (all[0], all[1]);
+    let is_decided = |link: &LinkStatus| format!("{link:?}").contains(COPY_HELD) || cells_of_row_a(east) == 0;
+    let decision = async {
+        while !is_decided(&west.status_with("t", "east").await) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), decision).await.unwrap();
+    assert_eq!(cells_of_row_a(east), 1, "the copy has deleted a cell");
+
+    east.replicator.disable("t", "west", true).await.unwrap();
+    east.replicator.resync("t", "west", false).await.unwrap();
+    until_round_ends(all).await;
+    for region in all {
+        assert_eq!(cells_of_row_a(region), 1, "in {}", region.name);
+    }
+}
+
+/// INV-98.
 #[tokio::test(start_paused = true)]
-async fn a_raise_that_the_link_holds_back_deletes_nothing() {
-    for has_history in [false, true] {
-        check_resync(ttl_raise(), Late::OnHeldLink, has_history).await;
+async fn a_resync_copies_no_raise_that_the_stream_holds_back() {
+    for (is_run_in_east, has_history) in [(true, false), (true, true), (false, false)] {
+        let (_wires, east, west) = east_and_west(133).await;
+        link(&east, &west, ttl_raise().from, has_history).await;
+        raise_on_held_link(&east, &west).await;
+        if is_run_in_east {
+            east.replicator.resync("t", "west", false).await.unwrap();
+        } else {
+            west.replicator.resync("t", "east", false).await.unwrap();
+        }
+        check_copy_is_held(&[&east, &west]).await;
+        east.stop().await;
+        west.stop().await;
+    }
+}
+
+/// INV-98.
+#[tokio::test(start_paused = true)]
+async fn the_round_of_a_third_region_copies_no_raise_that_the_stream_holds_back() {
+    let (wires, east, west) = east_and_west(134).await;
+    link(&east, &west, ttl_raise().from, false).await;
+    raise_on_held_link(&east, &west).await;
+    let north = Region::start("north", 3, &wires, tablet_settings()).await;
+    north.skew(RAISE_DELAY);
+    for region in [&east, &west] {
+        region.add_peer(&north).await;
+        north.add_peer(region).await;
+    }
+    east.replicator.enable("t", "north").await.unwrap();
+    check_copy_is_held(&[&east, &west, &north]).await;
+    for region in [east, west, north] {
+        region.stop().await;
     }
 }
 

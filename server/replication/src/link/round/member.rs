@@ -21,7 +21,9 @@ const TABLET_CALLS_MAX: usize = 16;
 /// How long a survey waits for the tablets.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Serves [`TabletCall::SyncStatus`]. Within a round these facts stay true, so a stale response only delays it.
+/// Serves [`TabletCall::SyncStatus`].
+///
+/// A round's progress is never undone, so a stale response only delays the round.
 pub(crate) async fn serve_status(tablet: &Tablet, linearizable: bool) -> Result<TabletSync> {
     if linearizable {
         tablet.read_index().await?;
@@ -174,13 +176,21 @@ impl LinkAdmin {
         let (ours, now) = (TableFamilies::of(table), Stamp::new(self.clock.now_ms(), view.region));
         let resync = plan.resync.then_some(now);
         let both = reconcile(&table.name, caller, families, &here.name, &ours, resync)?;
-        if both.raises_retention() && (!here.unlinks_first || plan.keeps_history) {
+        if both.raises_retention() && !here.unlinks_first {
             let message = format!(
-                "the round was planned without a TTL or a version limit of {}",
+                "a TTL or a version limit has changed since the round was planned with {}",
                 here.name
             );
-            let action = format!("repeat the command; if {caller} runs release 0.2.0, upgrade {caller} first");
-            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message).action(action));
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
+        }
+        // A coordinator of release 0.2.0 makes such a plan. With `SyncOutdated` it would make the same plan for ever.
+        if both.raises_retention() && plan.keeps_history {
+            let message = format!(
+                "{} must raise a TTL or a version limit, which needs a new history window",
+                here.name
+            );
+            let action = format!("upgrade {caller} if it runs release 0.2.0, and repeat the resync there");
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::TableMismatch, message).action(action));
         }
         // The tombstone of a raise must stay here. Without peers it enters no feed, and the freeze purges it.
         for (peer, link) in table.live_links().filter(|_| here.unlinks_first) {

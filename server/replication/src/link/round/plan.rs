@@ -204,7 +204,7 @@ impl Survey {
         let epoch = |member: &MemberState| Some(member.table.as_ref()?.ownership.as_ref()?.epoch);
         member.table.as_ref().and_then(TableRecord::primary) == Some(RegionId(member.region))
             && self.members.iter().all(|other| epoch(other) <= epoch(member))
-            && !self.has_lost_data(member)
+            && !self.is_rolled_back(member)
             && !self.is_rebuilt(member)
     }
 

@@ -55,11 +55,8 @@ impl Proposal {
         resync.members = survey.members.iter().map(|member| member.name.clone()).collect();
         // A healthy link carries schema changes by itself, except for those of retention.
         let differs = |theirs: &TableRecord| retention_differs(&TableFamilies::of(table), &TableFamilies::of(theirs));
-        // A link that holds back a late raise (INV-98) also keeps its tombstone from being purged before the copy.
         let is_new = |member: &&MemberState| {
-            survey.healthy_token(here, member).is_none()
-                || member.table.as_ref().is_some_and(differs)
-                || (survey.resync && member.may_have_raise() && !mutant!(HeldRaiseCopied))
+            survey.healthy_token(here, member).is_none() || member.table.as_ref().is_some_and(differs)
         };
         let mut raising = None;
         for member in survey.others().iter().filter(is_new) {
