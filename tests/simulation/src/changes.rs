@@ -166,7 +166,9 @@ impl Reader {
     fn difference(&self, scanned: &BTreeMap<Coordinate, Bytes>) -> Option<String> {
         let live = self.live_cells();
         for (cell, value) in scanned {
-            let winner = live.get(cell).and_then(|puts| puts.values().next_back());
+            // If a delete in a permanent gap has removed a put, a relink can bring in an older put of another region.
+            let mut newest_first = live.get(cell).into_iter().flat_map(|puts| puts.values().rev());
+            let winner = newest_first.find(|put| put.value == value || !put.is_doubtful);
             if winner.is_none_or(|put| put.value != value) {
                 return Some(format!("the reader lacks {cell:?}"));
             }
