@@ -168,6 +168,15 @@ pub(crate) fn altered_region(seed: u64, regions: usize) -> usize {
     rng::stream(seed, "altered region").random_range(0..regions)
 }
 
+/// When [`change_schema`] adds its family, in milliseconds since the faults began.
+pub(crate) fn altered_at_ms(seed: u64) -> u64 {
+    draw_alteration_delay_ms(&mut rng::stream(seed, "schema"))
+}
+
+fn draw_alteration_delay_ms(rng: &mut impl Rng) -> u64 {
+    rng.random_range(200..3_000)
+}
+
 /// Adds a family to the shared table in one region during the faults and writes to it there. If a peer is slow, the
 /// first rows overtake the schema change, and wait in quarantine.
 pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmoil::Result {
@@ -175,7 +184,7 @@ pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmo
     control.join();
     let mut rng = rng::stream(seed, "schema");
     let first = altered_region(seed, regions);
-    tokio::time::sleep(Duration::from_millis(rng.random_range(200..3_000))).await;
+    tokio::time::sleep(Duration::from_millis(draw_alteration_delay_ms(&mut rng))).await;
     let clients = connect_all("schema", regions).await;
     add_family(&clients[first]).await;
     let table = clients[first].table(SHARED);

@@ -172,8 +172,10 @@ fn split_with_backlog(mut scenario: Scenario) -> Scenario {
 fn slow_peer(mut scenario: Scenario) -> Scenario {
     scenario.shape.small_quarantine = true;
     let peer = 1 - audit::altered_region(scenario.shape.seed, 2);
+    // Disks that became slow much earlier would build a backlog, and the rows would wait behind that backlog.
+    let from_ms = audit::altered_at_ms(scenario.shape.seed) - 150;
     for host in 1..=NODES {
-        scenario = scenario.fault(100..5_000, Kind::SlowDisk(site::name(peer, host)));
+        scenario = scenario.fault(from_ms..5_000, Kind::SlowDisk(site::name(peer, host)));
     }
     scenario.requires([CoverageMark::QuarantineUsed.name()])
 }
