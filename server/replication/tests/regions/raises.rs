@@ -158,7 +158,7 @@ async fn a_ttl_that_was_raised_without_the_link_deletes_nothing() {
     }
 }
 
-/// Waits until east holds back west's copy, and then follows the advice. East is the first of `all`, and west the second.
+/// Waits until east holds back west's copy, and then follows the advice. `all` begins with east and west.
 async fn check_copy_is_held(all: &[&Region]) {
     let (east, west) = (all[0], all[1]);
     let is_decided = |link: &LinkStatus| format!("{link:?}").contains(COPY_HELD) || cells_of_row_a(east) == 0;
