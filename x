@@ -469,7 +469,7 @@ run_interop() {
                 ;;
             python) needs_python=1 ;;
             spark) needs_python=1 && install_java ;;
-            spark3) install_java ;;
+            spark3) install_java_17 ;;
             azure) needs_python=1 && packages+=(openssl) && install_azurite && install_kafka_broker ;;
             kafka) install_kafka_broker && install_mirror_maker ;;
             pipeline)
@@ -485,11 +485,11 @@ run_interop() {
                 prepare_hbase
                 if [[ hbase::generations == "$name"* || $name == hbase::generations* ]]; then
                     install_java_8
-                    command -v go >/dev/null || packages+=(golang-go)
+                    require_go
                 fi
                 ;;
             sql) needs_python=1 && packages+=(postgresql odbc-postgresql unixodbc) && install_sql_drivers ;;
-            archive) install_azurite && install_kafka_broker && install_delta ;;
+            archive) install_azurite && install_kafka_broker && install_delta && install_java_17 ;;
             upgrade | ansible) ;;
             dist) ((EUID == 0)) && packages+=(debootstrap util-linux) || die "the check 'dist' needs root" ;;
             *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
@@ -530,6 +530,7 @@ check_chart() {
     install_kubernetes
     install_azurite
     install_kafka_broker
+    install_java_17
     export TIDEMARK_TEST_HBASE_CLIENT="$CACHE/hbase/$client" TIDEMARK_TEST_BASE_IMAGE="$CACHE/debian-trixie.tar"
     install_jars tests/interop/tests/all/hbase/pom.xml "$TIDEMARK_TEST_HBASE_CLIENT" -P "$client"
     tests/kubernetes/check.sh "$1"
@@ -546,7 +547,7 @@ check_interop() {
             ;;
         sql) build_sql debug && run_pytest ../gateways/sql/tests -k "$test" ;;
         archive)
-            build_archiver debug && (install_python -archive && run_pytest ../../tests/interop/archive -k "$test")
+            build_archiver debug && (install_spark3 -archive && run_pytest ../../tests/interop/archive -k "$test")
             ;;
         upgrade) run_integration_tests "upgrade::$test" ;;
         dist) check_archive ;;
@@ -559,8 +560,9 @@ check_interop() {
             ;;
         ansible) ./x dist --sql && (check_playbook "$DIST/$ARCHIVE.tar.gz") ;;
         spark) run_pytest tests/test_spark.py -k "$test" ;;
-        spark3) (install_python -spark3 && run_pytest tests/test_spark_cluster.py -k "$test") ;;
+        spark3) (install_spark3 -spark3 && run_pytest tests/test_spark_cluster.py -k "$test") ;;
         azure) run_pytest ../../tests/interop/azure -k "$test" ;;
+        hbase) (select_java 17 && run_interop_tests "hbase::$test") ;;
         *) run_interop_tests "$name::$test" ;;
     esac
 }
@@ -659,8 +661,11 @@ run_link() {
 }
 
 run_compare() {
-    # These stores and their clients come from Maven. Cassandra 5.0 needs Java 11 or 17 and is skipped otherwise.
-    if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then install_java; fi
+    # These stores and their clients come from Maven. All get Java 17, because HBase and Cassandra need it.
+    if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then
+        select_java 17
+        install_maven
+    fi
     setup util-linux
     build_optimized tidemarkd tidemark tidemark-compare
     if [[ "$*" == *tidemark-sql* ]]; then build_sql release; fi
@@ -707,6 +712,7 @@ run_kafka_rate() {
 run_hbase_rate() {
     local build=("${TEST_BUILD[@]}" --features interop)
     prepare_hbase
+    select_java 17
     setup_with_kafka
     build_optimized tidemarkd tidemark tidemark-hbase
     select_test_build

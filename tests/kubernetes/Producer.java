@@ -1,5 +1,3 @@
-import java.io.BufferedReader;
-import java.io.InputStreamReader;
 import java.util.List;
 import java.util.Map;
 import org.apache.kafka.clients.admin.Admin;
@@ -10,7 +8,7 @@ import org.apache.kafka.common.serialization.StringSerializer;
 
 /** Creates the README's topics if they are missing, and sends each line of the standard input to one of them. */
 public class Producer {
-    public static void main(String[] arguments) throws Exception {
+    void main() throws Exception {
         Map<String, Object> config = Map.of("bootstrap.servers", "kafka.example.com:9092");
         try (Admin admin = Admin.create(config)) {
             if (!admin.listTopics().names().get().contains("readings")) {
@@ -18,9 +16,8 @@ public class Producer {
                 admin.createTopics(List.of(new NewTopic("readings", 4, (short) 1), rejected)).all().get();
             }
         }
-        var input = new BufferedReader(new InputStreamReader(System.in));
         try (var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer())) {
-            for (String line = input.readLine(); line != null; line = input.readLine()) {
+            for (String line = IO.readln(); line != null; line = IO.readln()) {
                 producer.send(new ProducerRecord<>("readings", line, line)).get();
             }
         }

@@ -104,7 +104,8 @@ use_workloads() {
     post influx-1
     cat gateways/client-storm.{key,crt} >storm.pem
     # West is the standby, so its gateway has to follow the table's owner.
-    in_pod west tidemark-0 "${JAVA[@]}" -cp "$TIDEMARK_TEST_HBASE_CLIENT/*" "$HERE/HBaseClient.java" hbase-1
+    in_pod west tidemark-0 "$TIDEMARK_TEST_JAVA_17_HOME/bin/java" "${JAVA[@]:1}" \
+        -cp "$TIDEMARK_TEST_HBASE_CLIENT/*" "$HERE/HBaseClient.java" hbase-1
     tidemark --profile east replication wait telemetry
     local database="host=tidemark-sql.db.svc.cluster.local port=7432 sslmode=verify-full sslrootcert=gateways/ca.crt"
     local query="SELECT count(*) FROM telemetry.m_latest WHERE row ~ '^(kafka|influx|hbase)-'"

@@ -6,6 +6,14 @@ ROCKSDB_VERSION=11.8.1
 CARGO_CONFIG=.cargo/config.toml
 CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
 NEXTEST_VERSION=0.9.132
+# The languages of the tests. The go.mod files name the version of Go, and .python-version names that of Python: it is
+# 3.14 until connectorx, which `./x interop sql` tests, has a build for 3.15.
+JAVA_VERSION=25
+MAVEN_VERSION=3.10.3
+NODE_VERSION=26
+GCC_VERSION=16
+# Spark 3.5 supports no later Python.
+SPARK3_PYTHON_VERSION=3.11
 # For `./x dist` and `./x interop helm`, unless helm is on the PATH.
 HELM_VERSION=4.2.0
 # For `./x interop helm::clusters`.
@@ -14,10 +22,8 @@ KUBERNETES_PACKAGES=(kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=
 GRPCURL_VERSION=1.9.3
 # For `./x interop s3`, unless weed is on the PATH.
 SEAWEEDFS_VERSION=4.18
-# For `./x interop azure pipeline archive`. The date pins its dependencies, whose later versions reject Debian 12's
-# Node.js.
-AZURITE_VERSION=3.34.0
-AZURITE_DATE=2025-04-01
+# For `./x interop azure pipeline archive`.
+AZURITE_VERSION=3.38.0
 # For `./x interop sql`.
 JDBC_VERSION=42.7.15
 NODE_PG_VERSION=8.23.1
@@ -49,6 +55,28 @@ install_packages() {
     say "installing Debian packages: ${missing[*]}"
     "${sudo[@]}" apt-get update -qq >&2
     "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >&2
+}
+
+has_debian_package() {
+    command -v apt-cache >/dev/null || return 1
+    # A new container has no package lists yet.
+    if ((EUID == 0)) && ! apt-cache show "$1" >/dev/null 2>&1; then apt-get update -qq >&2; fi
+    apt-cache show "$1" 2>/dev/null | grep -xF "Package: $1" >/dev/null
+}
+
+# Succeeds if the first version that a command prints is at least the given one. Arguments: the version, the command.
+is_at_least() {
+    local printed
+    printed="$("${@:2}" 2>/dev/null)" && [[ $printed =~ [0-9]+(\.[0-9]+)* ]] &&
+        printf '%s\n' "$1" "${BASH_REMATCH[0]}" | sort -C -V
+}
+
+# Prints the directory of NAME=VERSION from conda-forge, which it downloads unless the directory has the given file.
+conda_prefix() {
+    local prefix="$CACHE/${1/=/-}"
+    [[ -e $prefix/$2 ]] || conda_install "$1" "$prefix" ||
+        die "install ${1/=/ } or micromamba, and run this again"
+    echo "$prefix"
 }
 
 create_venv() {
@@ -173,6 +201,14 @@ setup_with_kafka() { setup "${KAFKA_PACKAGES[@]}" "$@"; }
 setup_for_faults() {
     require_linux
     if [[ $EUID -eq 0 ]]; then setup_with_kafka faketime "${NEMESIS_PACKAGES[@]}"; else setup_with_kafka faketime; fi
+    install_c23_compiler
+}
+
+# The nemesis compiles its fsync shim as C23. A downloaded compiler stays off the PATH, where cargo would link with it.
+install_c23_compiler() {
+    if "${TIDEMARK_TEST_CC:-cc}" -std=c23 -E -x c /dev/null >/dev/null 2>&1; then return; fi
+    TIDEMARK_TEST_CC="$(conda_prefix "gcc=$GCC_VERSION" bin/gcc)/bin/gcc" || exit
+    export TIDEMARK_TEST_CC
 }
 
 # rustup's minimal profile has neither rustfmt nor clippy.
@@ -205,28 +241,79 @@ install_kubernetes() {
     done
 }
 
+install_node() {
+    local prefix
+    if is_at_least "$NODE_VERSION" node --version && command -v npm >/dev/null; then return; fi
+    prefix="$(conda_prefix "nodejs=$NODE_VERSION" bin/npm)" || exit
+    PATH="$prefix/bin:$PATH"
+}
+
+require_go() {
+    local version
+    version="$(sed -n 's/^go //p' tests/interop/tests/all/hbase/go/go.mod)"
+    is_at_least "$version" go version || die "install Go $version or later, and run this again"
+}
+
 install_azurite() {
     local prefix="$CACHE/azurite-$AZURITE_VERSION"
     export TIDEMARK_TEST_AZURITE="$prefix/node_modules/.bin/azurite-blob"
-    command -v npm >/dev/null || install_packages nodejs npm
+    install_node
     if [[ -e $TIDEMARK_TEST_AZURITE ]]; then return; fi
     say "downloading Azurite $AZURITE_VERSION with npm into $prefix"
     rm -rf "$prefix" "$prefix.partial"
-    npm install --prefix "$prefix.partial" --before "$AZURITE_DATE" --ignore-scripts --no-audit --no-fund \
+    npm install --prefix "$prefix.partial" --ignore-scripts --no-audit --no-fund \
         --loglevel error "azurite@$AZURITE_VERSION" >&2 || die "npm could not download Azurite"
     mv "$prefix.partial" "$prefix"
 }
 
-# Installs a JDK and Maven unless they are on the PATH. Kafka, Spark and Cassandra all run on Java 17.
-install_java() {
-    if ! command -v javac >/dev/null; then
-        if apt-cache show openjdk-17-jdk-headless >/dev/null 2>&1; then
-            install_packages openjdk-17-jdk-headless
-        else
-            install_packages default-jdk-headless
+# Prints the home directory of a JDK of the given version: that on the PATH, Debian's, or conda-forge's.
+find_jdk() {
+    local home package="openjdk-$1-jdk-headless"
+    home="$(java -XshowSettings:properties -version 2>&1 | sed -n 's/^ *java.home = //p')" || home=
+    for home in "${JAVA_HOME:-}" "$home" /usr/lib/jvm/*; do
+        if [[ -x $home/bin/javac ]] && grep -qs "^JAVA_VERSION=\"$1[.\"]" "$home/release"; then
+            echo "$home"
+            return
         fi
+    done
+    if [[ ! -e $CACHE/openjdk-$1 ]] && has_debian_package "$package"; then
+        install_packages "$package" && echo "/usr/lib/jvm/java-$1-openjdk-$(dpkg --print-architecture)"
+    else
+        home="$(conda_prefix "openjdk=$1" lib/jvm/bin/javac)" && echo "$home/lib/jvm"
     fi
-    command -v mvn >/dev/null || install_packages maven
+}
+
+# Selects a version of Java for the programs that ./x starts from now on. Spark and Maven read JAVA_HOME.
+select_java() {
+    JAVA_HOME="$(find_jdk "$1")" || exit
+    export JAVA_HOME PATH="$JAVA_HOME/bin:$PATH"
+}
+
+install_java() {
+    select_java "$JAVA_VERSION"
+    install_maven
+}
+
+# Spark 3.5, Cassandra 5.0 and the Hadoop libraries of HBase 2 do not run on the current Java.
+install_java_17() {
+    TIDEMARK_TEST_JAVA_17_HOME="$(find_jdk 17)" || exit
+    export TIDEMARK_TEST_JAVA_17_HOME
+}
+
+# An older Maven, such as Debian's, only downloads the current one.
+install_maven() {
+    local prefix="$CACHE/apache-maven-$MAVEN_VERSION"
+    if is_at_least "${MAVEN_VERSION%.*}" mvn --batch-mode --quiet --version; then return; fi
+    if [[ ! -e $prefix ]]; then
+        command -v mvn >/dev/null || install_packages maven
+        say "downloading Maven $MAVEN_VERSION into $prefix"
+        mvn --batch-mode --quiet dependency:copy -DoutputDirectory="$prefix.partial" \
+            -Dartifact="org.apache.maven:apache-maven:$MAVEN_VERSION:tar.gz:bin" >&2 &&
+            tar -xzf "$prefix.partial"/*.tar.gz -C "$prefix.partial" && mv "$prefix.partial/${prefix##*/}" "$prefix" ||
+            die "install Maven ${MAVEN_VERSION%.*}, and run this again"
+        rm -rf "$prefix.partial"
+    fi
+    PATH="$prefix/bin:$PATH"
 }
 
 install_kafka_broker() {
@@ -262,7 +349,7 @@ install_sql_drivers() {
     export TIDEMARK_TEST_JDBC="$CACHE/jdbc/postgresql-$JDBC_VERSION.jar"
     [[ -e $TIDEMARK_TEST_JDBC ]] || mvn --batch-mode --quiet dependency:copy -DoutputDirectory="$CACHE/jdbc" \
         -Dartifact="org.postgresql:postgresql:$JDBC_VERSION" >&2 || die "Maven could not download the JDBC driver"
-    command -v npm >/dev/null || install_packages npm
+    install_node
     export TIDEMARK_TEST_NODE_MODULES="$CACHE/node/node_modules"
     npm install --silent --prefix "$CACHE/node" "pg@$NODE_PG_VERSION" >&2 || die "npm could not download node-postgres"
 }
@@ -270,6 +357,7 @@ install_sql_drivers() {
 # Each test downloads the jars that it needs.
 prepare_hbase() {
     install_java
+    install_java_17
     export TIDEMARK_TEST_HBASE="$CACHE/hbase"
 }
 
@@ -281,16 +369,43 @@ install_java_8() {
         die "the old HBase servers need Java 8; install micromamba, or set TIDEMARK_TEST_JAVA_8 to its java"
 }
 
+# Succeeds if a command is the given version of Python, and has a module. Arguments: the command, version and module.
+is_python() { [[ "$("$1" -c "import $3, sys; print('%d.%d' % sys.version_info[:2])" 2>/dev/null)" == "$2" ]]; }
+
+# Prints the path of a Python of the given version: one on the PATH, Debian's, or conda-forge's.
+find_python() {
+    local python
+    while read -r python; do
+        if is_python "$python" "$1" ensurepip; then echo "$python" && return; fi
+    done < <(type -ap "python$1" python3)
+    if [[ ! -e $CACHE/python-$1 ]] && has_debian_package "python$1-venv"; then
+        install_packages "python$1-venv" && echo "/usr/bin/python$1"
+    else
+        python="$(conda_prefix "python=$1" bin/python)" && echo "$python/bin/python"
+    fi
+}
+
 # Creates a virtual environment with the pinned packages, and installs client/python into it as a user would.
-# A suffix selects another environment and its requirements.
+# Optional arguments: a suffix, which selects another environment and its requirements, and its version of Python.
 install_python() {
-    local dir="$CACHE/python${1:-}" requirements="tests/interop/requirements${1:-}.txt"
+    local dir="$CACHE/python${1:-}" requirements="tests/interop/requirements${1:-}.txt" python
+    local version="${2:-$(<.python-version)}"
     export TIDEMARK_TEST_PYTHON="$dir/bin/python"
-    "$TIDEMARK_TEST_PYTHON" -c 'import pip' 2>/dev/null || create_venv "$dir"
+    if ! is_python "$TIDEMARK_TEST_PYTHON" "$version" pip; then
+        python="$(find_python "$version")" && "$python" -m venv --clear "$dir" >&2 ||
+            die "cannot create an environment of Python $version in $dir"
+    fi
     local pip=("$TIDEMARK_TEST_PYTHON" -m pip install --quiet --disable-pip-version-check)
     say "installing $requirements and client/python into $dir"
-    "${pip[@]}" --requirement "$requirements" >&2 || die "pip failed; the pinned packages need Python 3.11 or later"
+    "${pip[@]}" --requirement "$requirements" >&2 || die "pip could not install $requirements"
     # setuptools would package the files of an earlier build, even those whose source has been deleted.
     rm -rf client/python/build
     "${pip[@]}" ./client/python >&2
+}
+
+# Like install_python, for an environment with Spark 3.5. Only Spark gets Java 17; a Kafka broker takes the PATH's Java.
+install_spark3() {
+    install_java_17
+    export JAVA_HOME="$TIDEMARK_TEST_JAVA_17_HOME"
+    install_python "$1" "$SPARK3_PYTHON_VERSION"
 }

@@ -13,6 +13,7 @@ import (
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"math"
 	"os"
 	"sort"
@@ -115,9 +116,7 @@ func (r row) copy() row {
 			next.put(at, timestamp, value)
 		}
 	}
-	for at, value := range r.counters {
-		next.counters[at] = value
-	}
+	maps.Copy(next.counters, r.counters)
 	return next
 }
 
@@ -262,7 +261,7 @@ func (op operation) changed(old string, found bool) (string, bool) {
 	return string(binary.BigEndian.AppendUint64(nil, uint64(count))), true
 }
 
-func step(state, input, output interface{}) (bool, interface{}) {
+func step(state, input, output any) (bool, any) {
 	r, op := state.(row), input.(operation)
 	ok := op.Outcome == "ok"
 	switch op.Action.Kind {
@@ -297,9 +296,9 @@ func step(state, input, output interface{}) (bool, interface{}) {
 
 func main() {
 	model := porcupine.Model{
-		Init:  func() interface{} { return empty() },
+		Init:  func() any { return empty() },
 		Step:  step,
-		Equal: func(a, b interface{}) bool { return a.(row).text(nil, nil) == b.(row).text(nil, nil) },
+		Equal: func(a, b any) bool { return a.(row).text(nil, nil) == b.(row).text(nil, nil) },
 	}
 	lines := bufio.NewScanner(os.Stdin)
 	lines.Buffer(nil, 1<<24)

@@ -9,7 +9,7 @@
     <dependency>
       <groupId>io.delta</groupId>
       <artifactId>delta-spark_2.12</artifactId>
-      <version>3.3.2</version>
+      <version>3.3.3</version>
     </dependency>
   </dependencies>
 </project>

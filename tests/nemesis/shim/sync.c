@@ -28,33 +28,33 @@ enum { CALLS, FAIL_FROM, FAIL_COUNT, SLOW_FROM, SLOW_COUNT, SLOW_US, FAILED, SLO
 
 static volatile uint64_t *shared;
 
-__attribute__((constructor)) static void attach(void) {
+[[gnu::constructor]] static void attach() {
     const char *path = getenv("SYNC_SHIM_FILE");
     if (!path) return;
     int fd = open(path, O_RDWR | O_CLOEXEC);
     if (fd < 0) return;
-    void *map = mmap(NULL, NUMBERS * sizeof(uint64_t), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    void *map = mmap(nullptr, NUMBERS * sizeof(uint64_t), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
     if (map != MAP_FAILED) shared = map;
 }
 
-/* Counts and possibly delays a call. Returns 1 if it must fail. */
-static int inject(void) {
-    if (!shared) return 0;
+/* Counts and possibly delays a call. Returns true if it must fail. */
+static bool inject() {
+    if (!shared) return false;
     uint64_t call = __atomic_add_fetch(&shared[CALLS], 1, __ATOMIC_RELAXED);
     uint64_t from = shared[SLOW_FROM];
     if (from && call >= from && call - from < shared[SLOW_COUNT]) {
         uint64_t us = shared[SLOW_US];
         struct timespec pause = {(time_t)(us / 1000000), (long)(us % 1000000) * 1000};
         __atomic_add_fetch(&shared[SLOWED], 1, __ATOMIC_RELAXED);
-        nanosleep(&pause, NULL);
+        nanosleep(&pause, nullptr);
     }
     from = shared[FAIL_FROM];
     if (from && call >= from && call - from < shared[FAIL_COUNT]) {
         __atomic_add_fetch(&shared[FAILED], 1, __ATOMIC_RELAXED);
-        return 1;
+        return true;
     }
-    return 0;
+    return false;
 }
 
 typedef int (*sync_call)(int);

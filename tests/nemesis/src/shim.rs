@@ -31,16 +31,15 @@ pub struct Syncs {
     pub slowed: u64,
 }
 
-/// Compiles the shim into `dir`.
+/// Compiles the shim into `dir`, with `cc` or the compiler that `TIDEMARK_TEST_CC` names.
 pub fn compile(dir: &Path) -> Result<PathBuf> {
     let (source, library) = (dir.join("sync.c"), dir.join("sync.so"));
     fs::write(&source, SOURCE)?;
     let (from, to) = (source.display().to_string(), library.display().to_string());
-    run(
-        "cc",
-        &["-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o", &to, &from, "-ldl"],
-    )
-    .context("cannot compile the sync shim")?;
+    let compiler = std::env::var("TIDEMARK_TEST_CC").unwrap_or_else(|_| "cc".to_owned());
+    let options = ["-std=c23", "-O1", "-Wall", "-Werror", "-shared", "-fPIC"];
+    let files = ["-o", &to, &from, "-ldl"];
+    run(&compiler, &[&options[..], &files].concat()).context("cannot compile the sync shim")?;
     Ok(library)
 }
 

@@ -41,7 +41,7 @@ func main() {
 	equal(nil, admin.CreateTable(hrpc.NewCreateTable(ctx, []byte(table), families, splits)), "creating the table")
 
 	client := gohbase.NewClient(os.Args[1], gohbase.FlushInterval(time.Millisecond))
-	for row := 0; row < 100; row++ {
+	for row := range 100 {
 		must(client.Put(must(hrpc.NewPutStr(ctx, table, fmt.Sprintf("row-%03d", row), cell(fmt.Sprint("v", row))))))
 	}
 	count := func(options ...func(hrpc.Call) error) (rows int) {
