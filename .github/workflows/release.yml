@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests create network namespaces and mount file systems.
       options: --privileged --init
     steps:
@@ -22,6 +22,14 @@ jobs:
           # The upgrade test builds the previous release.
           fetch-depth: 0
           persist-credentials: false
+      # The image has older languages or none. With micromamba, ./x installs Python, Java, Node.js and GCC itself.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/checkers/porcupine/go.mod
+          cache: false
       - name: Every check
         run: |
           git config --global --add safe.directory "$PWD"
@@ -31,7 +39,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

@@ -115,6 +115,10 @@ impl Oracle {
         }
     }
 
+    fn series_of(&self, host: u64, metric: usize) -> &[u8] {
+        &self.series[host as usize][metric]
+    }
+
     /// The correct answer once all points have arrived.
     pub fn answer(&self, query: &Query) -> Vec<Reading> {
         let all = || (0..self.series.len() as u64).collect();
@@ -123,7 +127,7 @@ impl Oracle {
         let mut readings = Vec::new();
         for metric in 0..query.metrics {
             for start in query.window.clone().step_by(step as usize) {
-                let values = |host: u64| &self.series[host as usize][metric][point(start)..point(start + step)];
+                let values = |host: u64| &self.series_of(host, metric)[point(start)..point(start + step)];
                 let reading = |host, value| Reading {
                     host,
                     metric,

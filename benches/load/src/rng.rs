@@ -1,5 +1,7 @@
 //! A fast, seekable random number generator whose output is the same on every machine.
 
+use std::convert::Infallible;
+
 /// SplitMix64 (Steele, Lea and Flood, 2014). Each state is the previous one plus a constant, so it can start anywhere.
 /// It is implemented here because a seed's output must never change, and generating a reading must cost less than
 /// sending it.
@@ -35,17 +37,19 @@ impl SplitMix64 {
 }
 
 /// Lets `rand_distr` sample from this generator.
-impl rand::RngCore for SplitMix64 {
-    fn next_u32(&mut self) -> u32 {
-        (self.bits() >> 32) as u32
+impl rand::TryRng for SplitMix64 {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok((self.bits() >> 32) as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        self.bits()
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(self.bits())
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        rand::rand_core::impls::fill_bytes_via_next(self, bytes);
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        rand::rand_core::utils::fill_bytes_via_next_word(bytes, || self.try_next_u64())
     }
 }
 

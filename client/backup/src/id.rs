@@ -46,7 +46,11 @@ impl BackupId {
         let (year, ms) = (time.get(..4)?.parse().ok()?, time.get(16..19)?.parse::<i32>().ok()?);
         let civil = DateTime::new(year, two(4)?, two(6)?, two(9)?, two(11)?, two(13)?, ms * 1_000_000).ok()?;
         let id = BackupId {
-            started_ms: civil.to_zoned(TimeZone::UTC).ok()?.timestamp().as_millisecond(),
+            started_ms: civil
+                .to_zoned_datetime(TimeZone::UTC)
+                .ok()?
+                .timestamp()
+                .as_millisecond(),
             table: table.to_owned(),
             suffix: u32::from_str_radix(suffix, 16).ok()?,
         };

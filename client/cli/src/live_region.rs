@@ -70,7 +70,7 @@ pub(crate) async fn connect(context: &Context, timeout: Duration, need: Need<'_>
             client = context.client_of_region(timeout, region.clone()) => client?,
             failure = passed_over(is_met.subscribe()) => return Err(failure),
         };
-        let seen = survey(&client, Some(need).filter(|_| is_choice)).await;
+        let seen = survey(&client, is_choice.then_some(need)).await;
         if meets(&seen, need) {
             is_met.send_replace(true);
         }

@@ -112,7 +112,7 @@ def test_a_partial_write_stores_the_valid_lines(server: Node, address: str) -> N
     connection.request("GET", "/metrics")
     metrics = connection.getresponse().read().decode().splitlines()
     connection.close()
-    assert {"tidemark_influx_rejected_lines_total{} 3", 'tidemark_influx_writes_total{status="400"} 1'} <= set(metrics)
+    assert {"tidemark_influx_rejected_lines_total 3", 'tidemark_influx_writes_total{status="400"} 1'} <= set(metrics)
     assert "the parameter precision" in failure_without_precision(address, f"a v=1 {SECONDS}")
 
 

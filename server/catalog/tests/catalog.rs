@@ -53,7 +53,7 @@ impl CatalogForward for Wire {
             let take = |left: usize| left.checked_sub(1);
             match wires
                 .lose_responses
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, take)
             {
                 Ok(_) => Err(Error::new(
                     ErrorKind::UnknownOutcome,

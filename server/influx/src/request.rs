@@ -118,8 +118,8 @@ impl Parameters {
     pub(crate) fn mapping(&self, directory: &Path, body: &[u8]) -> Result<Options, HttpError> {
         let mut options = self.options.clone();
         if let Some(name) = &self.mapping {
-            let file = Some(directory.join(format!("{name}.toml")))
-                .filter(|_| check_name("mapping", name).is_ok() && !directory.as_os_str().is_empty());
+            let may_have_file = check_name("mapping", name).is_ok() && !directory.as_os_str().is_empty();
+            let file = may_have_file.then(|| directory.join(format!("{name}.toml")));
             let own = file.filter(|file| file.exists()).map(|file| Options::from_file(&file));
             let base = own.or_else(|| Options::shipped(name)).ok_or_else(|| {
                 let message = format!(

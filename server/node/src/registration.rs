@@ -98,7 +98,7 @@ async fn register_through_contacts(
     peers: &NodeClients,
     identity: &NodeIdentity,
 ) {
-    for round in 1u64.. {
+    for round in 1..u64::MAX {
         tokio::time::sleep(CONTACT_DELAY).await;
         if catalog.id().is_none() && catalog.voters().is_empty() {
             continue;

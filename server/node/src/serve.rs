@@ -107,7 +107,7 @@ fn exit_if_frozen(probe: Arc<Probe>, stopped: Receiver<()>, exit_now: fn() -> !)
 /// Reports to systemd, if it has started this process. *Ready* means that the node listens. Waiting for a quorum too
 /// would block the start of the first seed until the others run.
 fn notify(state: NotifyState) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
+    if let Err(error) = sd_notify::notify(&[state]) {
         warn!(%error, "cannot notify systemd");
     }
 }

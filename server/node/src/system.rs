@@ -10,9 +10,9 @@ use std::ops::RangeInclusive;
 
 /// The sizes of the buffers that come from glibc instead of mimalloc, such as those of gRPC messages.
 ///
-/// For each size and thread, mimalloc puts such buffers into pages of up to 4 MiB, and returns a page to the kernel
-/// only when the whole page is free. One long-lived buffer thus keeps the memory of an earlier burst, and the process
-/// grows for hours. glibc can return the memory of each free buffer.
+/// For each size and thread, mimalloc puts such buffers into shared pages, and returns a page to the kernel only
+/// when the whole page is free. One long-lived buffer thus keeps the memory of an earlier burst, and the process grows
+/// for hours. glibc can return the memory of each free buffer.
 const MEDIUM_BYTES: RangeInclusive<usize> = (16 << 10) + 1..=512 << 10;
 
 #[global_allocator]
@@ -82,11 +82,13 @@ unsafe extern "C" {
 
 /// Makes the allocators return freed memory soon, so that one burst of large requests does not add to the last.
 ///
-/// mimalloc would keep it for a second. glibc would adapt to the largest buffer so far, after which each thread's arena
-/// keeps several of that size: with cells of 8 MiB, that was 280 MiB.
+/// mimalloc would keep it for four seconds. glibc would adapt to the largest buffer so far, after which each thread's
+/// arena keeps several of that size: with cells of 8 MiB, that was 280 MiB.
 pub(crate) fn limit_free_memory() {
     const MI_OPTION_PURGE_DELAY: std::ffi::c_int = 15;
+    const MI_OPTION_ARENA_PURGE_MULT: std::ffi::c_int = 24;
     mi_option_set(MI_OPTION_PURGE_DELAY, 50);
+    mi_option_set(MI_OPTION_ARENA_PURGE_MULT, 1);
     #[cfg(target_env = "gnu")]
     {
         const M_TRIM_THRESHOLD: std::ffi::c_int = -1;

@@ -102,7 +102,7 @@ async fn pages_show_their_sources() {
     assert!(scraped.starts_with("HTTP/1.1 200"), "{scraped}");
     assert!(scraped.contains("content-type: text/plain; version=0.0.4"), "{scraped}");
     assert!(
-        scraped.contains("tidemark_restarts_total{} 3") && scraped.contains("# TYPE tidemark_restarts_total counter"),
+        scraped.contains("tidemark_restarts_total 3") && scraped.contains("# TYPE tidemark_restarts_total counter"),
         "{scraped}"
     );
 

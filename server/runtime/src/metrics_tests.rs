@@ -24,11 +24,11 @@ fn the_text_is_what_a_scraper_expects() {
 tidemark_write_rows_total{table=\"telemetry\"} 100
 # HELP tidemark_feed_lag_seconds Age of the oldest unshipped write.
 # TYPE tidemark_feed_lag_seconds gauge
-tidemark_feed_lag_seconds{} 1.5
+tidemark_feed_lag_seconds 1.5
 # HELP tidemark_batch_seconds Durations of batches.
 # TYPE tidemark_batch_seconds histogram
-tidemark_batch_seconds_sum{} 50.0
-tidemark_batch_seconds_count{} 1
+tidemark_batch_seconds_sum 50.0
+tidemark_batch_seconds_count 1
 tidemark_batch_seconds_bucket{le=\"10.0\"} 0
 tidemark_batch_seconds_bucket{le=\"100.0\"} 1
 tidemark_batch_seconds_bucket{le=\"+Inf\"} 1
@@ -48,7 +48,7 @@ fn declaring_again_gives_the_same_family() {
     declare().inc();
     declare().inc();
     assert_eq!(declare().get(), 2);
-    assert_eq!(metrics.encode().matches("tidemark_restarts_total{} 2").count(), 1);
+    assert_eq!(metrics.encode().matches("tidemark_restarts_total 2").count(), 1);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_collector_runs_at_each_scrape_while_it_exists() {
     let scrapes = metrics.counter("tidemark_scrapes", "Scrapes.", &[]).unlabelled();
     let collector = Arc::new(Scrapes(scrapes.clone()));
     metrics.add_collector(&collector);
-    assert!(metrics.encode().contains("tidemark_scrapes_total{} 1"));
+    assert!(metrics.encode().contains("tidemark_scrapes_total 1"));
     drop(collector);
     metrics.encode();
     assert_eq!(scrapes.get(), 1);

@@ -4,7 +4,7 @@
 //! generator of the `rand` crate may change between releases. Keys come from [`random_secret`] instead.
 
 use parking_lot::Mutex;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::fmt;
 use std::ops::Range;

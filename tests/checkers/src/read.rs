@@ -42,7 +42,7 @@ impl History {
     pub fn read(mut source: impl BufRead) -> History {
         let mut history = History::default();
         let mut line = Vec::new();
-        for number in 1u64.. {
+        for number in 1..u64::MAX {
             line.clear();
             match source.by_ref().take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line) {
                 Ok(0) => break,

@@ -313,10 +313,8 @@ impl<'a> Writes<'a> {
             .puts_at(at)
             .filter(|put| put.puts.get(at) == Some(&value) && possible(put))
         {
-            match self.superseded(row, at, put, known) {
-                None => return None,
-                Some(by) => stale = Some(Anomaly::Stale(put.operation.id, by)),
-            }
+            let by = self.superseded(row, at, put, known)?;
+            stale = Some(Anomaly::Stale(put.operation.id, by));
         }
         let unseen = row.unseen.iter().map(|index| &row.writes[*index]).any(|write| {
             possible(write)

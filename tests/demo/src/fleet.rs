@@ -4,7 +4,7 @@
 //! text (`21.37`) so that they compare exactly and are readable in `tidemark scan`. Row keys such as `dev-000123` sort
 //! by device number, so the table splits evenly.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// Metrics per device, and therefore cells per point.

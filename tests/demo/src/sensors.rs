@@ -74,7 +74,10 @@ fn read(stem: &str, from: impl std::io::Read) -> Result<Series> {
 /// Parses a UTC time without a zone suffix into microseconds since 1970.
 pub fn timestamp_of(time: &str) -> Result<i64> {
     let civil: jiff::civil::DateTime = time.trim().parse()?;
-    Ok(civil.to_zoned(jiff::tz::TimeZone::UTC)?.timestamp().as_microsecond())
+    Ok(civil
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC)?
+        .timestamp()
+        .as_microsecond())
 }
 
 #[cfg(test)]

@@ -63,8 +63,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         return Ok(Path::new(&directory).join(name));
     }
     let executable = std::env::current_exe()?;
-    let dir = executable.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    let dir = dir.context("the running executable has no parent directory")?;
+    let dir = profile_dir(&executable).context("the running executable has no parent directory")?;
     if let Some(cargo) = std::env::var_os("CARGO")
         && std::env::var_os("TIDEMARK_TEST_PREBUILT").is_none()
         && let Some(build) = BUILDS.iter().find(|build| build.binaries.contains(&name))
@@ -83,6 +82,15 @@ pub fn binary(name: &str) -> Result<PathBuf> {
     let path = dir.join(name);
     ensure!(path.is_file(), "{} does not exist; run ./x build", path.display());
     Ok(path)
+}
+
+/// Cargo puts a program into the profile directory, and a test into `build/PACKAGE/HASH/out` below that directory.
+fn profile_dir(executable: &Path) -> Option<&Path> {
+    let parent = executable.parent()?;
+    match parent.ancestors().nth(3) {
+        Some(build) if parent.ends_with("out") && build.ends_with("build") => build.parent(),
+        _ => Some(parent),
+    }
 }
 
 impl Build {

@@ -137,7 +137,7 @@ async fn write_rows(
 
 /// Derives an incompressible value from the row key.
 fn value_of(row: &str, bytes: usize) -> Bytes {
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     let seed = row.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
     });

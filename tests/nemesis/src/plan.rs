@@ -11,7 +11,7 @@ use crate::cluster::NodeRef;
 use crate::options::{Options, Profile};
 use crate::wan::Direction;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 

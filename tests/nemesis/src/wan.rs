@@ -12,7 +12,7 @@
 use crate::tun;
 use anyhow::{Context, Result};
 use parking_lot::{Condvar, Mutex};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::VecDeque;
 use std::fs::File;

@@ -7,7 +7,7 @@ use crate::site::{NODES, REGIONS, Site, address};
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, counter_family, own_table, rows};
 use crate::{changes, dr, failover, rng, sync, time, topology};
 use futures::future::try_join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,7 +173,7 @@ pub(crate) fn altered_at_ms(seed: u64) -> u64 {
     draw_alteration_delay_ms(&mut rng::stream(seed, "schema"))
 }
 
-fn draw_alteration_delay_ms(rng: &mut impl Rng) -> u64 {
+fn draw_alteration_delay_ms(rng: &mut impl RngExt) -> u64 {
     rng.random_range(200..3_000)
 }
 

@@ -11,7 +11,7 @@ use crate::workload::{FAMILY, SHARED};
 use crate::{dr, failover, rng, sync};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,7 +10,7 @@
 use crate::plan::Failing;
 use crate::trace::Trace;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::io;

@@ -17,7 +17,7 @@ use crate::site::{Shape, Site};
 use crate::trace::Trace;
 use clock::OffsetObserver;
 use disaster::ActiveDisaster;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

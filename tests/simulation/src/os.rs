@@ -7,7 +7,7 @@
 #![allow(unsafe_code)]
 
 use parking_lot::Mutex;
-use rand::RngCore;
+use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tidemark_simulation::time;
 

@@ -10,7 +10,7 @@ pub use disaster::{Disaster, DisasterKind, JUMP_MICROS};
 use crate::rng;
 use crate::site::{NODES, REGIONS, name, names, region_of};
 use crate::workload::{ADMIN_HOST, clients};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -16,7 +16,7 @@ use crate::control::{Control, Stage};
 use crate::site::Site;
 use crate::workload::{SHARED, Worker};
 use crate::{rng, time};
-use rand::Rng;
+use rand::RngExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::History;

@@ -1,6 +1,6 @@
 //! Random number streams derived from the seed and a name, so that one component's draws do not shift another's.
 
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tidemark_runtime::RngSource;
 use xxhash_rust::xxh3::xxh3_64;

@@ -15,7 +15,7 @@ use crate::trace::Trace;
 use crate::{audit, conflicts, dr, epilogue, failover, lag, logs, protected, retention, rng, sync, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -13,7 +13,7 @@ use crate::time::SiteClock;
 use crate::trace::Trace;
 use bytesize::ByteSize;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use service::Service;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use crate::network;
 use crate::rng;
 use crate::site::{NODES, REGIONS, Shape, address};
 use crate::time;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 use tidemark_base::value::ValueType;

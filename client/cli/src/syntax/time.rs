@@ -56,7 +56,9 @@ pub(crate) fn parse_time(text: &str, now_micros: i64) -> Result<i64> {
         return Err(failure.hint(format!("write -{text} for {text} ago, or +{text} for {text} from now")));
     }
     let civil = text.parse::<jiff::civil::DateTime>().map_err(|_| invalid())?;
-    let zoned = civil.to_zoned(jiff::tz::TimeZone::UTC).map_err(|_| invalid())?;
+    let zoned = civil
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC)
+        .map_err(|_| invalid())?;
     Ok(zoned.timestamp().as_microsecond())
 }
 

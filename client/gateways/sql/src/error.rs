@@ -20,6 +20,7 @@ pub mod code {
     pub const DATETIME_OVERFLOW: &str = "22008";
     pub const DIVISION_BY_ZERO: &str = "22012";
     pub const INVALID_PARAMETER_VALUE: &str = "22023";
+    pub const INVALID_ESCAPE_SEQUENCE: &str = "22025";
     pub const INVALID_TEXT: &str = "22P02";
     pub const READ_ONLY_SQL_TRANSACTION: &str = "25006";
     pub const INVALID_SQL_STATEMENT_NAME: &str = "26000";

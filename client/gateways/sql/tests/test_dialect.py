@@ -161,9 +161,15 @@ def test_buckets_are_those_that_timescaledb_documents(connection, bucket, expect
         "SELECT first_value(energy) OVER () FROM (SELECT energy FROM telemetry.m ORDER BY timestamp DESC) a",
         "SELECT sum(energy) OVER (ROWS 2 PRECEDING) FROM (SELECT energy FROM telemetry.m ORDER BY timestamp) a",
         "SELECT format('%L', 1)",
+        "SELECT energy FROM telemetry.m ORDER BY energy USING >",
         "WITH l AS (SELECT energy FROM telemetry.m) SELECT (SELECT max(energy + g) FROM l) FROM generate_series(1, 4) g",
     ],
 )
 def test_it_is_refused(connection, query):
     with pytest.raises(errors.FeatureNotSupported):
         connection.execute(query)
+
+
+def test_an_escape_of_two_characters_is_refused(connection):
+    with pytest.raises(errors.InvalidEscapeSequence):
+        connection.execute("SELECT 'a%' LIKE 'a!%' ESCAPE '!!'")

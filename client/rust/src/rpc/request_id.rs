@@ -1,6 +1,6 @@
 //! The IDs by which a tablet recognises the retry of a write.
 
-use rand::RngCore;
+use rand::Rng;
 use tidemark_base::limits;
 
 /// Identifies a conditional write across its retries; see [`Table::with_request_id`](crate::Table::with_request_id).

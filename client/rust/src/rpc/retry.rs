@@ -2,7 +2,7 @@
 
 use crate::error::{ClientError, Delivery, Failure, leaves_outcome_unknown};
 use crate::options::RetryPolicy;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 use tidemark_base::backoff::with_jitter;
 use tidemark_base::{Backoff, ErrorKind, Reason};

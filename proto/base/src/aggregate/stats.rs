@@ -386,8 +386,9 @@ fn fold_floats(floats: &[f64]) -> (FloatSum, f64, f64) {
     };
     let (mut total, mut rest) = (EMPTY, floats);
     if floats.len() >= 4 * LANES {
-        let (mut lanes, chunks) = ([EMPTY; LANES], floats.chunks_exact(LANES));
-        rest = chunks.remainder();
+        let mut lanes = [EMPTY; LANES];
+        let (chunks, remainder) = floats.as_chunks::<LANES>();
+        rest = remainder;
         for chunk in chunks {
             lanes.iter_mut().zip(chunk).for_each(|(lane, float)| add(lane, *float));
         }

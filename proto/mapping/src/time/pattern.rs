@@ -166,7 +166,9 @@ fn parse_strftime(format: &str, text: &str) -> Option<Parsed> {
         fields.set_day(Some(1)).ok()?;
     }
     if fields.iana_time_zone().is_some() {
-        return Some(Parsed::Instant(fields.to_zoned().ok()?.timestamp().as_nanosecond()));
+        return Some(Parsed::Instant(
+            fields.to_zoned_datetime().ok()?.timestamp().as_nanosecond(),
+        ));
     }
     if fields.offset().is_some() || fields.timestamp().is_some() {
         return Some(Parsed::Instant(fields.to_timestamp().ok()?.as_nanosecond()));

@@ -83,11 +83,11 @@ fn append(path: &Path, bytes: &[u8], is_durable: bool) -> io::Result<()> {
     let mut file = open_for_append(path)?;
     let metadata = file.metadata()?;
     // A crash or a full disk may have left half a line, which must not swallow the next record.
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if metadata.is_file() && metadata.len() > 0 {
         file.read_exact_at(&mut last, metadata.len() - 1)?;
     }
-    if last != [b'\n'] {
+    if last != *b"\n" {
         file.write_all(b"\n")?;
     }
     file.write_all(bytes)?;

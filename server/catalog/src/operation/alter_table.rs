@@ -140,7 +140,7 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     }
     for FamilyRecord { settings, stamps, .. } in families.live.iter_mut().filter(|_| default.is_some()) {
         let is_default = default.as_ref() == Some(&settings.name);
-        let changed = Some(is_default).filter(|_| is_default != settings.types.is_default_family);
+        let changed = (is_default != settings.types.is_default_family).then_some(is_default);
         request.assign(changed, &mut settings.types.is_default_family, &mut stamps.is_default);
     }
     let (micros, stamp) = (&mut families.max_future_micros, &mut families.max_future_stamp);

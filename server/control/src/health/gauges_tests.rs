@@ -98,14 +98,14 @@ fn what_a_node_cannot_know_has_no_series() {
     let (export, mut region) = (exporter(), Region::of("abc", 2));
     let text = export(&region);
     assert!(
-        text.contains("leaderless_tablets{} 0") && text.contains("clock_offset_seconds{} 0"),
+        text.contains("leaderless_tablets 0") && text.contains("clock_offset_seconds 0"),
         "{text}"
     );
     region.kill(2);
     region.kill(3);
     let text = export(&region);
     assert!(
-        text.contains("leaderless_tablets{} 2") && !text.contains("clock_offset_seconds"),
+        text.contains("leaderless_tablets 2") && !text.contains("clock_offset_seconds"),
         "{text}"
     );
     region.observed_ago = 60 * SECOND;

@@ -252,7 +252,7 @@ fn a_quiescent_leader_without_followers_has_lost_its_quorum() {
 #[test]
 fn a_group_is_leaderless_unless_its_leader_is_ready_and_acknowledged() {
     let changes: [fn(&mut Pong); 3] = [
-        |pong| pong.leading.truncate(0),
+        |pong| pong.leading.clear(),
         |pong| pong.leading[0].caught_up.clear(),
         |pong| pong.health.leaderless.extend([FIRST.group()]),
     ];

@@ -43,7 +43,7 @@ impl Splitter {
             return;
         }
         let mut watched: BTreeMap<TabletId, Watched> = BTreeMap::new();
-        for round in 0u64.. {
+        for round in 0..u64::MAX {
             next_tick(&self.clock, INTERVAL).await;
             let (view, mut before) = (self.catalog.view(), std::mem::take(&mut watched));
             let mut request = None;

@@ -81,7 +81,7 @@ impl RowCacheBudget {
         let bytes = bytes as u64;
         let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= self.max_bytes());
         self.used_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok()
     }
 

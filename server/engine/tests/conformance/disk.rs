@@ -98,7 +98,7 @@ fn child_writes_until_it_is_killed() {
     };
     let engine = open_with_tiny_memtables(Path::new(&dir));
     let first = applied(engine.state(b"applied").unwrap()) + 1;
-    for n in first.. {
+    for n in first..u64::MAX {
         apply(&engine, n);
         if n % 50 == 0 {
             engine.flush().unwrap();

@@ -15,7 +15,7 @@ pub(crate) fn load(file: Option<&Path>, flags: &BTreeMap<String, figment::value:
     let mut figment = Figment::from(Serialized::defaults(RawSettings::default()));
     if let Some(path) = file {
         ensure!(path.exists(), "configuration file {} does not exist", path.display());
-        figment = figment.merge(Toml::file_exact(path));
+        figment = figment.merge(Toml::file(path).search(false).required(true));
     }
     figment = figment.merge(
         Env::prefixed("TIDEMARK_")
@@ -56,27 +56,22 @@ fn is_service_link(name: &str, value: &str) -> bool {
 
 /// Turns parse errors into one message that names each setting and its source.
 fn explain(error: figment::Error) -> anyhow::Error {
-    let lines: Vec<String> = error
-        .into_iter()
-        .map(|e| {
-            let place = e.metadata.as_ref().map(|m| match &m.source {
-                Some(source) => source.to_string(),
-                None => m.name.to_string(),
-            });
-            let path = e.path.join(".");
-            format!(
-                "{}{}{}",
-                if path.is_empty() {
-                    String::new()
-                } else {
-                    format!("{path}: ")
-                },
-                e.kind,
-                place.map(|p| format!(" (in {p})")).unwrap_or_default()
-            )
-        })
-        .collect();
+    let lines: Vec<String> = error.into_iter().map(|error| describe(&error)).collect();
     anyhow!("invalid configuration: {}", lines.join("; "))
+}
+
+fn describe(error: &figment::Error) -> String {
+    let mut line = error.kind.to_string();
+    if !error.path.is_empty() {
+        line = format!("{}: {line}", error.path.join("."));
+    }
+    let Some(origin) = error.origins().first() else {
+        return line;
+    };
+    match &origin.metadata.source {
+        Some(source) => format!("{line} (in {source})"),
+        None => format!("{line} (in {})", origin.metadata.name),
+    }
 }
 
 fn origins(

@@ -23,12 +23,22 @@ const NODE_GAUGES: [Declaration<NodeMetrics, Option<u64>>; 5] = [
     (
         "tidemark_disk_free_bytes",
         "Free bytes of the data directory's file system",
-        |node| Some(node.status.disk().free_bytes()).filter(|_| node.status.disk().is_measured()),
+        |node| {
+            node.status
+                .disk()
+                .is_measured()
+                .then(|| node.status.disk().free_bytes())
+        },
     ),
     (
         "tidemark_disk_used_bytes",
         "Used bytes of the data directory's file system",
-        |node| Some(node.status.disk().used_bytes()).filter(|_| node.status.disk().is_measured()),
+        |node| {
+            node.status
+                .disk()
+                .is_measured()
+                .then(|| node.status.disk().used_bytes())
+        },
     ),
     (
         "tidemark_disk_reserve_bytes",

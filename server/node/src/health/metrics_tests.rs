@@ -31,7 +31,7 @@ async fn scrape_until(node: &Node, condition: impl Fn(&str) -> bool) -> String {
 /// A node whose table `t` has started, so that all metrics are declared.
 async fn node_with_a_table(dir: &Path) -> Node {
     let node = Node::start(validate::single_node(dir)).await.unwrap();
-    scrape_until(&node, |text| text.contains("tidemark_node_ready{} 1")).await;
+    scrape_until(&node, |text| text.contains("tidemark_node_ready 1")).await;
     let create = Command::CreateTable {
         request_id: RequestId::random(&RngSource::from_os()),
         name: "t".into(),
@@ -62,9 +62,7 @@ async fn a_node_measures_itself_and_forgets_a_dropped_table() {
         "tidemark_rocksdb_memtable_bytes",
     ];
     let is_positive = |text: &str, name: &str| {
-        let value = text
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix("{} "));
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" "));
         value.is_some_and(|value| value.parse::<f64>().unwrap() > 0.0)
     };
     let text = scrape_until(&node, |text| positive.iter().all(|name| is_positive(text, name))).await;

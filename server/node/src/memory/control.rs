@@ -100,7 +100,7 @@ impl MemoryControl {
         let (mut pressure, mut debt, mut measured_at_bytes) = (0.0_f64, 0.0, 0);
         let mut caches = CacheSizes::full(&self.budget);
         let mut least_bytes = 0;
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             if round.is_multiple_of(ROUNDS_PER_RELEASE) && machine::can_release_pages() {
                 least_bytes = self.release_if_grown(least_bytes).await;
             }

@@ -189,9 +189,7 @@ impl Region {
     fn metric(&self, name: &str) -> Vec<u64> {
         let value = |node: &Node| {
             let text = node.metrics().encode();
-            let value = text
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix("{} "));
+            let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" "));
             value
                 .unwrap_or_else(|| panic!("no {name} in {text}"))
                 .parse::<f64>()

@@ -160,7 +160,8 @@ async fn a_ttl_that_was_raised_without_the_link_deletes_nothing() {
 
 /// Waits until east holds back west's copy, and then follows the advice. `all` begins with east and west.
 async fn check_copy_is_held(all: &[&Region]) {
-    let (east, west) = (all[0], all[1]);
+    let east = all[0];
+    let west = all[1];
     let is_decided = |link: &LinkStatus| format!("{link:?}").contains(COPY_HELD) || cells_of_row_a(east) == 0;
     let decision = async {
         while !is_decided(&west.status_with("t", "east").await) {

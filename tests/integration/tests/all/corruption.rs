@@ -166,7 +166,7 @@ async fn scrub_finds_a_flipped_bit(cluster: &mut TestCluster, id: u64) -> Result
 }
 
 /// The metric of a node that has reseeded one replica since it started.
-const ONE_RESEED: &str = "tidemark_replica_reseeds_total{} 1";
+const ONE_RESEED: &str = "tidemark_replica_reseeds_total 1";
 
 /// Small memtables, so that a few seconds of writes are flushed.
 const SMALL: &str = "[storage]\nmemtables = \"8MiB\"\n";

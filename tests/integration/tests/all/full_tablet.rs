@@ -3,7 +3,7 @@
 //! Each file has one SST block instead of 32 MiB. The test prints its counts and times, and checks no time.
 
 use anyhow::{Context, Result, ensure};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::path::Path;
 use std::time::{Duration, Instant};

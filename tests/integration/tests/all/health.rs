@@ -35,7 +35,7 @@ async fn health_reports_a_lost_quorum_of_idle_groups() {
         ensure!(status.stdout.contains("\"leader\":null"), "{status:?}");
         ensure!(status.stdout.contains("1 of 3 replicas"), "{status:?}");
         wait_for_page(&admin, "/readyz", 503, "no quorum").await?;
-        wait_for_page(&admin, "/metrics", 200, "tidemark_cluster_leaderless_tablets{} 1").await?;
+        wait_for_page(&admin, "/metrics", 200, "tidemark_cluster_leaderless_tablets 1").await?;
         wait_for_page(&admin, "/metrics", 200, "tidemark_cluster_nodes{state=\"down\"} 2").await?;
         wait_for_line(&log, &["WARN", "TABLET_QUORUM_LOST"]).await?;
 

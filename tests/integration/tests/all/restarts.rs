@@ -1,7 +1,7 @@
 //! Recovery after crashes and restarts, snapshot catch-up, and the flushes that bound log replay.
 
 use anyhow::{Context, Result, ensure};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tidemark_client::{ScanRequest, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};

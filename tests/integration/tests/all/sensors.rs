@@ -1,7 +1,7 @@
 //! Round-trips sensor CSV files through `tidemark import` and `tidemark export`.
 
 use anyhow::{Context, Result, ensure};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use tidemark_integration::cluster::{TestCluster, run_test};

@@ -5,7 +5,7 @@ use crate::load::{FAMILY, RetryMode, connect};
 use crate::monitor::NodeStatus;
 use crate::plan::Target;
 use anyhow::Result;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

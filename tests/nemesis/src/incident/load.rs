@@ -12,7 +12,7 @@ use crate::load::pacer::Pacer;
 use crate::load::{LASTING, error_label};
 use anyhow::Result;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@
 //! An incident destroys the data of one region at most. A confirmed write is in two regions, so one copy remains.
 
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeSet;
 use std::fmt;

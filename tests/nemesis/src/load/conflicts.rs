@@ -3,7 +3,7 @@
 use super::pacer::Pacer;
 use super::{Caller, FAMILY, Shared, TELEMETRY, cells, put, seen_row, value};
 use futures::TryStreamExt;
-use rand::Rng;
+use rand::RngExt;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Mutation, Nanos, Seen, SeenRow};
 use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, Timestamp, TimestampRange};

@@ -4,7 +4,7 @@
 use super::pacer::Pacer;
 use super::{Caller, FAMILY, Shared, TELEMETRY, TTL, seen_row, value};
 use crate::plan::REGIONS;
-use rand::Rng;
+use rand::RngExt;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Mutation, Nanos};
 use tidemark_client::{Client, RowMutation, Timestamp, Writer};

@@ -1,6 +1,6 @@
 //! Paces a client's operations and provides its random numbers.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 use tokio::sync::watch;

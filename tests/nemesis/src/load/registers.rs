@@ -6,7 +6,7 @@
 use super::pacer::Pacer;
 use super::{Caller, FAMILY, REGISTERS, Shared, put, seen_row, value};
 use crate::plan::REGIONS;
-use rand::Rng;
+use rand::RngExt;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Column, Mutation, Nanos, Predicate, Seen};
 use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, Timestamp, TimestampRange};

@@ -5,7 +5,7 @@ use crate::load::FAMILY;
 use crate::plan::REGIONS;
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 use tidemark_client::{RowMutation, Timestamp};

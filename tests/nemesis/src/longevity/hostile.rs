@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn write(rig: &Rig<'_>) -> Result<()> {
     let table = rig.table(EAST);
     let mut ticks = tokio::time::interval(INTERVAL);
-    for number in 0u64.. {
+    for number in 0..u64::MAX {
         ticks.tick().await;
         let timestamp = match number % 10 {
             0 => Timestamp::now() + Duration::from_secs(86_400),

@@ -4,7 +4,7 @@ use super::{WEST, fleet};
 use crate::cluster::{NodeRef, SHORT_LOG_RETENTION, Setting};
 use crate::options::{LONGEVITY_MIN, Options};
 use crate::plan::{Fault, NODES, REGIONS, Target, Timing};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::fmt;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::{Fault, Generator, Step, Target};
 use crate::load::{PROBES, REGISTERS, TELEMETRY};
-use rand::Rng;
+use rand::RngExt;
 
 impl Generator {
     pub(super) fn topology_changes(&mut self, leader: Target, other_leader: Target, follower: Target) -> Vec<Fault> {

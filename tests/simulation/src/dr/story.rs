@@ -5,7 +5,7 @@
 use crate::plan::{DisasterKind, Failing, Kind, Planned};
 use crate::rng;
 use crate::site::Shape;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::ops::Range;
 use std::time::Duration;

@@ -18,7 +18,7 @@ use crate::site::{REGIONS, Site};
 use crate::sync::Ledger;
 use crate::{rng, time};
 use anyhow::{Context, Result, bail, ensure};
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;

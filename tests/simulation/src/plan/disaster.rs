@@ -5,7 +5,7 @@
 use crate::rng;
 use crate::site::{NODES, REGIONS, name, names};
 use crate::workload::{ADMIN_HOST, clients};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// The size of a clock jump. It exceeds the TTL of the failover client's rows.

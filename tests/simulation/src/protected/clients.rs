@@ -13,7 +13,7 @@ use crate::workload::{ADMIN_HOST, connect_patient, connect_single_attempt};
 use crate::{failover, rng, time};
 use futures::TryStreamExt;
 use futures::future::{try_join, try_join3};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -6,7 +6,7 @@ use super::witness::{Route, set_route};
 use crate::network;
 use crate::site::{NODES, name};
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::ops::Range;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use crate::disk::SimulatedDisk;
 use crate::network;
 use crate::site::{NODES, REGIONS, Site, name};
 use anyhow::{Context, Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 

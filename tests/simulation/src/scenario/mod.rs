@@ -9,7 +9,7 @@ use crate::plan::{self, Disaster, Kind, Planned};
 use crate::site::{AutoSplit, Shape};
 use crate::topology::{self, Topology};
 use crate::{dr, epilogue, protected, rng, sync};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// Faults and stories from the seed.

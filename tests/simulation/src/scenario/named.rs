@@ -12,7 +12,7 @@ use crate::site::{self, AutoSplit, NODES, Shape};
 use crate::topology::Split;
 use crate::workload::SHARED;
 use crate::{audit, dr, epilogue, protected, retention, rng, series, sync, topology};
-use rand::Rng;
+use rand::RngExt;
 use std::ops::Range;
 use std::time::Duration;
 use tidemark_checkers::checks::{ownership, resync};

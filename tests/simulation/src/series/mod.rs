@@ -23,7 +23,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use crash::{Moment, Work};
 use futures::future::try_join_all;
 use model::{DEVICES, PROGRESS, READINGS};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 
 use crate::retention::days_ago;
 use anyhow::{Context, Result, bail, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;

@@ -24,7 +24,7 @@ use crate::retention::{EXPIRING, FIRST_LIMIT, VERSIONS};
 use crate::rng;
 use crate::workload::{FAMILY, SHARED};
 use futures::future::try_join;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 use tidemark_client::{Family, Layout, TableSpec};
 

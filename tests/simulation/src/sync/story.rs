@@ -2,7 +2,7 @@
 
 use crate::rng;
 use crate::site::Shape;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 use std::ops::Range;

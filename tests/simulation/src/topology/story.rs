@@ -5,7 +5,7 @@ use crate::scenario::Scenario;
 use crate::site::{self, NODES, REGIONS, SPARE, name};
 use crate::workload::{SHARED, own_table};
 use crate::{dr, failover, rng, sync};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use std::ops::Range;

@@ -12,7 +12,7 @@
 use super::{ADMIN_HOST, FAMILY, REQUEST_TIMEOUT, Worker, connect_once};
 use crate::site::{NODES, REGIONS, address};
 use crate::{dr, network, time};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 use tidemark_client::{Client, ClientError, ClientOptions, RetryPolicy, Table};
 

@@ -10,7 +10,7 @@ use super::{FAMILY, Worker, connect_once};
 use crate::retention::{EXPIRING, days_ago};
 use crate::site::REGIONS;
 use crate::{sync, time};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 use tidemark_base::RowRange;
 use tidemark_checkers::history::{Action, Outcome, Timestamps};

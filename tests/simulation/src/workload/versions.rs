@@ -4,7 +4,7 @@
 use super::Worker;
 use crate::retention::{BACKFILL, BACKFILL_DAYS, EXPIRING, VERSIONS, days_ago};
 use crate::time;
-use rand::Rng;
+use rand::RngExt;
 use tidemark_checkers::history::{Action, Mutation, Timestamps};
 use tidemark_client::{RowMutation, Table, Timestamp};
 

@@ -125,6 +125,8 @@ impl Command {
             Statement::Reset(reset) => match reset.reset {
                 Reset::ConfigurationParameter(name) => Command::Set(name.to_string(), None),
                 Reset::ALL => Command::ResetAll,
+                // A session never has another user than the one who logged in.
+                Reset::SessionAuthorization => Command::Acknowledge("RESET", None),
             },
             Statement::Discard { .. } => Command::ResetAll,
             Statement::StartTransaction { modes, .. } => transaction("BEGIN", Some(Transaction), &modes)?,

@@ -2,6 +2,7 @@
 //! that the nodes can compute.
 
 use super::calls::positional;
+use super::select::Direction;
 use super::windows::Window;
 use super::{Binder, Context, Typed, refuse};
 use crate::error::{Error, Result, code};
@@ -349,7 +350,7 @@ impl Binder<'_> {
             let length = Typed::new(self.key(value)?, Type::Int8);
             value = self.convert(length, Type::Float8)?;
         }
-        let descends = order.options.asc == Some(false);
+        let descends = !Direction::of(&order.options)?.ascends;
         let mut result = value.of.without_scale();
         let mut fractions = Vec::new();
         for fraction in arguments {

@@ -9,8 +9,7 @@ use crate::functions::opaque::{guarded, opaque};
 use crate::types::Type;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, not};
-use datafusion::sql::sqlparser::ast::{self, BinaryOperator, Expr as Sql, UnaryOperator, visit_expressions_mut};
-use std::ops::ControlFlow;
+use datafusion::sql::sqlparser::ast::{BinaryOperator, Expr as Sql, UnaryOperator};
 
 impl Binder<'_> {
     /// `WHERE`.
@@ -100,46 +99,5 @@ fn conjuncts(sql: &Sql) -> Vec<&Sql> {
             right,
         } => [conjuncts(left), conjuncts(right)].concat(),
         other => vec![other],
-    }
-}
-
-/// The parser takes all that follows `IS DISTINCT FROM` for its operand. This turns `a AND x IS DISTINCT FROM (y OR b)`
-/// into
-/// `(a AND x IS DISTINCT FROM y) OR b`.
-pub(super) fn repair_precedence(query: &mut ast::Query) {
-    let _ = visit_expressions_mut(query, |sql| {
-        rotate(sql);
-        ControlFlow::<()>::Continue(())
-    });
-}
-
-/// Moves an expression into the left side of its last operand, if that has a weaker operator and no parentheses.
-fn rotate(sql: &mut Sql) {
-    let (operand, is_above_and) = match sql {
-        Sql::IsDistinctFrom(_, operand)
-        | Sql::IsNotDistinctFrom(_, operand)
-        | Sql::UnaryOp {
-            op: UnaryOperator::Not,
-            expr: operand,
-        } => (operand, true),
-        Sql::BinaryOp {
-            op: BinaryOperator::And,
-            right,
-            ..
-        } => (right, false),
-        _ => return,
-    };
-    let Sql::BinaryOp { left, op, right } = &**operand else {
-        return;
-    };
-    if *op == BinaryOperator::Or || (*op == BinaryOperator::And && is_above_and) {
-        let (op, right) = (op.clone(), right.clone());
-        *operand = left.clone();
-        rotate(sql);
-        *sql = Sql::BinaryOp {
-            left: sql.clone().into(),
-            op,
-            right,
-        };
     }
 }

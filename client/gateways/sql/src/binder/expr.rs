@@ -73,7 +73,6 @@ impl Binder<'_> {
                 kind: CastKind::Cast | CastKind::DoubleColon,
                 expr,
                 data_type,
-                array: false,
                 format: None,
             } => {
                 let value = self.expr(cx, expr)?;
@@ -180,11 +179,11 @@ impl Binder<'_> {
             } => {
                 let (text, mut pattern) = (self.typed(cx, expr, Type::Text)?, self.typed(cx, pattern, Type::Text)?);
                 if let Some(escape) = escape_char {
-                    let escape = self.literal(&escape.value)?;
+                    let escape = self.expr(cx, escape)?;
                     let arguments = vec![Typed::new(pattern, Type::Text), self.coerce(escape, Type::Text)?];
                     pattern = self
                         .apply("like_escape", arguments, Type::Text, |a| {
-                            Ok(with_backslash(a[0].text(), a[1].text()).into())
+                            Ok(with_backslash(a[0].text(), a[1].text())?.into())
                         })
                         .expr;
                 }
@@ -413,7 +412,11 @@ pub(super) fn default_name(sql: &Sql) -> String {
 }
 
 /// The pattern of a `LIKE … ESCAPE`, with the default escape character.
-fn with_backslash(pattern: &str, escape: &str) -> String {
+fn with_backslash(pattern: &str, escape: &str) -> Result<String> {
+    if escape.chars().count() > 1 {
+        let message = "the ESCAPE of a LIKE must be empty or one character";
+        return Err(Error::new(code::INVALID_ESCAPE_SEQUENCE, message));
+    }
     let (mut converted, mut is_escaped) = (String::new(), false);
     for c in pattern.chars() {
         let escapes = !is_escaped && escape.starts_with(c);
@@ -425,5 +428,5 @@ fn with_backslash(pattern: &str, escape: &str) -> String {
         }
         is_escaped = escapes;
     }
-    converted
+    Ok(converted)
 }

@@ -180,9 +180,7 @@ impl<'a> Binder<'a> {
     }
 
     pub fn bind(&mut self, query: &ast::Query) -> Result<Bound> {
-        let mut query = query.clone();
-        conditions::repair_precedence(&mut query);
-        let records = self.query(&query)?;
+        let records = self.query(query)?;
         let (mut exprs, mut columns) = (Vec::new(), Vec::new());
         for named in &records.columns {
             let mut value = named.value();

@@ -26,7 +26,25 @@ pub(super) struct Output {
 
 pub(super) struct SortKey {
     value: Typed,
-    options: ast::OrderByOptions,
+    direction: Direction,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Direction {
+    pub(super) ascends: bool,
+    nulls_first: bool,
+}
+
+impl Direction {
+    pub(super) fn of(options: &ast::OrderByOptions) -> Result<Direction> {
+        let ascends = match options.sort {
+            None | Some(ast::OrderBySort::Asc) => true,
+            Some(ast::OrderBySort::Desc) => false,
+            Some(ast::OrderBySort::Using(_)) => return Err(Error::unsupported("ORDER BY with USING")),
+        };
+        let nulls_first = options.nulls_first.unwrap_or(!ascends);
+        Ok(Direction { ascends, nulls_first })
+    }
 }
 
 impl Output {
@@ -163,7 +181,7 @@ impl Binder<'_> {
         let keys = order.iter().map(|it| {
             Ok(SortKey {
                 value: self.output_or_expr(cx, &it.expr, outputs)?,
-                options: it.options,
+                direction: Direction::of(&it.options)?,
             })
         });
         keys.collect()
@@ -175,15 +193,14 @@ impl Binder<'_> {
             let value = self.known(cx, &it.expr)?;
             self.sort_expr(SortKey {
                 value,
-                options: it.options,
+                direction: Direction::of(&it.options)?,
             })
         });
         sorts.collect()
     }
 
-    pub(super) fn sort_expr(&self, SortKey { value, options }: SortKey) -> Result<SortExpr> {
-        let ascends = options.asc.unwrap_or(true);
-        Ok(self.key(value)?.sort(ascends, options.nulls_first.unwrap_or(!ascends)))
+    pub(super) fn sort_expr(&self, SortKey { value, direction }: SortKey) -> Result<SortExpr> {
+        Ok(self.key(value)?.sort(direction.ascends, direction.nulls_first))
     }
 
     /// `DISTINCT ON`, as the first record of each window.

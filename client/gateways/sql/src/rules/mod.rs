@@ -12,7 +12,9 @@ use datafusion::common::tree_node::Transformed;
 use datafusion::datasource::provider_as_source;
 use datafusion::error::Result;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
-use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, Projection, TableScan};
+use datafusion::logical_expr::{
+    Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, Projection, TableScan, TableScanBuilder,
+};
 use datafusion::optimizer::{ApplyOrder, Optimizer, OptimizerConfig, OptimizerRule};
 use datafusion::physical_optimizer::{PhysicalOptimizerRule, optimizer::PhysicalOptimizer};
 use std::sync::Arc;
@@ -53,7 +55,7 @@ pub fn logical() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
 /// Returns only those of DataFusion's physical optimizer rules that a plan needs. Some other rules confuse columns of
 /// the same name, and then lose a filter.
 pub fn physical() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
-    const NEEDED: [&str; 8] = [
+    const NEEDED: [&str; 7] = [
         "OutputRequirements",
         "join_selection",
         "EnsureRequirements",
@@ -61,7 +63,6 @@ pub fn physical() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
         "OptimizeAggregateOrder",
         "LimitPushdown",
         "EnsureCooperative",
-        "SanityCheckPlan",
     ];
     let mut rules = PhysicalOptimizer::new().rules;
     rules.retain(|rule| NEEDED.contains(&rule.name()));
@@ -114,7 +115,10 @@ impl Leaf {
             ..
         } = self.scan;
         let source = provider_as_source(Arc::new(self.relation));
-        let mut plan = LogicalPlanBuilder::scan_with_filters(table_name, source, projection, filters)?;
+        let scan = TableScanBuilder::new(table_name, source)
+            .with_projection(projection)
+            .with_filters(filters);
+        let mut plan = LogicalPlanBuilder::table_scan(scan.build()?)?;
         if let Some(predicate) = conjunction(self.filters) {
             plan = plan.filter(predicate)?;
         }

@@ -86,14 +86,14 @@ impl TableProvider for Once {
     async fn scan(
         &self,
         state: &dyn Session,
-        projection: Option<&Vec<usize>>,
+        projection: Option<&[usize]>,
         _: &[Expr],
         _: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = || state.create_physical_plan(&self.plan);
         let input = self.physical.get_or_try_init(plan).await?.clone();
         let all = || Vec::from_iter(0..self.schema.fields().len());
-        let projection = projection.cloned().unwrap_or_else(all);
+        let projection = projection.map_or_else(all, <[usize]>::to_vec);
         let properties = PlanProperties::new(
             EquivalenceProperties::new(Arc::new(self.schema.project(&projection)?)),
             Partitioning::UnknownPartitioning(1),

@@ -3,7 +3,7 @@
 use super::attacker::field;
 use super::{MIB, ensure_served, start};
 use anyhow::{Context, Result, ensure};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use std::time::Duration;

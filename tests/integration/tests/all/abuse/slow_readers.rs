@@ -8,7 +8,7 @@ use arrow_flight::Ticket;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::json;
 use std::time::Duration;
 use tidemark_base::ValueType;
@@ -127,8 +127,8 @@ async fn fill_caches(client: &Client, victim: &Victim) -> Result<()> {
         for batch in keys.chunks(50) {
             table.read_rows(batch, Filter::default().latest(1)).await?;
         }
-        let block_mib = victim.metric("tidemark_rocksdb_block_cache_bytes{}").await? as u64 >> 20;
-        let row_mib = victim.metric("tidemark_row_cache_bytes{}").await? as u64 >> 20;
+        let block_mib = victim.metric("tidemark_rocksdb_block_cache_bytes ").await? as u64 >> 20;
+        let row_mib = victim.metric("tidemark_row_cache_bytes ").await? as u64 >> 20;
         let are_full = block_mib > BLOCK_CACHE_MIB * 9 / 10 && row_mib > ROW_CACHE_MIB * 3 / 4;
         ensure!(
             are_full,

@@ -3,7 +3,7 @@
 use super::{EAST, WEST, expect_rows, put_rows};
 use anyhow::{Context, ensure};
 use futures::TryStreamExt;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
 use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
 use tidemark_client::{RowMutation, ScanRequest, Timestamp};
