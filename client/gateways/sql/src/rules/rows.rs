@@ -3,6 +3,7 @@
 use super::Leaf;
 use crate::limits::NEWEST_MAX;
 use crate::scan::{Form, ROW, TIMESTAMP};
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::ScalarValue;
 use datafusion::error::Result;
 use datafusion::logical_expr::utils::split_conjunction;
@@ -43,23 +44,8 @@ pub(super) fn first_records(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
     let Expr::WindowFunction(call) = &*number.expr else {
         return Ok(None);
     };
-    let count = split_conjunction(&filter.predicate)
-        .into_iter()
-        .find_map(|term| match term {
-            Expr::BinaryExpr(BinaryExpr {
-                left,
-                op: Operator::Eq | Operator::Lt | Operator::LtEq,
-                right,
-            }) if left.try_as_col()?.name == number.name => {
-                let ScalarValue::UInt64(count) = right.as_literal()? else {
-                    return None;
-                };
-                count
-                    .map(|count| count as usize)
-                    .filter(|count| (1..=NEWEST_MAX).contains(count))
-            }
-            _ => None,
-        });
+    let terms = split_conjunction(&filter.predicate);
+    let count = terms.into_iter().find_map(|term| greatest_number(term, &number.name));
     let is_by_row = matches!(&call.params.partition_by[..], [key] if key.try_as_col().is_some_and(|it| it.name == ROW));
     let order = call
         .params
@@ -74,6 +60,32 @@ pub(super) fn first_records(plan: &LogicalPlan) -> Result<Option<LogicalPlan>> {
     };
     let window = filter.input.with_new_exprs(filter.input.expressions(), vec![input])?;
     plan.with_new_exprs(plan.expressions(), vec![window]).map(Some)
+}
+
+/// The bound that a term such as `n <= 3` puts on the row number in the column `name`, unless the bound is too high.
+fn greatest_number(term: &Expr, name: &str) -> Option<usize> {
+    let Expr::BinaryExpr(BinaryExpr {
+        left,
+        op: Operator::Eq | Operator::Lt | Operator::LtEq,
+        right,
+    }) = term
+    else {
+        return None;
+    };
+    // DataFusion's row number is unsigned, and the binder casts it to PostgreSQL's `bigint`.
+    let number = match &**left {
+        Expr::Cast(cast) if *cast.field.data_type() == DataType::Int64 => &*cast.expr,
+        other => other,
+    };
+    if number.try_as_col()?.name != name {
+        return None;
+    }
+    let bound = match right.as_literal()? {
+        ScalarValue::UInt64(Some(bound)) => usize::try_from(*bound).ok()?,
+        ScalarValue::Int64(Some(bound)) => usize::try_from(*bound).ok()?,
+        _ => return None,
+    };
+    (1..=NEWEST_MAX).contains(&bound).then_some(bound)
 }
 
 /// Reads only the newest version of each column for `max(timestamp)`, whether of all rows or by row.
