@@ -118,7 +118,12 @@ impl Run<'_> {
         self.kill(damaged).await?;
         let owner = self.describe(failover.region).await?.field("owner");
         if owner.as_deref() == Some(REGIONS[damaged]) {
-            let output = self.command(failover.region, &failover.line).await?;
+            // The failover is refused until the lease of the stopped region has run out.
+            let began = Instant::now();
+            let mut output = self.command(failover.region, &failover.line).await?;
+            while !output.is_ok() && began.elapsed() < PATIENCE {
+                output = self.command(failover.region, &failover.line).await?;
+            }
             ensure!(output.is_ok(), "the advised failover has failed: {}", output.error());
             self.incident.promoted = Some(failover.region);
         }
