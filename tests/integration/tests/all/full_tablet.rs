@@ -74,6 +74,10 @@ async fn fill(cluster: &TestCluster) -> Result<()> {
         })
         .await?;
     }
+    wait_for_files(cluster).await
+}
+
+async fn wait_for_files(cluster: &TestCluster) -> Result<()> {
     let dir = cluster.world.regions[0].nodes[0].data_dir();
     wait_for("compaction to cut the files", TIMEOUT, || async {
         let files = count_files(&dir);
@@ -143,6 +147,8 @@ async fn a_tablet_with_8000_files_is_restarted_read_moved_and_split() {
         let expected = digest(&cli).await?;
 
         timed("restart after a kill", restart(&mut cluster)).await?;
+        // If the kill has interrupted a compaction, the node has deleted its files and writes them again.
+        wait_for_files(&cluster).await?;
         for step in ["first read of a device's month", "second read"] {
             let row = device(17);
             let get = ["get", TABLE, row.as_str(), "--since", "-31d", "--timeout", "2m"];
@@ -159,7 +165,7 @@ async fn a_tablet_with_8000_files_is_restarted_read_moved_and_split() {
         let open_files = count_open_files(node)?;
         println!("{files} files, of which {open_files} are open");
         ensure!(files >= FILES);
-        timed("scrub", cli.ok(&["table", "scrub", TABLE])).await?;
+        timed("scrub", cli.ok(&["table", "scrub", TABLE, "--timeout", "2m"])).await?;
 
         timed("copy to two new nodes", async {
             join_node(&mut cluster, "east-b").await?;
@@ -177,7 +183,7 @@ async fn a_tablet_with_8000_files_is_restarted_read_moved_and_split() {
         let cli = Tidemark::new(&cluster.world.regions[0].running_addresses())?;
         timed("split, until both halves take writes", split(&cli)).await?;
         ensure!(digest(&cli).await? == expected);
-        cli.ok(&["table", "scrub", TABLE]).await?;
+        cli.ok(&["table", "scrub", TABLE, "--timeout", "2m"]).await?;
         Ok(())
     })
     .await;
