@@ -4,6 +4,9 @@
 //! n/REGION/COUNT   one restricted write each: a conditional one, or a put if the table is active-passive
 //! r0 to r5         puts, corrections and deletes of all kinds; read as of random times
 //! ```
+//!
+//! A read as of a time, or an undo, holds its region's history for longer than a run lasts (INV-140). So in half of the
+//! runs, east makes neither request before the audit. GC then follows east's window through all faults.
 
 use super::TABLE;
 use super::ledger::{Cells, Ledger, PEER_AWAITED, PREFIX, TOO_OLD, UNDONE};
@@ -26,10 +29,13 @@ use tidemark_client::{
 use tokio::task::JoinSet;
 
 const FAMILIES: [&str; 2] = ["a", "b"];
-/// Shorter than a run, so that GC follows the window.
+/// Shorter than a run, so that GC can follow the window.
 const HISTORY: Duration = Duration::from_secs(5);
 /// How far back a read may ask.
 const PAST_MS_MAX: u64 = 9_000;
+/// How far back the audit reads east, and the distance between two of those reads.
+const AUDITED_PAST_MS: u64 = 12_000;
+const AUDIT_STEP_MS: usize = 500;
 /// More than the skew of two clocks.
 const SKEW: Duration = Duration::from_millis(500);
 /// See [`crate::network::drop_large_messages`].
@@ -40,6 +46,15 @@ const SLOWDOWN: u32 = 4;
 
 type Shared = Rc<RefCell<Ledger>>;
 
+/// What the client of one region does.
+#[derive(Clone, Copy)]
+struct Role {
+    region: usize,
+    is_active_active: bool,
+    /// The client reads as of past times, and undoes deletes.
+    uses_history: bool,
+}
+
 pub(super) async fn run(seed: u64, ledger: Shared) -> turmoil::Result {
     let is_active_active = rng::stream(seed, "protected mode").random_ratio(1, 3);
     let mode = if is_active_active {
@@ -49,7 +64,15 @@ pub(super) async fn run(seed: u64, ledger: Shared) -> turmoil::Result {
     };
     let max_rpo = ledger.borrow().max_rpo;
     set_up(mode, max_rpo).await?;
-    let work = |region| work(rng::stream(seed, REGIONS[region]), region, is_active_active, &ledger);
+    let east_uses_history = rng::stream(seed, "protected history").random_bool(0.5);
+    let work = |region| {
+        let role = Role {
+            region,
+            is_active_active,
+            uses_history: region != 0 || east_uses_history,
+        };
+        work(rng::stream(seed, REGIONS[region]), role, &ledger)
+    };
     try_join3(work(0), work(1), operate(&ledger)).await?;
     audit(&ledger).await?;
     ledger.borrow_mut().is_audited = true;
@@ -94,7 +117,8 @@ async fn operate(ledger: &Shared) -> turmoil::Result {
 }
 
 /// No operation waits for the previous one.
-async fn work(mut rng: ChaCha8Rng, region: usize, is_active_active: bool, ledger: &Shared) -> turmoil::Result {
+async fn work(mut rng: ChaCha8Rng, role: Role, ledger: &Shared) -> turmoil::Result {
+    let region = role.region;
     let (client, mut pending) = (connect_single_attempt(region).await?, JoinSet::new());
     let split_at = rng.random_range(0..600);
     for count in (0..).take_while(|_| !ledger.borrow().is_quiet) {
@@ -111,13 +135,19 @@ async fn work(mut rng: ChaCha8Rng, region: usize, is_active_active: bool, ledger
                 let admin = client.admin();
                 pending.spawn_local(async move { drop(admin.split_table(TABLE, ["r3"]).await) })
             }
-            1 => pending.spawn_local(change(table, rng::stream(rng.random(), "change"), past_ms)),
-            3 => pending.spawn_local(async move { drop(read(&table, region, past_ms, &ledger).await) }),
+            1 => {
+                let undo_ms = role.uses_history.then_some(past_ms);
+                pending.spawn_local(change(table, rng::stream(rng.random(), "change"), undo_ms))
+            }
+            3 if role.uses_history => {
+                pending.spawn_local(async move { drop(read(&table, region, past_ms, &ledger).await) })
+            }
             _ => {
                 let value: Vec<u8> = (0..LARGE_BYTES * usize::from(count % 4 == 0))
                     .map(|_| rng.random())
                     .collect();
-                let (row, is_conditional) = (format!("n/{region}/{count}"), is_active_active || rng.random_bool(0.5));
+                let row = format!("n/{region}/{count}");
+                let is_conditional = role.is_active_active || rng.random_bool(0.5);
                 pending.spawn_local(async move {
                     let sent = time::elapsed();
                     if write(&table, &row, value, is_conditional).await.is_ok() {
@@ -147,8 +177,9 @@ async fn write(table: &Table, row: &str, value: Vec<u8>, is_conditional: bool) -
     table.read_modify_write(row, vec![rule]).await.map(drop)
 }
 
-/// Its outcome does not matter, because the oracle is fed with what was committed.
-async fn change(table: Table, mut rng: ChaCha8Rng, past_ms: u64) {
+/// Its outcome does not matter, because the oracle is fed with what was committed. With `undo_ms`, the change may be an
+/// undo of the deletes that follow that time.
+async fn change(table: Table, mut rng: ChaCha8Rng, undo_ms: Option<u64>) {
     let (row, family) = (
         RowMutation::new(format!("{PREFIX}{}", rng.random_range(0..6))),
         FAMILIES[rng.random_range(0..2)],
@@ -165,7 +196,7 @@ async fn change(table: Table, mut rng: ChaCha8Rng, past_ms: u64) {
                     .await,
             );
         }
-        1 => {
+        1 if let Some(past_ms) = undo_ms => {
             // Other rows belong to stories that count on their deletes.
             let own = Undo::new(at(past_ms)..at(past_ms + 3_000)).rows(&RowRange::prefix(PREFIX.as_bytes()));
             return drop(undo(&table, own).await);
@@ -212,9 +243,24 @@ async fn read(table: &Table, region: usize, ms: u64, ledger: &Shared) -> Result<
     Ok(cells)
 }
 
-/// Deletes all rows, and undoes that. Both regions must then be as they were.
+/// Reads east on both sides of its window's start. East may refuse a time as too old. The ledger checks the results.
+async fn read_across_window(table: &Table, ledger: &Shared) -> turmoil::Result {
+    let east = table.in_region_at(0)?;
+    let now_ms = time::wall_micros() as u64 / 1_000;
+    for ms in (now_ms - AUDITED_PAST_MS..now_ms).step_by(AUDIT_STEP_MS) {
+        if let Err(error) = read(&east, 0, ms, ledger).await
+            && error.reason() != Reason::HistoryUnavailable
+        {
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
+
+/// Reads the past. Then deletes all rows, and undoes that. Both regions must then be as they were.
 async fn audit(ledger: &Shared) -> turmoil::Result {
     let table = failover::connect(ADMIN_HOST, 0, 2).await?.table(TABLE);
+    read_across_window(&table, ledger).await?;
     let settled = async || {
         tokio::time::sleep(SKEW).await;
         let (now, east, west) = (
