@@ -189,7 +189,7 @@ mod tests {
         let servers = Runner::Servers {
             profile: "kill",
             seed: 1,
-            count: 2,
+            length: crate::evidence::Length::Steps(2),
         };
         assert!(binaries.program(&servers).is_none());
     }

@@ -4,6 +4,7 @@
 //! the way a user would. `expected` holds parts of the failure message, because a test that fails for another reason
 //! has not detected the mutant.
 
+use std::fmt;
 use tidemark_runtime::mutants::Mutant;
 
 /// The scope of a detecting test, from cheapest to most expensive.
@@ -58,9 +59,27 @@ pub enum Runner {
         profile: &'static str,
         /// Its seed.
         seed: u64,
-        /// The number of faults.
-        count: u64,
+        /// When the run ends.
+        length: Length,
     },
+}
+
+/// The length of a nemesis run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Length {
+    /// This many faults.
+    Steps(u64),
+    /// This many minutes.
+    Minutes(u64),
+}
+
+impl fmt::Display for Length {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Length::Steps(count) => write!(f, "{count} steps"),
+            Length::Minutes(minutes) => write!(f, "{minutes} minutes"),
+        }
+    }
 }
 
 /// A test that must detect a mutant.
@@ -87,7 +106,7 @@ impl Runner {
             }
             Runner::Scenario { name, first, count: 1 } => format!("{name}, seed {first}"),
             Runner::Scenario { name, .. } => (*name).to_owned(),
-            Runner::Servers { profile, seed, count } => format!("{profile}, seed {seed}, {count} steps"),
+            Runner::Servers { profile, seed, length } => format!("{profile}, seed {seed}, {length}"),
         }
     }
 }
@@ -139,8 +158,8 @@ const fn scenario(name: &'static str, expected: &'static [&'static str]) -> Evid
 }
 
 /// A nemesis run.
-const fn servers(profile: &'static str, seed: u64, count: u64, expected: &'static [&'static str]) -> Evidence {
-    let runner = Runner::Servers { profile, seed, count };
+const fn servers(profile: &'static str, seed: u64, length: Length, expected: &'static [&'static str]) -> Evidence {
+    let runner = Runner::Servers { profile, seed, length };
     Evidence {
         layer: Layer::Servers,
         runner,
@@ -260,8 +279,15 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::CatalogFieldNotGated
         | Mutant::DirectoryNotRaised => upgrades(mutant),
         // In ten minutes, the leaked files add half to the bytes on disk, but under a tenth to the number of files.
-        Mutant::DeadSegmentKept => longevity(&["level of disk: "]),
-        Mutant::JournalEntryLeaked => longevity(&["level of memory: "]),
+        Mutant::DeadSegmentKept => vec![file(
+            Layer::Servers,
+            "tidemark-nemesis",
+            "profiles",
+            "longevity",
+            &["level of disk: "],
+        )],
+        // In ten minutes, this leak adds about the 10 % that the test allows, so only a longer run is sure to see it.
+        Mutant::JournalEntryLeaked => vec![servers("longevity", 1, Length::Minutes(15), &["level of memory: "])],
     }
 }
 
@@ -285,7 +311,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                     "O6",
                 ],
             ),
-            servers("power-loss", 1, 4, &[ACKNOWLEDGED]),
+            servers("power-loss", 1, Length::Steps(4), &[ACKNOWLEDGED]),
         ],
         Mutant::VoteNotSynced => vec![
             rules(
@@ -682,11 +708,11 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
     let mut tests = match mutant {
         Mutant::SealSkipsDirectory => vec![
             rules(ENGINE, SEAL, &["the seal changed the entries"]),
-            servers("kill", 1, 1, &[ACKNOWLEDGED]),
+            servers("kill", 1, Length::Steps(1), &[ACKNOWLEDGED]),
         ],
         Mutant::SealLosesOpenBlock => vec![
             rules(ENGINE, SEAL, &["carried and sealed records"]),
-            servers("kill", 1, 1, &[ACKNOWLEDGED]),
+            servers("kill", 1, Length::Steps(1), &[ACKNOWLEDGED]),
         ],
         Mutant::UnfinishedSealForgotten => vec![
             rules(
@@ -694,7 +720,12 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
                 "rocks::series::tests::an_interrupted_seal_loses_and_revives_nothing",
                 &["cells after the crash"],
             ),
-            servers("power-loss", 1, 4, &[ACKNOWLEDGED, "the scrub of telemetry"]),
+            servers(
+                "power-loss",
+                1,
+                Length::Steps(4),
+                &[ACKNOWLEDGED, "the scrub of telemetry"],
+            ),
         ],
         Mutant::JournalNotReplayed => vec![rules(ENGINE, JOURNAL, &["cells after a flush of RocksDB's own"])],
         Mutant::PartitionRecordKept => vec![rules(ENGINE, RECORD, &["a changed partition was passed over"])],
@@ -724,16 +755,6 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
 }
 
 /// The longevity run of ten minutes that CI makes.
-fn longevity(expected: &'static [&'static str]) -> Vec<Evidence> {
-    vec![file(
-        Layer::Servers,
-        "tidemark-nemesis",
-        "profiles",
-        "longevity",
-        expected,
-    )]
-}
-
 fn upgrades(mutant: Mutant) -> Vec<Evidence> {
     const UPGRADE: &str = "upgrade::two_regions_upgrade_roll_back_and_finalize_under_load";
     let upgrade = |expected| vec![file(Layer::Servers, "tidemark-integration", "all", UPGRADE, expected)];

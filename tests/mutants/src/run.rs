@@ -1,7 +1,7 @@
 //! Runs one piece of evidence as a child process, with or without a mutant, under a timeout.
 
 use crate::binaries::Program;
-use crate::evidence::Runner;
+use crate::evidence::{Length, Runner};
 use crate::verdict::{self, Termination, Verdict};
 use anyhow::{Context, Result};
 use std::fs::File;
@@ -12,8 +12,8 @@ use tidemark_runtime::mutants::Mutant;
 
 /// The environment variable that enables a mutant.
 const VARIABLE: &str = "TIDEMARK_MUTANT";
-/// Timeout of any run. The longest is the longevity run, which takes about eleven minutes.
-const TIMEOUT: Duration = Duration::from_secs(1_200);
+/// Timeout of any run. The longest is a longevity run, which takes about sixteen minutes.
+const TIMEOUT: Duration = Duration::from_secs(1_500);
 /// Seconds to wait for convergence. Regions that lost writes never converge; healthy ones do within seconds.
 const EQUAL_WITHIN_S: &str = "25";
 /// Attempts at a nemesis run that fails with an unexpected message. A run that passes is never retried.
@@ -79,19 +79,13 @@ pub fn run(
             }
             Ok(result)
         }
-        Runner::Servers { profile, seed, count } => {
-            let (seed, count) = (seed.to_string(), count.to_string());
-            let arguments = [
-                "--profile",
-                profile,
-                "--seed",
-                &seed,
-                "--count",
-                &count,
-                "--equal-within",
-                EQUAL_WITHIN_S,
-            ];
-            let arguments = arguments.map(str::to_owned);
+        Runner::Servers { profile, seed, length } => {
+            let limit = match length {
+                Length::Steps(count) => format!("--count {count} --equal-within {EQUAL_WITHIN_S}"),
+                Length::Minutes(minutes) => format!("--minutes {minutes}"),
+            };
+            let command_line = format!("--profile {profile} --seed {seed} {limit}");
+            let arguments: Vec<String> = command_line.split(' ').map(str::to_owned).collect();
             let mut verdict = Verdict::Inconclusive("there is no run".to_owned());
             for _ in 0..SERVERS_RUNS_MAX {
                 let (termination, output) = process(program, &arguments, mutant, dir)?;
