@@ -574,6 +574,8 @@ run_soak() {
     seed="$(date +%s)"
     setup_for_faults
     build_tests
+    # Two mutants need the longevity test, which runs the archiver.
+    build_archiver debug
     say "all mutants"
     "$TARGET/debug/tidemark-mutants" || failed+=(mutants)
     say "region tests at full size, with time limits; keep other load off this machine"
@@ -605,6 +607,11 @@ run_soak() {
 run_test_binary() {
     setup_for_faults
     build_tests
+    local selected="$*"
+    # Wrong arguments are reported by the run itself.
+    if [[ $1 == mutants ]]; then selected="$("$TARGET/debug/tidemark-mutants" --list "${@:2}" 2>/dev/null)" || true; fi
+    # The longevity test runs the archiver.
+    if [[ $selected == *longevity* ]]; then build_archiver debug; fi
     exec "$TARGET/debug/tidemark-$1" "${@:2}"
 }
 
