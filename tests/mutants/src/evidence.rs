@@ -278,16 +278,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::FeedNotGated
         | Mutant::CatalogFieldNotGated
         | Mutant::DirectoryNotRaised => upgrades(mutant),
-        // In ten minutes, the leaked files add half to the bytes on disk, but under a tenth to the number of files.
-        Mutant::DeadSegmentKept => vec![file(
-            Layer::Servers,
-            "tidemark-nemesis",
-            "profiles",
-            "longevity",
-            &["level of disk: "],
-        )],
-        // In ten minutes, this leak adds about the 10 % that the test allows, so only a longer run is sure to see it.
-        Mutant::JournalEntryLeaked => vec![servers("longevity", 1, Length::Minutes(15), &["level of memory: "])],
+        Mutant::DeadSegmentKept | Mutant::JournalEntryLeaked => leaks(mutant),
     }
 }
 
@@ -755,6 +746,23 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
 }
 
 /// The longevity run of ten minutes that CI makes.
+/// Mutants that only the longevity test detects.
+fn leaks(mutant: Mutant) -> Vec<Evidence> {
+    vec![match mutant {
+        // In ten minutes, the leaked files add half to the bytes on disk, but under a tenth to the number of files.
+        Mutant::DeadSegmentKept => file(
+            Layer::Servers,
+            "tidemark-nemesis",
+            "profiles",
+            "longevity",
+            &["level of disk: "],
+        ),
+        // In ten minutes, this leak adds about the 10 % that the test allows, so only a longer run is sure to see it.
+        Mutant::JournalEntryLeaked => servers("longevity", 1, Length::Minutes(15), &["level of memory: "]),
+        _ => return Vec::new(),
+    }]
+}
+
 fn upgrades(mutant: Mutant) -> Vec<Evidence> {
     const UPGRADE: &str = "upgrade::two_regions_upgrade_roll_back_and_finalize_under_load";
     let upgrade = |expected| vec![file(Layer::Servers, "tidemark-integration", "all", UPGRADE, expected)];
