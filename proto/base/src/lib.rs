@@ -22,6 +22,7 @@
 //! | [`value`] | value types, their stored and text forms |
 //! | [`column_types`] | the types of a family's columns, and how they change |
 //! | [`escape`] | the text form of keys and other bytes |
+//! | [`duration`] | the text form of durations |
 //! | [`codec`] | bounds-checked decoding and varints |
 //! | [`batch`] | the packed batch: the encoding of writes |
 //! | [`normalize`] | resolves conflicts within one row mutation (R5) |
@@ -45,6 +46,7 @@ pub mod cells_hash;
 pub mod codec;
 pub mod column_types;
 pub mod commit_ts;
+pub mod duration;
 pub mod error;
 pub mod escape;
 pub mod hlc;

@@ -7,8 +7,8 @@ use crate::view::CatalogView;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidemark_base::aggregate::Interval;
+use tidemark_base::duration::format_duration;
 use tidemark_base::rollup::{Grouping, Rollup, STATUS_FAMILY};
-use tidemark_base::schema::format_duration;
 use tidemark_base::{Error, ErrorKind, FamilyId, FamilySettings, Reason, ReplicationMode, Result, ValueType};
 
 /// How long before its first reading expires a bucket is no longer computed. It exceeds the skew of trusted clocks.

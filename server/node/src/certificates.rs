@@ -5,7 +5,7 @@ use crate::layers::Layers;
 use crate::shared_deps::SharedDeps;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tidemark_base::NodeId;
 use tidemark_runtime::{Counter, GaugeFamily, Metrics, TimeKind};
 use tidemark_tls::{Tls, TlsError};
@@ -76,9 +76,10 @@ pub(crate) fn spawn(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStatu
 
 /// Formats Unix seconds.
 pub(crate) fn date(seconds: i64) -> String {
-    const YEAR_9999_END: i64 = 253_402_300_799;
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.clamp(0, YEAR_9999_END) as u64);
-    humantime::format_rfc3339_seconds(time).to_string()
+    // A certificate without an expiry names the last second of the year 9999, which a `jiff::Timestamp` cannot hold.
+    let epoch = jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0);
+    let time = epoch.saturating_add(jiff::SignedDuration::from_secs(seconds.max(0)));
+    format!("{time:.0}Z")
 }
 
 struct Monitor {

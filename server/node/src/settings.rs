@@ -223,9 +223,11 @@ mod duration {
     use serde::de::{self, Deserializer, Unexpected, Visitor};
     use std::fmt;
     use std::time::Duration;
+    use tidemark_base::duration::{format_duration, parse_duration};
 
     pub(super) fn serialize<S: serde::Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&humantime::format_duration(*duration))
+        let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+        serializer.collect_str(&format_duration(micros))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
@@ -244,7 +246,7 @@ mod duration {
         fn visit_str<E: de::Error>(self, text: &str) -> Result<Duration, E> {
             // The layers count milliseconds, and rounding `500us` down to zero would change its meaning.
             let is_whole = |duration: &Duration| duration.subsec_nanos().is_multiple_of(1_000_000);
-            let parsed = humantime::parse_duration(text).ok().filter(is_whole);
+            let parsed = parse_duration(text).filter(is_whole);
             parsed.ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
         }
     }

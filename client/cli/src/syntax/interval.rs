@@ -1,5 +1,6 @@
 //! The syntax of bucket lengths: a fixed duration (`15m`, `1h30m`) or calendar units (`1d`, `2w`, `1month`, `year`).
 
+use tidemark_base::duration::parse_duration;
 use tidemark_client::Interval;
 
 /// Parses a bucket length, as a clap value parser.
@@ -34,7 +35,7 @@ fn interval(text: &str) -> Option<Interval> {
     if units.any(|unit| matches!(calendar_unit(unit), Some(Interval::Months(_)))) {
         return None;
     }
-    let length = humantime::parse_duration(text).ok()?;
+    let length = parse_duration(text)?;
     let micros = i64::try_from(length.as_micros()).ok()?;
     length
         .subsec_nanos()

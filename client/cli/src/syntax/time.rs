@@ -9,6 +9,7 @@ use crate::failure::{Failure, Result};
 use jiff::Timestamp;
 use std::ops::Range;
 use std::time::Duration;
+use tidemark_base::duration::parse_duration;
 
 /// The units of a Unix time, with their length in nanoseconds.
 const UNIX_UNITS: [(&str, i128); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1_000), ("ns", 1)];
@@ -122,7 +123,7 @@ pub(crate) fn time_arg(text: &str) -> std::result::Result<tidemark_client::Times
 
 /// Parses a duration with units: `15m`, `1h30m`, `250ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration> {
-    humantime::parse_duration(text.trim()).map_err(|_| {
+    parse_duration(text.trim()).ok_or_else(|| {
         Failure::usage(format!("{text:?} is not a duration")).hint("use a number and a unit: 15m, 30d, 500ms")
     })
 }
@@ -142,7 +143,7 @@ pub(crate) fn format_time(timestamp: i64) -> String {
 
 /// Formats a duration in the syntax that [`duration`] parses.
 pub(crate) fn format_duration(duration: Duration) -> String {
-    tidemark_base::schema::format_duration(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX))
+    tidemark_base::duration::format_duration(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

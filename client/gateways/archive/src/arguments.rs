@@ -7,6 +7,7 @@ use jiff::tz::TimeZone;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
+use tidemark_base::duration::parse_duration;
 use tidemark_client::Timestamp;
 use tidemark_serving::{Login, Rows};
 
@@ -165,15 +166,15 @@ pub struct Changes {
 }
 
 fn retention(text: &str) -> Result<Duration, &'static str> {
-    match humantime::parse_duration(text) {
-        Ok(retention) if retention.as_secs() >= 3_600 => Ok(retention),
+    match parse_duration(text) {
+        Some(retention) if retention.as_secs() >= 3_600 => Ok(retention),
         _ => Err("use a duration of at least 1h"),
     }
 }
 
 fn interval(text: &str) -> Result<Duration, &'static str> {
-    match humantime::parse_duration(text) {
-        Ok(interval) if (1..=3_600).contains(&interval.as_secs()) => Ok(interval),
+    match parse_duration(text) {
+        Some(interval) if (1..=3_600).contains(&interval.as_secs()) => Ok(interval),
         _ => Err("use a duration from 1s to 1h"),
     }
 }
@@ -196,8 +197,8 @@ fn time(text: &str) -> Result<Timestamp, &'static str> {
 fn relative_time(text: &str) -> Option<Timestamp> {
     match text.split_at_checked(1)? {
         ("n", "ow") => Some(Timestamp::now()),
-        ("-", offset) => Some(Timestamp::now() - humantime::parse_duration(offset).ok()?),
-        ("+", offset) => Some(Timestamp::now() + humantime::parse_duration(offset).ok()?),
+        ("-", offset) => Some(Timestamp::now() - parse_duration(offset)?),
+        ("+", offset) => Some(Timestamp::now() + parse_duration(offset)?),
         _ => None,
     }
 }
@@ -205,7 +206,7 @@ fn relative_time(text: &str) -> Option<Timestamp> {
 /// As in `tidemark`, a time outside 1980 to 2199 needs an `@`, because `15s` usually means `-15s`.
 fn unix_time(text: &str) -> Option<Timestamp> {
     let since_epoch = text.strip_prefix('@').unwrap_or(text);
-    let micros = i64::try_from(humantime::parse_duration(since_epoch).ok()?.as_micros()).ok()?;
+    let micros = i64::try_from(parse_duration(since_epoch)?.as_micros()).ok()?;
     let is_plausible = (315_532_800..7_258_118_400).contains(&(micros / 1_000_000));
     (is_plausible || since_epoch != text).then_some(Timestamp::from_micros(micros))
 }

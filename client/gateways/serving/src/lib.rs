@@ -4,12 +4,14 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `duration` | The parser of flags that are durations |
 //! | `endpoints` | The flags that say where Tidemark is, and as whom to connect |
 //! | `listener` | The accept loop |
 //! | `pages` | `/metrics`, `/healthz` and `/readyz` |
 //! | `process` | The log, and signals |
 //! | `rows` | The flags with which several readers of changes share a table |
 
+mod duration;
 mod endpoints;
 mod limits;
 mod listener;
@@ -17,6 +19,7 @@ mod pages;
 mod process;
 mod rows;
 
+pub use duration::duration_arg;
 pub use endpoints::{Endpoints, Login, ensure_paths};
 pub use limits::HTTP_CONNECTIONS_MAX;
 pub use listener::{Accepted, Listener, bind};

@@ -46,7 +46,7 @@ pub struct Arguments {
     #[arg(long, value_name = "SIZE", default_value = "3GiB")]
     pub memory: ByteSize,
     /// The longest time that a statement may take
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = tidemark_serving::duration_arg)]
     pub query_timeout: Duration,
     /// The most connections; each is a process
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]

@@ -83,7 +83,7 @@ def test_what_a_statement_defines_once_is_read_once(connection):
         ("SELECT humidity FROM m WHERE row = 'device-17'", "rows=1, columns=[humidity]"),
         ("SELECT humidity FROM m WHERE row LIKE 'pump%' AND humidity > 50", "start='pump', end='pumq'"),
         ("SELECT energy FROM m WHERE timestamp > now() - interval '3 hours'", "since="),
-        ("SELECT timestamp::date, avg(energy) FROM m GROUP BY 1", "every=1day"),
+        ("SELECT timestamp::date, avg(energy) FROM m GROUP BY 1", "every=1d"),
         ("SELECT avg(energy) FROM m WHERE timestamp::date = current_date - 1 GROUP BY timestamp::date", "until="),
         ("SELECT h, max(e) FROM (SELECT date_trunc('hour', timestamp) h, energy e FROM m) x GROUP BY 1", "every=1h"),
         ("SELECT ok FROM m WHERE row IN (SELECT row FROM m_latest ORDER BY energy, row LIMIT 2)", "rows=2"),

@@ -36,7 +36,7 @@ impl std::fmt::Display for Interval {
         const HOUR: i64 = 3_600_000_000;
         match *self {
             Interval::Micros(micros) if micros % HOUR == 0 => write!(f, "{}h", micros / HOUR),
-            Interval::Micros(micros) => f.write_str(&crate::schema::format_duration(micros)),
+            Interval::Micros(micros) => f.write_str(&crate::duration::format_duration(micros)),
             Interval::Days(days) => write!(f, "{days}d"),
             Interval::Weeks(weeks) => write!(f, "{weeks}w"),
             Interval::Months(months) => write!(f, "{months}month"),

@@ -12,13 +12,13 @@ mod status;
 pub use status::{Hole, Refresh, STATUS_FAMILY, STATUS_ROW, Status};
 
 use crate::aggregate::{Buckets, Interval, time_zone};
+use crate::duration::format_duration;
 use crate::error::{Error, Result};
 use crate::escape::escape;
 use crate::ids::FamilyId;
 use crate::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
 use crate::names::check_name;
 use crate::reason::Reason;
-use crate::schema::format_duration;
 use bytes::Bytes;
 use std::fmt;
 

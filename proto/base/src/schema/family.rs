@@ -88,25 +88,3 @@ impl FamilySettings {
             .is_some_and(|ttl| timestamp.checked_add(ttl).is_some_and(|end| end <= now_micros))
     }
 }
-
-/// Formats microseconds exactly, as the command line accepts them: `90d`, `1h30m`, `250ms`. The largest unit is days,
-/// because months vary in length; humantime would show 90 days as `2months 29days 2h 52m 48s`.
-pub fn format_duration(micros: i64) -> String {
-    const SECOND: i64 = 1_000_000;
-    let units = [
-        ("d", 86_400 * SECOND),
-        ("h", 3_600 * SECOND),
-        ("m", 60 * SECOND),
-        ("s", SECOND),
-        ("ms", 1_000),
-        ("us", 1),
-    ];
-    let (mut text, mut rest) = (String::new(), micros);
-    for (unit, length) in units {
-        if rest >= length {
-            text += &format!("{}{unit}", rest / length);
-            rest %= length;
-        }
-    }
-    if text.is_empty() { "0s".to_owned() } else { text }
-}

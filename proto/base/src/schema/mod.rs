@@ -6,7 +6,7 @@ mod family;
 mod writer;
 
 pub use copy_state::{CopyState, CopyUse};
-pub use family::{Compression, FamilySettings, Layout, format_duration};
+pub use family::{Compression, FamilySettings, Layout};
 pub use writer::{LeaseRule, ReplicationMode, WriteKind, Writer, epoch_number, next_epoch};
 
 use crate::ids::{FamilyId, RegionId};

@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tidemark_base::{Error, Reason};
 use tidemark_runtime::{Counter, CounterFamily, Metrics, SharedClock};
 use tidemark_tls::ConnectionInfo;
@@ -30,8 +30,6 @@ const QUEUE_MAX: usize = 2_048;
 /// Longer texts and lists in a record are cut.
 const TEXT_CHARS_MAX: usize = 512;
 const LIST_ITEMS_MAX: usize = 64;
-/// The last second that RFC 3339 can express.
-const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 /// An admin action that passed authorization.
 #[derive(Clone, Debug)]
@@ -87,8 +85,10 @@ impl Record<'_> {
     }
 
     fn line(mut self, event: &'static str, clock: &SharedClock) -> String {
-        let now = UNIX_EPOCH + Duration::from_millis(clock.now_ms().min(TIME_MS_MAX));
-        (self.event, self.time) = (event, humantime::format_rfc3339_millis(now).to_string());
+        let since_epoch = Duration::from_millis(clock.now_ms());
+        let now = jiff::Timestamp::UNIX_EPOCH.checked_add(since_epoch);
+        self.event = event;
+        self.time = format!("{:.3}", now.unwrap_or(jiff::Timestamp::MAX));
         serde_json::to_string(&self).expect("a record has only string keys") + "\n"
     }
 }

@@ -5,8 +5,9 @@ use super::spec::FamilyChange;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::ColumnTypes;
+use tidemark_base::duration::format_duration;
 use tidemark_base::rollup::Rollup;
-use tidemark_base::schema::{Compression, Precision, format_duration};
+use tidemark_base::schema::{Compression, Precision};
 
 /// One effect of a merge on a table. A family that was dropped and added again has two.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use tidemark_base::schema::format_duration;
+use tidemark_base::duration::format_duration;
 use tidemark_base::{Error, Reason, Result};
 
 /// A healthy link between distant regions can lag by a good part of a second.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::batch::SERVER_TIMESTAMP;
-use tidemark_base::schema::format_duration;
+use tidemark_base::duration::format_duration;
 use tidemark_base::{
     Error, ErrorKind, FamilyId, FamilySettings, MutationRef, PackedBatch, Reason, RegionId, Result, TableSchema,
 };

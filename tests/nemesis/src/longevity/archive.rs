@@ -99,7 +99,7 @@ async fn replay(rig: &Rig<'_>) -> Result<BTreeMap<Timestamp, Totals>> {
         let coordinate = ["row", "qualifier", "timestamp"].map(|field| record[field].as_str());
         if samples.insert(hasher.hash_one(coordinate)) {
             let text = record["timestamp"].as_str().context("a put has no timestamp")?;
-            let timestamp = Timestamp::from(humantime::parse_rfc3339(text)?);
+            let timestamp = Timestamp::from_micros(text.parse::<jiff::Timestamp>()?.as_microsecond());
             let start = window_start(timestamp, rig.schedule.block);
             windows.entry(start).or_default().add(1, value);
         }

@@ -36,8 +36,8 @@ impl Retry {
         }
         if self.since.get_or_insert_with(Instant::now).elapsed() > MIGRATION_RETRY_DEADLINE {
             bail!(
-                "no progress for {}: {error:#}\nnext: check that both clusters are healthy and the table is enabled",
-                humantime::format_duration(MIGRATION_RETRY_DEADLINE)
+                "no progress for {} s: {error:#}\nnext: check that both clusters are healthy and the table is enabled",
+                MIGRATION_RETRY_DEADLINE.as_secs()
             );
         }
         let delay = self.backoff.next_delay(rand::random());

@@ -13,7 +13,7 @@ use crate::names::TableName;
 use crate::pb;
 use anyhow::Result;
 use bytes::Bytes;
-use tidemark_base::schema::format_duration;
+use tidemark_base::duration::format_duration;
 use tidemark_client::{Compression, Family, Layout};
 
 /// HBase reports sizes in these.

@@ -34,6 +34,7 @@ use std::mem::take;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::duration::parse_duration;
 use tokio::time::Instant;
 
 const COMMAND: &str = "verify";
@@ -54,7 +55,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["since", "until", "all"])]
     resume: bool,
     /// How long a row that differs is read again before it is reported
-    #[arg(long, value_name = "DURATION", default_value = "16s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "16s", value_parser = tidemark_serving::duration_arg)]
     settle: Duration,
     /// Write and delete cells in Tidemark until they are the same as in HBase
     #[arg(long)]
@@ -368,7 +369,7 @@ pub(super) fn time_text(time_ms: Option<i64>) -> Result<String> {
 
 pub(super) fn time_ms(text: &str) -> Result<i64, &'static str> {
     let time = match text.strip_prefix('-') {
-        Some(ago) => humantime::parse_duration(ago).ok().and_then(|ago| {
+        Some(ago) => parse_duration(ago).and_then(|ago| {
             let ago_ms = i64::try_from(ago.as_millis()).ok()?;
             Some(now_ms() - ago_ms)
         }),

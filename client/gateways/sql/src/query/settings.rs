@@ -6,6 +6,7 @@ use pgwire::api::ClientInfo;
 use pgwire::api::auth::ServerParameterProvider;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
+use tidemark_base::duration::parse_duration;
 
 const DEFAULTS: [(&str, &str); 22] = [
     ("TimeZone", "UTC"),
@@ -159,8 +160,8 @@ fn known(name: &str) -> Result<&'static str> {
 }
 
 fn duration(text: &str) -> Option<Duration> {
-    text.parse()
-        .map(Duration::from_millis)
-        .or_else(|_| humantime::parse_duration(text))
-        .ok()
+    match text.parse() {
+        Ok(ms) => Some(Duration::from_millis(ms)),
+        Err(_) => parse_duration(text),
+    }
 }

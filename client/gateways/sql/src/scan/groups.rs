@@ -19,8 +19,8 @@ use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 use tidemark_base::column_types::TypeSet;
+use tidemark_base::duration::format_duration;
 use tidemark_client::{
     AggregateGroup, AggregateRequest, CompareOp, Interval, Number, Sample, SampleValue, Stats, Value, ValueType,
 };
@@ -213,11 +213,7 @@ impl fmt::Display for Groups {
             .collect();
         write!(f, ", aggregate=[{}]", names.join(", "))?;
         if let Some(micros) = self.bucket_micros {
-            write!(
-                f,
-                ", every={}",
-                humantime::format_duration(Duration::from_micros(micros.unsigned_abs()))
-            )?;
+            write!(f, ", every={}", format_duration(micros))?;
         }
         for (column, op, operand) in &self.values.conditions {
             write!(f, ", where={} {op} {operand}", column.name)?;

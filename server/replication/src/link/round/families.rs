@@ -4,7 +4,7 @@
 //! coordinator's settings and drops win, but they delete cells only in a member that cannot have newer ones (INV-97).
 
 use crate::link::schema_actions::{alter_alone_action, rebuild_action};
-use tidemark_base::schema::format_duration;
+use tidemark_base::duration::format_duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{Merged, SchemaChange, Stamp, TableFamilies};
 
