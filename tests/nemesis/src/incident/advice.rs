@@ -36,10 +36,13 @@ pub(super) struct Advice {
     pub(super) follows_conditional_writes: bool,
     /// It is a step in deploying the damaged region again, with empty disks.
     pub(super) redeploys: bool,
+    /// The advice offers no other command.
+    pub(super) is_only_command: bool,
 }
 
 /// The commands in `text`, which was printed in the region `here`. `intact` is a region that has lost no data.
 pub(super) fn commands(text: &str, here: usize, intact: usize) -> Vec<Advice> {
+    let is_only_command = text.matches("tidemark ").count() == 1;
     let mut parts = text.split("tidemark ");
     let mut lead = parts.next().unwrap_or_default().to_owned();
     let (mut found, mut region, mut named) = (Vec::new(), here, here);
@@ -71,6 +74,7 @@ pub(super) fn commands(text: &str, here: usize, intact: usize) -> Vec<Advice> {
             assumes_loss,
             follows_conditional_writes: text.contains("set its copy aside"),
             redeploys: text.contains("with empty disks"),
+            is_only_command,
         });
         lead = rest;
     }

@@ -164,6 +164,11 @@ impl Run<'_> {
             ["replication", "disable", ..] if is_overdue => Some(Response::Run),
             ["replication", "enable" | "resume", ..] | ["dr", "switchover" | "failback", ..] => Some(Response::Run),
             ["dr", "failover", ..] if advice.redeploys => self.incident.damaged.map(Response::Redeploy),
+            // A third region must register a rebuilt peer again. If the advice also offers a resync, the operator takes
+            // the resync, because `peer add` succeeds without repairing an existing link.
+            ["peer", "add", ..] if advice.is_only_command && self.incident.damaged.is_some() && !self.has_outage() => {
+                Some(Response::Run)
+            }
             ["table", "rename", TABLE, ..] if is_overdue && advice.follows_conditional_writes => {
                 Some(Response::SetAside(advice.region))
             }
