@@ -7,14 +7,27 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
-use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_harness::{LoopbackNet, World, WorldOptions};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const SECRET: &str = "test-secret";
 const URL: &str = "s3://backups/tidemark/east";
+
+/// Asks SeaweedFS for its health, and reads only the status line. On a busy machine, SeaweedFS 4.18 often keeps the
+/// connection open despite `Connection: close`, so a client that waits for the end of the stream never finishes.
+async fn is_healthy(address: &str) -> Result<bool> {
+    let mut stream = TcpStream::connect(address).await?;
+    let request = format!("GET /healthz HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut status_line = String::new();
+    BufReader::new(stream).read_line(&mut status_line).await?;
+    Ok(status_line.starts_with("HTTP/1.1 200 "))
+}
 
 /// Starts a SeaweedFS process in a new directory, and waits until its S3 API responds.
 async fn spawn_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
@@ -51,7 +64,7 @@ async fn spawn_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
         .spawn()
         .context("weed")?;
     let address = format!("{ip}:8333");
-    let ready = || async { Ok((http_get(&address, "/healthz").await?.0 == 200).then_some(())) };
+    let ready = || async { Ok(is_healthy(&address).await?.then_some(())) };
     let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
     if let Err(error) = wait_for("SeaweedFS to start", TIMEOUT, ready).await {
         server.kill().await?;
@@ -62,14 +75,7 @@ async fn spawn_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
 
 /// Starts SeaweedFS with the bucket `backups`. It is killed when the child is dropped.
 async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
-    // SeaweedFS 4.18 has been seen to log a complete start, and then never to respond on its S3 port.
-    let server = match spawn_seaweedfs(&dir.join("seaweedfs"), ip).await {
-        Ok(server) => server,
-        Err(error) => {
-            eprintln!("starting SeaweedFS again: {error:#}");
-            spawn_seaweedfs(&dir.join("seaweedfs-again"), ip).await?
-        }
-    };
+    let server = spawn_seaweedfs(&dir.join("seaweedfs"), ip).await?;
     let script = format!("echo s3.bucket.create -name backups | weed shell -master={ip}:9333");
     let mut shell = Command::new("sh");
     let created = shell
