@@ -79,8 +79,9 @@ Develop
            NAME: simulation, faults, ingest, operations, sql, archive
   test --all
            all lints and Rust tests, rustdoc and the fast mutants; needs no other program
-  test --release
+  test --release [PART]
            every check, including those that are too heavy for a group; takes many hours and needs root
+           PART: rust, interop, upgrade, soak; the parts can run on different machines
   fmt      format the code
   docs     regenerate docs/reference from the code, and the Rust client's protobuf code from proto/tidemark
 
@@ -789,8 +790,8 @@ case "$command" in
             --all) run_all_tests ;;
             --commit) run_commit_tests ;;
             --group | "--group "*) run_group "${2:-}" ;;
-            --release) run_release_tests ;;
-            *) die "usage: ./x test [--commit | --group [NAME] | --all | --release]" ;;
+            --release | "--release "*) run_release_tests "${*:2}" ;;
+            *) die "usage: ./x test [--commit | --group [NAME] | --all | --release [PART]]" ;;
         esac
         ;;
     fmt) find_cargo; install_linters; format ;;

@@ -12,6 +12,10 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [rust, interop, upgrade, soak]
     container:
       image: rust:1.100.1-bookworm
       # The tests create network namespaces and mount file systems.
@@ -30,10 +34,10 @@ jobs:
         with:
           go-version-file: tests/checkers/porcupine/go.mod
           cache: false
-      - name: Every check
+      - name: One part of the checks
         run: |
           git config --global --add safe.directory "$PWD"
-          ./x test --release
+          ./x test --release "${{ matrix.part }}"
 
   build:
     runs-on: ubuntu-24.04

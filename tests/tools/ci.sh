@@ -20,6 +20,8 @@ checks_of_group() {
 HEAVY_CHECKS=(hbase dist ansible helm::clusters upgrade)
 # A release must be able to upgrade from this commit: 0.2.0.
 PREVIOUS_RELEASE=58379b73
+# The parts of `./x test --release`. The release workflow gives each part a job, because a job ends after six hours.
+RELEASE_PARTS=(rust interop upgrade soak)
 
 # nextest filters. `./x test --commit` runs all the other tests, so a new test needs no entry here.
 ESSENTIAL_FILTER="binary(/^($(IFS='|' && echo "${ESSENTIAL_TESTS[*]}"))\$/) - test(extended::)"
@@ -54,6 +56,12 @@ check_groups() {
     for name in "${INTEROP_CHECKS[@]}"; do
         [[ $assigned == *" $name "* ]] || die "add the check '$name' to a group in tests/tools/ci.sh"
     done
+}
+
+# Checks that the release workflow runs every part of `./x test --release`.
+check_release_parts() {
+    local workflow=.github/workflows/release.yml parts="${RELEASE_PARTS[*]}"
+    grep -qF "part: [${parts// /, }]" "$workflow" || die "$workflow must run these parts: $parts"
 }
 
 # Runs a command as a stage. A failure does not end the run, so that one run reports every failure.
@@ -171,16 +179,30 @@ check_upgrade_from_previous_release() {
     binaries="$(./x baseline "$PREVIOUS_RELEASE")" && ./x interop upgrade --from "$binaries/tidemarkd"
 }
 
-# Every check that exists. A release must pass it.
+# Runs every check that exists, or those of the named part. A release must pass all parts on one commit.
 run_release_tests() {
+    local part parts=("${RELEASE_PARTS[@]}")
+    if [[ -n $1 ]]; then
+        [[ $1 != *" "* && " ${parts[*]} " == *" $1 "* ]] || die "there is no part '$1'; choose from: ${parts[*]}"
+        parts=("$1")
+    fi
     ((EUID == 0)) || die "./x test --release needs root, because it would otherwise skip checks"
     # A test that skips itself now fails.
     export CI=true
-    try_stage "licences and versions" ./x check release
-    try_stage "advisories" ./x check advisories
-    try_stage "lints and Rust tests" ./x test --all
-    try_stage "other programs" ./x interop
-    try_stage "upgrade from the previous release" check_upgrade_from_previous_release
-    try_stage "soak" ./x soak --minutes 30
+    for part in "${parts[@]}"; do run_release_part "$part"; done
     [[ -z ${FAILED_STAGES:-} ]]
+}
+
+run_release_part() {
+    case "$1" in
+        rust)
+            try_stage "licences and versions" ./x check release
+            try_stage "advisories" ./x check advisories
+            try_stage "lints and Rust tests" ./x test --all
+            ;;
+        interop) try_stage "other programs" ./x interop ;;
+        upgrade) try_stage "upgrade from the previous release" check_upgrade_from_previous_release ;;
+        soak) try_stage "soak" ./x soak --minutes 30 ;;
+        *) die "the part '$1' has no checks in tests/tools/ci.sh" ;;
+    esac
 }

@@ -34,6 +34,7 @@ refuse_test_features() {
 check_release() {
     local file
     check_groups
+    check_release_parts
     check_dependencies licenses sources
     refuse_test_features "${SHIPPED_BUILD[@]}"
     refuse_test_features --locked --manifest-path "$SQL_MANIFEST"
