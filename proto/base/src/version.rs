@@ -30,6 +30,8 @@ impl ClusterVersion {
     pub const ARRIVALS: ClusterVersion = ClusterVersion(3);
     /// Every tablet tells a resync whether it has recently raised a TTL or a version limit.
     pub const REPORTED_RAISES: ClusterVersion = ClusterVersion(3);
+    /// The first version in which a node can ask a tablet's leader to wait until its lag is below a limit.
+    pub const LAG_WAITS: ClusterVersion = ClusterVersion(3);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {

@@ -1007,7 +1007,7 @@ pub struct VerifyReplicationRequest {
     #[prost(bytes = "bytes", tag = "6")]
     pub resume_token: ::prost::bytes::Bytes,
     /// Compares only the cells with these timestamps. Absent = all. It cannot be combined with `repair_from`, and fails
-    /// with UNSUPPORTED if a node of 0.2.0 takes part. A called node of 0.2.0 ignores it, so check the response's field.
+    /// with UNSUPPORTED if a node of 0.2.0 takes part.
     #[prost(message, optional, tag = "7")]
     pub timestamps: ::core::option::Option<TimestampRange>,
     /// The call begins no further scan after it has compared this many bytes; 0 = no limit. To limit the rate, wait

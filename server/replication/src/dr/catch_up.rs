@@ -6,7 +6,7 @@ use crate::status::lag::millis;
 use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, Reason, RegionId, Result, TableId, TabletId};
+use tidemark_base::{ClusterVersion, Error, Reason, RegionId, Result, TableId, TabletId};
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::replication::CatchUpRequest;
 use tidemark_tablet::Tablet;
@@ -52,7 +52,7 @@ impl Owners {
     }
 
     /// Returns true once every tablet has applied the table's schema and its lag is below `lag_max`, and false after
-    /// `timeout`.
+    /// `timeout`. Until the region is finalized, the peer must instead apply every row from before the call.
     pub(crate) async fn await_lag_within(
         &self,
         table: &TableRecord,
@@ -60,6 +60,10 @@ impl Owners {
         lag_max: Duration,
         timeout: Duration,
     ) -> Result<bool> {
+        // INV-118: a tablet's leader may still run 0.2.0, which refuses a request with a limit.
+        if self.admin.catalog.view().version < ClusterVersion::LAG_WAITS {
+            return self.await_shipped(table.id, peer, table.revision, timeout).await;
+        }
         let request = CatchUpRequest {
             peer: u32::from(peer.0),
             revision: table.revision,
