@@ -114,6 +114,20 @@ fn check_logs(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
+/// Fails if a node has refused a call of another node because it does not know the call or one of its fields (INV-118).
+/// The caller may retry such a call silently, until a change of leader hides the fault.
+async fn check_calls_are_known(cluster: &TestCluster) -> Result<()> {
+    for node in cluster.world.regions.iter().flat_map(|region| &region.nodes) {
+        let (_, metrics) = http_get(&node.spec().admin, "/metrics").await?;
+        let refusal = metrics.lines().find(|line| {
+            let is_between_nodes = line.contains("method=\"Internode.") || line.contains("method=\"Region.");
+            is_between_nodes && line.contains("kind=\"UNSUPPORTED\"") && !line.ends_with(" 0")
+        });
+        ensure!(refusal.is_none(), "{}: {refusal:?}", node.spec().grpc);
+    }
+    Ok(())
+}
+
 /// Waits for a condition, and fails at once if [`check_logs`] does.
 async fn wait<F: Future<Output = Result<()>>>(cluster: &TestCluster, what: &str, check: impl Fn() -> F) -> Result<()> {
     wait_for(what, TIMEOUT, || async {
@@ -137,7 +151,8 @@ async fn settle(regions: &Protected) -> Result<()> {
     }
     println!("the slowest write took {:.1?}", regions.wait_writes().await?);
     let protected = regions.wait_protected().await;
-    check_logs(&regions.cluster).and(protected).map(drop)
+    check_logs(&regions.cluster).and(protected)?;
+    check_calls_are_known(&regions.cluster).await
 }
 
 /// Restarts nodes one at a time, and waits for each as the Helm chart does. The second node of a region is killed.
