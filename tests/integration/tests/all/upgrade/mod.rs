@@ -202,7 +202,8 @@ async fn change_tables(regions: &Protected, region: usize, name: &str) -> Result
         format!("dr switchover telemetry --to {here} --yes"),
         format!("table alter telemetry --add-family {name}:ttl=7d"),
         format!("table split telemetry --at {name}"),
-        format!("table create {name} --family m:type=float64"),
+        // Three tablets give each node a leader.
+        format!("table create {name} --family m:type=float64 --split-at h --split-at p"),
         format!("replication enable {name}"),
         format!("put {name} row m:q=1 --wait-for-peer"),
     ] {
@@ -252,6 +253,8 @@ async fn two_regions_upgrade_roll_back_and_finalize_under_load() {
 
         replace(&mut regions, New).await?;
         roll(&mut regions, WEST, &[0, 1], New).await?;
+        // After this restart a new node leads the catalog, and has to call the tablets that the old node leads.
+        roll(&mut regions, WEST, &[2], Old).await?;
         ensure_fails(&regions.cluster, WEST, "cluster finalize --yes", "not supported by n3").await?;
         change_tables(&regions, WEST, "mixed").await?;
         roll(&mut regions, WEST, &[2], New).await?;
