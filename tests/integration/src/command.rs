@@ -63,10 +63,11 @@ impl Tidemark {
         let line: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
         ensure!(
             output.code == 0,
-            "tidemark {} exited with {}: {}",
+            "tidemark {} exited with {}: {}{}",
             line.join(" "),
             output.code,
-            output.stderr
+            output.stderr,
+            output.stdout
         );
         Ok(output.stdout)
     }
