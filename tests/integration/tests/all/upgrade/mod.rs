@@ -211,7 +211,23 @@ async fn change_tables(regions: &Protected, region: usize, name: &str) -> Result
         check_logs(&regions.cluster).and(outcome)?;
     }
     settle(regions).await?;
-    run(&regions.cluster, region, "table scrub telemetry").await.map(drop)
+    scrub(&regions.cluster, region).await
+}
+
+/// Waits for a scrub that finds all replicas intact. A replica may start a moment after its tablet has split, so the
+/// function repeats a scrub that has only missed replicas. Any other finding fails at once.
+async fn scrub(cluster: &TestCluster, region: usize) -> Result<()> {
+    let cli = cluster.cli(region)?;
+    let is_missed = |finding: &str| finding.contains("runs no replica of") || finding.contains("was not compared");
+    let output = wait_for("a scrub of every replica", TIMEOUT, || async {
+        let output = cli.run(&["table", "scrub", "telemetry"]).await?;
+        let has_only_missed_replicas = !output.stdout.is_empty() && output.stdout.lines().all(is_missed);
+        ensure!(!has_only_missed_replicas, "{}", output.stdout);
+        Ok(Some(output))
+    })
+    .await?;
+    ensure!(output.code == 0, "table scrub: {output:?}");
+    Ok(())
 }
 
 /// Waits until the region's health shows no upgrade any more.
