@@ -196,7 +196,9 @@ fn late_link(mut scenario: Scenario) -> Scenario {
 /// GC purges deletes while the regions are not linked. Later one of them loses all its disks.
 fn relink(mut scenario: Scenario) -> Scenario {
     scenario.shape.gc_interval_ms = 1_000;
-    scenario.sync = Some(sync::Story::new(sync::RELINK, &scenario.shape));
+    let mut story = sync::Story::new(sync::RELINK, &scenario.shape);
+    story.forces_salvage = true;
+    scenario.sync = Some(story);
     scenario
         .then(epilogue::WIPE)
         .requires([resync::SALVAGED, resync::STAYED_HIDDEN, sync::SEEN_INCOMPLETE])

@@ -69,6 +69,9 @@ pub(crate) async fn run(ledger: Ledger, control: Control) -> turmoil::Result {
     };
     let play = async {
         try_join(operator.play(TABLE, &story.steps), resync_shared).await?;
+        if story.forces_salvage {
+            operator.force_salvage(TABLE).await?;
+        }
         ledger.await_linked(&operator).await;
         Ok(())
     };

@@ -9,8 +9,8 @@ use crate::workload::{ADMIN_HOST, connect_patient, rows};
 use std::time::Duration;
 use tidemark_checkers::history::{FinalState, TableState};
 use tidemark_client::{
-    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, StreamState, TableChange, Timestamp,
-    Verification,
+    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, ReviewKind, StreamState, TableChange,
+    Timestamp, Verification,
 };
 
 /// A backlog budget that a few writes exceed.
@@ -21,6 +21,8 @@ const AMPLE_BUDGET: u64 = 1 << 30;
 const LAG_MAX: Duration = Duration::from_secs(1);
 /// Time between two comparisons of the regions.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(1_500);
+/// How long a link stays expired, so that one region deletes and purges rows that the other region still writes.
+const DIVERGENCE_TIME: Duration = Duration::from_secs(3);
 /// Number of scans after which regions that still differ are reported to the checker.
 const SCAN_TRIES: u32 = 50;
 
@@ -111,6 +113,30 @@ impl Operator {
                 .await;
         }
         admin.set_link_options(table, peer, budget(AMPLE_BUDGET)).await
+    }
+
+    /// Lets a link expire and resyncs it, until a region has salvaged a cell. The run's time limit bounds the attempts.
+    pub(crate) async fn force_salvage(&self, table: &str) -> turmoil::Result {
+        let attempt = [Step::Expire(0, 1), Step::Wait(DIVERGENCE_TIME), Step::Resync(0, 1)];
+        loop {
+            self.await_healthy(table).await;
+            match self.has_salvaged(table).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => self.play(table, &attempt).await?,
+                Err(error) => self.pause(format!("the salvage list is unreadable: {error}")).await,
+            }
+        }
+    }
+
+    async fn has_salvaged(&self, table: &str) -> Result<bool, ClientError> {
+        for client in &self.clients {
+            let admin = client.admin();
+            let mut list = admin.list_review(table, Some(ReviewKind::Salvage), None).await?;
+            if list.next_entry().await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Waits until the table's mesh is complete, its round has ended and every link has caught up.

@@ -44,6 +44,9 @@ pub(crate) struct Story {
     pub(crate) copy_rate: Option<u64>,
     /// A resync of the healthy shared table after a delay. It must change nothing.
     pub(crate) shared_resync: Option<(Duration, Step)>,
+    /// Whether the operator goes on after the steps until a region has salvaged a cell. The steps alone salvage a
+    /// cell only if the clients happen to write and delete the same row at the right times.
+    pub(crate) forces_salvage: bool,
 }
 
 impl Story {
@@ -72,14 +75,14 @@ impl Story {
             shared_resync: rng
                 .random_ratio(1, 3)
                 .then_some((delay, Step::Resync(regions[1], regions[0]))),
+            forces_salvage: false,
         }
     }
 
     /// A link that the owner has removed alone expires in the other region.
     pub(crate) fn expires_a_link(&self) -> bool {
-        self.steps
-            .iter()
-            .any(|step| matches!(step, Step::Expire(..) | Step::DisableHere(..)))
+        let expires = |step: &Step| matches!(step, Step::Expire(..) | Step::DisableHere(..));
+        self.forces_salvage || self.steps.iter().any(expires)
     }
 }
 
