@@ -292,7 +292,9 @@ impl Run<'_> {
                 .query(region, &format!("review export {TABLE} --kind {kind} --output jsonl"))
                 .await?;
             self.shared.ledger.lock().report(&output.records());
-            if output.is_ok() && !output.stdout.is_empty() {
+            // The export leaves out expired entries, and then advises the operator to clear the list.
+            let has_entries = !output.stdout.is_empty() || output.stderr.contains("tidemark review clear");
+            if output.is_ok() && has_entries {
                 clearing.push(format!("review clear {TABLE} --kind {kind} --yes"));
             }
         }

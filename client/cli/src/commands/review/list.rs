@@ -12,6 +12,9 @@ use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
 use tidemark_client::{LateTotals, ReviewKind, ReviewList};
 
+/// Why the server counts an entry but does not return it.
+pub(crate) const WHY_OBSOLETE: &str = "because the cells have expired or their family was dropped";
+
 /// The arguments that select entries.
 #[derive(Debug, Args)]
 struct Selection {
@@ -78,15 +81,46 @@ impl Selection {
         let (admin, kind) = (context.admin().await?, self.kind.map(ReviewKind::from));
         Ok(admin.list_review(&self.table, kind, self.peer.as_deref()).await?)
     }
+
+    /// Explains the entries that the server counts but no longer returns (INV-105). Those entries keep the region
+    /// unhealthy, so the operator needs to know about them even if the list looks empty.
+    fn report_obsolete(&self, printed: Printed, entries: &ReviewList) {
+        // The totals include all origins.
+        if self.peer.is_some() {
+            return;
+        }
+        let late = entries.late_totals().listed.saturating_sub(printed.late);
+        let salvaged = entries.salvaged().saturating_sub(printed.salvaged);
+        for (kind, count) in [(Kind::Late, late), (Kind::Salvage, salvaged)] {
+            if count > 0 {
+                let kind = kind.name();
+                say(format_args!(
+                    "{count} of the {kind} entries cannot be shown, {WHY_OBSOLETE}; `cluster health` reports them \
+                     until you run: tidemark review clear {} --kind {kind}",
+                    self.table
+                ));
+            }
+        }
+    }
+}
+
+/// How many entries a command has printed.
+#[derive(Clone, Copy, Debug, Default)]
+struct Printed {
+    all: u64,
+    late: u64,
+    salvaged: u64,
 }
 
 pub(crate) async fn list(List { selection, limit }: List, context: &Context) -> Result<()> {
     let mut entries = selection.open(context).await?;
     let columns = list_columns(selection.kind, context.format);
     let printed = print(&mut entries, limit, context.format, &columns, stdout()).await?;
-    say(summary(printed, "listed", selection.kind));
+    say(summary(printed, &entries, "listed", selection.kind));
     if entries.next_entry().await?.is_some() {
         say("more entries exist; raise --limit to show them");
+    } else {
+        selection.report_obsolete(printed, &entries);
     }
     for gap in gaps(&entries) {
         say(format_args!("warning: the list is incomplete: {gap}"));
@@ -99,7 +133,8 @@ pub(super) async fn export(Export { selection, to }: Export, context: &Context) 
     let (named, gzip) = to.as_deref().map_or((OutputFormat::Csv, false), format_of);
     let format = context.global.output.unwrap_or(named);
     let columns = export_columns(selection.kind, format);
-    let (mut entries, mut printed) = (selection.open(context).await?, 0);
+    let mut entries = selection.open(context).await?;
+    let mut printed = Printed::default();
     let mut write = async |out: &mut dyn Write| -> Result<()> {
         printed = print(&mut entries, None, format, &columns, out).await?;
         Ok(())
@@ -108,7 +143,8 @@ pub(super) async fn export(Export { selection, to }: Export, context: &Context) 
         Some(path) => write_file(path, gzip, write).await?,
         None => write(&mut stdout()).await?,
     }
-    say(summary(printed, "exported", selection.kind));
+    say(summary(printed, &entries, "exported", selection.kind));
+    selection.report_obsolete(printed, &entries);
     let gaps = gaps(&entries);
     if gaps.is_empty() {
         return Ok(());
@@ -139,27 +175,34 @@ async fn print(
     format: OutputFormat,
     columns: &[&str],
     out: impl Write,
-) -> Result<u64> {
+) -> Result<Printed> {
     let names = columns.iter().map(|name| (*name).to_owned()).collect();
-    let (mut printer, mut printed) = (Printer::new(format, names, BufWriter::new(out))?, 0);
-    while limit != Some(printed) {
+    let mut printer = Printer::new(format, names, BufWriter::new(out))?;
+    let mut printed = Printed::default();
+    while limit != Some(printed.all) {
         let Some(entry) = entries.next_entry().await? else {
             break;
         };
+        printed.all += 1;
+        match entry.kind() {
+            ReviewKind::Late => printed.late += 1,
+            ReviewKind::Salvage => printed.salvaged += 1,
+            _ => {}
+        }
         printer.push(record(entry, columns))?;
-        printed += 1;
     }
     printer.finish()?;
     Ok(printed)
 }
 
-fn summary(printed: u64, verb: &str, kind: Option<Kind>) -> String {
-    match (printed, kind) {
-        (0, Some(Kind::Late)) => {
+fn summary(printed: Printed, entries: &ReviewList, verb: &str, kind: Option<Kind>) -> String {
+    let late = entries.late_totals();
+    match (printed.all, kind) {
+        (0, Some(Kind::Late)) if late.listed + late.omitted == 0 => {
             "no late writes have arrived in this region; the old owner sends them when it returns".to_owned()
         }
         (1, _) => format!("{verb} 1 entry; each region has its own list"),
-        _ => format!("{verb} {printed} entries; each region has its own list"),
+        (count, _) => format!("{verb} {count} entries; each region has its own list"),
     }
 }
 

@@ -6,6 +6,7 @@ use tidemark_client::{Client, Reason, RowMutation, Table, Timestamp};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, run_test};
+use tidemark_integration::command::Tidemark;
 
 async fn expect_value(table: &Table, row: &str, expected: Option<&str>) -> Result<()> {
     let found = table.get(row).await?.and_then(|row| row.value(FAMILY, "q").cloned());
@@ -69,9 +70,33 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
         eventually(&east, &["replication", "verify", TABLE, "--peer", "west"]).await?;
         eventually(&east, &["dr", "switchover", "--all", "--to", "east", "--yes"]).await?;
         ensure!(table.mutate_row(put("both", "again")).await?.region == "east");
-        expect_value(&table, "both", Some("again")).await
+        expect_value(&table, "both", Some("again")).await?;
+        expect_expired_late_writes_explained(&west).await
     })
     .await;
+}
+
+/// Health reports late writes until an operator clears them, so their list must not look empty once they have expired.
+async fn expect_expired_late_writes_explained(cli: &Tidemark) -> Result<()> {
+    let short_ttl = format!("{FAMILY}:ttl=1s");
+    cli.ok(&["table", "alter", TABLE, "--set-family", &short_ttl, "--yes"])
+        .await?;
+    for command in ["list", "export"] {
+        let arguments = ["review", command, TABLE, "--kind", "late", "--output", "jsonl"];
+        let messages = wait_for("the late writes to expire", TIMEOUT, || async {
+            let output = cli.run(&arguments).await?;
+            Ok((output.code == 0 && !output.stdout.contains("\"put\"")).then_some(output.stderr))
+        })
+        .await?;
+        let advice = format!("tidemark review clear {TABLE} --kind late");
+        ensure!(messages.contains(&advice), "{messages}");
+        ensure!(!messages.contains("no late writes"), "{messages}");
+    }
+    cli.ok(&["review", "clear", TABLE, "--kind", "late", "--yes"]).await?;
+    let cleared = cli.run(&["review", "list", TABLE, "--kind", "late"]).await?;
+    ensure!(cleared.stderr.contains("no late writes"), "{}", cleared.stderr);
+    ensure!(!cleared.stderr.contains("review clear"), "{}", cleared.stderr);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

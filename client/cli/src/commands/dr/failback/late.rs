@@ -1,6 +1,6 @@
 //! Saves a region's list of late writes to a file.
 
-use crate::commands::review::list::omitted;
+use crate::commands::review::list::{WHY_OBSOLETE, omitted};
 use crate::commands::review::record::{LATE_COLUMNS, record};
 use crate::failure::{Failure, Result};
 use crate::output::{OutputFormat, Printer};
@@ -11,34 +11,48 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 use tidemark_client::ReviewList;
 
+/// A file of late writes.
+struct SavedList {
+    path: PathBuf,
+    entries: u64,
+}
+
 /// Saves the list, says so, and returns the file's path.
 pub(super) async fn save(table: &str, region: &str, list: ReviewList, directory: &Path) -> Result<String> {
     let totals = list.late_totals();
-    let path = write_file(table, region, list, directory).await.map_err(|failure| {
+    let saved = write_file(table, region, list, directory).await.map_err(|failure| {
         let failure = failure.context(&format!("saving the late writes in {}", directory.display()));
         failure.hint(format!("tidemark dr failback {table} --late-writes DIR"))
     })?;
-    let path = path.display().to_string();
+    let path = saved.path.display().to_string();
     say(format_args!(
         "{table}: saved {} late writes of the list in {region} to {path}",
-        totals.listed
+        saved.entries
     ));
+    let obsolete = totals.listed.saturating_sub(saved.entries);
+    if obsolete > 0 {
+        say(format_args!(
+            "{table}: {obsolete} more late writes cannot be saved, {WHY_OBSOLETE}"
+        ));
+    }
     if let Some(omitted) = omitted(totals) {
         say(format_args!("warning: {table}: {omitted}"));
     }
     Ok(path)
 }
 
-/// Writes a new file, and returns its path once it would survive a crash. It never replaces a file: after an
+/// Writes a new file, and returns once the file would survive a crash. It never replaces a file: after an
 /// interrupted clear, the earlier one has writes that the list no longer has.
-async fn write_file(table: &str, region: &str, mut list: ReviewList, directory: &Path) -> Result<PathBuf> {
+async fn write_file(table: &str, region: &str, mut list: ReviewList, directory: &Path) -> Result<SavedList> {
     std::fs::create_dir_all(directory)?;
     let directory = std::fs::canonicalize(directory)?;
     let draft = NamedTempFile::new_in(&directory)?;
     let columns = LATE_COLUMNS.map(str::to_owned).to_vec();
     let mut printer = Printer::new(OutputFormat::Jsonl, columns, BufWriter::new(draft.as_file()))?;
+    let mut entries = 0;
     while let Some(entry) = list.next_entry().await? {
         printer.push(record(entry, &LATE_COLUMNS))?;
+        entries += 1;
     }
     if let Some(omitted) = omitted(list.late_totals()) {
         let field = |column| match column {
@@ -62,5 +76,5 @@ async fn write_file(table: &str, region: &str, mut list: ReviewList, directory: 
             synced => synced?,
         }
     }
-    Ok(path)
+    Ok(SavedList { path, entries })
 }
