@@ -114,8 +114,8 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
             loaded_from_micros: restore.loaded_from_micros,
         }),
         versions: TableVersions {
-            local: record.local_version.map(ClusterVersion).unwrap_or_default(),
-            shared: record.shared_version.map(ClusterVersion).unwrap_or_default(),
+            local: load_version(record.local_version)?,
+            shared: load_version(record.shared_version)?,
         },
         ..TableSchema::new(region(record.region)?)
     };
@@ -129,6 +129,13 @@ pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
     let is_both = schema.families.iter().any(|family| schema.is_dropped(family.id));
     ensure(!is_both, "a family is both live and dropped")?;
     Ok(schema)
+}
+
+/// [`encode`] omits the first version, so a record that names the first version is damaged.
+fn load_version(stored: Option<u32>) -> Result<ClusterVersion, Malformed> {
+    let version = stored.map(ClusterVersion);
+    ensure(version != Some(ClusterVersion::FIRST), "the first version is stored")?;
+    Ok(version.unwrap_or_default())
 }
 
 fn load_lease(rule: stored::LeaseRule) -> Result<LeaseRule, Malformed> {
