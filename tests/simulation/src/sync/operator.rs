@@ -23,6 +23,8 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 const VERIFY_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How long a link stays expired, so that one region deletes and purges rows that the other region still writes.
 const DIVERGENCE_TIME: Duration = Duration::from_secs(3);
+/// How often the operator lets a link expire in order to salvage a cell. All attempts fit into a run's time limit.
+const SALVAGE_ATTEMPTS_MAX: u32 = 4;
 /// Number of scans after which regions that still differ are reported to the checker.
 const SCAN_TRIES: u32 = 50;
 
@@ -115,17 +117,25 @@ impl Operator {
         admin.set_link_options(table, peer, budget(AMPLE_BUDGET)).await
     }
 
-    /// Lets a link expire and resyncs it, until a region has salvaged a cell. The run's time limit bounds the attempts.
+    /// Lets a link expire and resyncs it, until a region has salvaged a cell or [`SALVAGE_ATTEMPTS_MAX`] is reached.
+    ///
+    /// A resync that revives deleted cells never salvages them. Such a run must go on to the checker, which names the
+    /// revived cells.
     pub(crate) async fn force_salvage(&self, table: &str) -> turmoil::Result {
         let attempt = [Step::Expire(0, 1), Step::Wait(DIVERGENCE_TIME), Step::Resync(0, 1)];
-        loop {
+        let mut attempts = 0;
+        while attempts < SALVAGE_ATTEMPTS_MAX {
             self.await_healthy(table).await;
             match self.has_salvaged(table).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => self.play(table, &attempt).await?,
+                Ok(true) => break,
+                Ok(false) => {
+                    self.play(table, &attempt).await?;
+                    attempts += 1;
+                }
                 Err(error) => self.pause(format!("the salvage list is unreadable: {error}")).await,
             }
         }
+        Ok(())
     }
 
     async fn has_salvaged(&self, table: &str) -> Result<bool, ClientError> {
