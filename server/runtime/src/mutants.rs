@@ -160,6 +160,8 @@ pub enum Mutant {
     PromotionIgnoresWithdrawal,
     /// A standby takes over an unprotected table by itself (INV-115).
     UnprotectedClaimed,
+    /// A standby that may run on old disks takes over, however many writes it may lack (INV-115).
+    RestartedStandbyTrusted,
     /// A delayed write calls a table protected whose tablets may ignore the lag again (INV-115).
     StaleProtectionStored,
     /// A table stays protected, and writes go on, however far the standby lags (INV-115).

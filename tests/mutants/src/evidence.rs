@@ -252,6 +252,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::ClaimOverwritten
         | Mutant::PromotionIgnoresWithdrawal
         | Mutant::UnprotectedClaimed
+        | Mutant::RestartedStandbyTrusted
         | Mutant::StaleProtectionStored
         | Mutant::StandbyLagIgnored
         | Mutant::StandbyNotReleased
@@ -663,6 +664,7 @@ fn witness_and_history_tests(mutant: Mutant) -> Vec<Evidence> {
     const LEASE: &str = "witness::lease::tests::a_lease_lasts_from_its_request_on_either_clock";
     const WAITS: &str = "witness::decide::tests::a_claim_waits_for_every_lease";
     const CLAIMS: &str = "witness::decide::tests::a_standby_claims_only_what_it_may_take_over";
+    const RESTARTS: &str = "witness::decide::tests::a_restarted_standby_takes_over_only_while_it_can_prove_the_limit";
     const EDITS: &str = "witness::record::tests::a_claim_ends_the_owners_writes_and_leases";
     const STALE: &str = "witness::record::tests::protection_does_not_follow_its_own_end";
     const WITHDRAWAL: &str = "operation::tests::ownership::a_withdrawn_claim_promotes_nobody";
@@ -677,6 +679,7 @@ fn witness_and_history_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::ClaimSkipsWait => rules(REPLICATION, WAITS, &["promoted during a short lease"]),
         Mutant::LongLeaseNotAwaited => rules(REPLICATION, WAITS, &["promoted during a long lease"]),
         Mutant::UnprotectedClaimed => rules(REPLICATION, CLAIMS, &["an unprotected table was claimed"]),
+        Mutant::RestartedStandbyTrusted => rules(REPLICATION, RESTARTS, &["may run on old disks was promoted"]),
         Mutant::LeaseIgnoresClaim => rules(REPLICATION, EDITS, &["a claimed record gave a lease"]),
         Mutant::ClaimOverwritten => rules(REPLICATION, EDITS, &["the owner has overwritten a claim"]),
         Mutant::StaleProtectionStored => rules(REPLICATION, STALE, &["protected after its end"]),

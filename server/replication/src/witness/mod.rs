@@ -64,6 +64,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// This node's part in the automatic failover of all tables.
 pub(crate) struct Protector {
     owners: Arc<Owners>,
+    /// When this node started, on the monotonic clock of the leases.
+    started_at: Duration,
     pub(crate) leases: Leases,
     pub(crate) stores: Stores,
     /// See [`crate::Replicator::stopped_writes`].
@@ -72,9 +74,11 @@ pub(crate) struct Protector {
 
 impl Protector {
     pub(crate) fn new(owners: &Arc<Owners>, system_clock: SharedClock, open: OpenWitness) -> Arc<Protector> {
+        let leases = Leases::new(system_clock);
         Arc::new(Protector {
             owners: owners.clone(),
-            leases: Leases::new(system_clock),
+            started_at: leases.now().monotonic,
+            leases,
             stores: Stores::new(open),
             stopped_writes: Mutex::default(),
         })

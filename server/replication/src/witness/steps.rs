@@ -1,6 +1,6 @@
 //! Executes a [`Step`]. Each ends in one conditional write, so it may be dropped, repeated or overtaken.
 
-use super::decide::{PeerState, Step, Wait};
+use super::decide::{EarlierWrites, PeerState, Step, Wait};
 use super::lease::protection_begins_at;
 use super::record::{Author, Edit, Region};
 use super::store::{Mark, Outcome, unusable};
@@ -61,7 +61,7 @@ pub(super) enum Done {
     /// The step has tried to write the record. It holds the witness's error, if there was one.
     Wrote(Option<String>),
     /// Whether the standby has kept its writes, if that is known.
-    Marked(Outcome<Option<bool>>),
+    Marked(Outcome<Option<EarlierWrites>>),
     Other,
 }
 
@@ -216,25 +216,38 @@ impl Protector {
         Ok(Done::Wrote(written.await.err()))
     }
 
-    /// INV-115: a standby that has started from old disks lacks more than the owner knows. Its mark shows that.
-    async fn mark(&self, job: &Job, watermark: &Watermark) -> Outcome<Option<bool>> {
+    /// INV-115: a standby that has started from old disks lacks more than the owner knows. The mark reveals disks that
+    /// are older than the mark. Only the owner's writes up to the start of this node rule out all old disks.
+    async fn mark(&self, job: &Job, watermark: &Watermark) -> Outcome<Option<EarlierWrites>> {
         let table = job.table();
         let Key { witness, folder, .. } = &job.key;
         let progress = watermark(table.name.clone(), job.key.peer.clone()).await;
-        let durable_ms = progress.unwrap_or_default().durable_ms;
+        let progress = progress.unwrap_or_default();
         let mark = Mark {
             epoch: u64::from(job.key.epoch),
             token: table.links.get(&job.key.peer).map_or(0, |link| link.token),
-            watermark_ms: durable_ms.unwrap_or(0),
+            watermark_ms: progress.durable_ms.unwrap_or(0),
         };
         let now_ms = self.owners.admin.clock.now_ms();
         let raised = self
             .stores
             .raise_mark(witness, folder, &job.view.region_name, mark, now_ms);
-        let has_kept_writes = mark >= raised.await?;
-        // While a tablet has no leader, a low mark proves nothing.
-        let is_known = has_kept_writes || durable_ms.is_some();
-        Ok(is_known.then_some(has_kept_writes))
+        if mark < raised.await? {
+            // While a tablet has no leader, a low mark proves nothing.
+            return Ok(progress.durable_ms.map(|_| EarlierWrites::Lost));
+        }
+        Ok(Some(self.judge_watermark(progress.complete_through_ms)))
+    }
+
+    fn judge_watermark(&self, complete_through_ms: u64) -> EarlierWrites {
+        let now_ms = self.owners.admin.clock.now_ms();
+        // A watermark in the future, after the clock was set back, bounds nothing.
+        let missing_for = Duration::from_millis(now_ms.checked_sub(complete_through_ms).unwrap_or(now_ms));
+        if missing_for <= self.leases.now().monotonic.saturating_sub(self.started_at) {
+            EarlierWrites::Kept
+        } else {
+            EarlierWrites::Unproven { missing_for }
+        }
     }
 
     async fn promote(&self, claim: &Claim, job: &Job, watermark: &Watermark) -> Result<()> {

@@ -1,7 +1,7 @@
 //! [`Tracked`]: what a node remembers of one table, within one epoch and one witness. Times are monotonic.
 
 use super::DOUBT_AFTER;
-use super::decide::{Fenced, Inputs, PeerState, SILENCE_MAX, Sighting, Step, gives_way};
+use super::decide::{EarlierWrites, Fenced, Inputs, PeerState, SILENCE_MAX, Sighting, Step, gives_way};
 use super::lease::{Fence, Held, Reading};
 use super::record::{Region, gives_lease, shows_rollback};
 use super::store::{Outcome, folder_of};
@@ -190,7 +190,9 @@ pub(super) struct Tracked {
     read_errors: Errors,
     unreadable_at: Option<Duration>,
     write_errors: Errors,
-    has_kept_writes: Option<bool>,
+    earlier_writes: Option<EarlierWrites>,
+    /// When `earlier_writes` was found out.
+    marked_at: Duration,
     mark_due: Duration,
     pub(super) running: Vec<Running>,
 }
@@ -215,7 +217,8 @@ impl Tracked {
             read_errors: Errors::default(),
             unreadable_at: None,
             write_errors: Errors::default(),
-            has_kept_writes: None,
+            earlier_writes: None,
+            marked_at: now,
             mark_due: now,
             running: Vec::new(),
         }
@@ -371,15 +374,25 @@ impl Tracked {
     }
 
     /// Records the end of [`Step::Mark`]. A region loses writes only while it is down, so one good result is final.
-    pub(super) fn on_mark(&mut self, result: Outcome<Option<bool>>, now: Duration) {
-        if let Ok(Some(has_kept)) = result
-            && self.has_kept_writes != Some(true)
+    pub(super) fn on_mark(&mut self, result: Outcome<Option<EarlierWrites>>, now: Duration) {
+        if let Ok(Some(found)) = result
+            && self.earlier_writes != Some(EarlierWrites::Kept)
         {
-            self.has_kept_writes = Some(has_kept);
+            self.earlier_writes = Some(found);
+            self.marked_at = now;
         }
-        let is_settled = result.is_ok() && self.has_kept_writes == Some(true);
+        let is_settled = result.is_ok() && self.earlier_writes == Some(EarlierWrites::Kept);
         self.mark_due = now + if is_settled { MARK_INTERVAL } else { MARK_RETRY };
         self.write_errors.record(result.err());
+    }
+
+    /// The result of the latest mark, including the time that has passed since that mark.
+    fn earlier_writes(&self, now: Duration) -> Option<EarlierWrites> {
+        let mut found = self.earlier_writes?;
+        if let EarlierWrites::Unproven { missing_for } = &mut found {
+            *missing_for += now.saturating_sub(self.marked_at);
+        }
+        Some(found)
     }
 
     fn lags(&self, now: Duration) -> bool {
@@ -440,7 +453,8 @@ impl Tracked {
             }),
             witness_error: witness_error.map(String::as_str),
             readable_for: self.unreadable_at.map(since),
-            has_kept_writes: self.has_kept_writes,
+            earlier_writes: self.earlier_writes(local.now),
+            max_rpo: Duration::from_millis(local.table.rpo_limit_ms()),
             is_mark_due: local.now >= self.mark_due,
         }
     }

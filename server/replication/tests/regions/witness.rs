@@ -1,7 +1,7 @@
 //! Failovers through a witness (INV-113 to INV-115).
 
 use crate::ownership::{enable, linked, ownership, partition, until_owner};
-use crate::support::{Region, TIMEOUT, Wires, tablet_settings, until};
+use crate::support::{Region, TIMEOUT, Wires, tablet_settings, until, until_equal};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
@@ -82,6 +82,61 @@ async fn only_an_operator_replaces_an_unprotected_owner_and_only_after_its_long_
     west.replicator.failover("t", false, false).await.unwrap();
     assert!(!writes(&east), "two owners");
     until("west has a lease", || writes(&west)).await;
+}
+
+/// East dies, and west restarts while it cannot reach the witness. The witness returns after `outage`.
+async fn restart_standby_without_owner(seed: u64, outage: Duration) -> Region {
+    let (wires, east, mut west) = protected(seed, ActivePassive).await;
+    east.put("t", "a", "m", "1").await;
+    until_equal("t", &[&east, &west]).await;
+    // The restarted standby has only the watermark that its tablets have stored.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    partition(&wires, "east", "west", true);
+    for region in ["east", "west"] {
+        partition(&wires, region, "witness", true);
+    }
+    tokio::time::sleep(outage).await;
+    let address = west.view().nodes.values().next().unwrap().address.clone();
+    west.restart_replicator(&wires, &address);
+    partition(&wires, "west", "witness", false);
+    west
+}
+
+/// INV-115. The standby cannot tell this restart from a start from old disks.
+#[tokio::test(start_paused = true)]
+async fn a_restarted_standby_that_may_lack_more_than_max_rpo_waits_for_the_operator() {
+    let west = restart_standby_without_owner(5, Duration::from_secs(30)).await;
+    let is_stopped = || !west.replicator.stopped_writes().is_empty();
+    until("west has decided", || writes(&west) || is_stopped()).await;
+    assert!(!writes(&west), "west has taken over by itself");
+    let stop = west.replicator.stopped_writes().remove(0);
+    assert!(stop.cause.contains("since a restart"), "{stop:?}");
+    assert!(stop.action.ends_with("tidemark dr failover t"), "{stop:?}");
+
+    west.replicator.failover("t", false, false).await.unwrap();
+    until("west has a lease", || writes(&west)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_that_restarts_within_max_rpo_takes_over() {
+    let west = restart_standby_without_owner(6, Duration::from_secs(3)).await;
+    until("west takes over", || writes(&west)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_that_has_caught_up_since_its_restart_has_no_deadline() {
+    let (wires, east, mut west) = protected(7, ActivePassive).await;
+    let address = west.view().nodes.values().next().unwrap().address.clone();
+    west.restart_replicator(&wires, &address);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    until_status(&east, "t", |now| now.protected).await;
+    partition(&wires, "east", "west", true);
+    for region in ["east", "west"] {
+        partition(&wires, region, "witness", true);
+    }
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    partition(&wires, "west", "witness", false);
+    until("west takes over", || writes(&west)).await;
 }
 
 /// The mark shows a start from old disks only if it follows every write.

@@ -61,8 +61,8 @@ fn millis(rng: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
 }
 
 impl Driver {
-    /// Once the other region and the witness are up, that region must take writes in bounded time: by itself if the
-    /// witness allows that, and otherwise after a failover without `--force`.
+    /// Once the other region and the witness are up, that region must take writes in bounded time: by itself if it can
+    /// prove that the loss is within the limit, and otherwise after a failover without `--force`.
     pub(super) fn lose_owner_gradually(&mut self, owner: usize, rng: &mut ChaCha8Rng) -> Result<()> {
         let mut events = Vec::new();
         for _ in 0..rng.random_range(3..=6) {
@@ -130,13 +130,12 @@ impl Driver {
         lose(self);
 
         let back = self.sim.elapsed();
-        while self.ledger.borrow().acknowledged_at[survivor] <= back && self.sim.elapsed() < back + OPERATOR_WAITS {
+        while self.ledger.borrow().acknowledged_at[survivor] <= back && self.sim.elapsed() < back + TAKEOVER_LIMIT {
+            let needs_operator = self.ledger.borrow().needs_operator(survivor);
+            if needs_operator && self.sim.elapsed() >= back + OPERATOR_WAITS {
+                return self.fail_over(survivor, false);
+            }
             self.step()?;
-        }
-        // The ledger fails the run if the survivor takes over by itself in this state.
-        let needs_operator = self.ledger.borrow().needs_operator(survivor);
-        if needs_operator {
-            return self.fail_over(survivor, false);
         }
         self.expect_writes(survivor, back, TAKEOVER_LIMIT)
     }

@@ -48,6 +48,8 @@ pub(super) struct Ledger {
     pub(super) protected_owner: Option<usize>,
     /// When each region last acknowledged a restricted write.
     pub(super) acknowledged_at: [Duration; 2],
+    /// A node of the region has lost power during the current fault.
+    pub(super) has_restarted: [bool; 2],
     /// The clients are to stop.
     pub(super) is_quiet: bool,
     pub(super) is_audited: bool,
@@ -113,13 +115,16 @@ impl Ledger {
         self.failover.is_some() && self.is_unprotected()
     }
 
-    /// True if `region` is a standby, and the witness does not call the latest epoch that it can know protected.
+    /// True if `region` is a standby that must not take over by itself. Either the witness does not call the latest
+    /// epoch that the region can know protected, or the region cannot prove its writes after a restart.
     pub(super) fn needs_operator(&self, region: usize) -> bool {
+        let reports_restart = |table: &TableRecord| table.protection_now().cause.contains("since a restart");
+        let lacks_proof = self.has_restarted[region] && self.table(region).is_some_and(reports_restart);
         let ours = self.table(region).and_then(TableRecord::owner);
         ours.zip(self.record.as_ref()).is_some_and(|(ours, record)| {
             let latest = ours.merge(&record.ownership);
             let is_protected = record.protected && record.ownership.epoch == latest.epoch;
-            latest.owner_name != REGIONS[region] && !is_protected
+            latest.owner_name != REGIONS[region] && (!is_protected || lacks_proof)
         })
     }
 

@@ -54,6 +54,7 @@ impl Driver {
         let standby = 1 - owner;
         self.run_for(Duration::from_millis(rng.random_range(0..1_000)))?;
         tracing::info!(fault, owner, "fault");
+        self.ledger.borrow_mut().has_restarted = [false; 2];
         match fault {
             "owner-killed" => self.expect_failover(standby, |driver| driver.kill(owner, 0)),
             "owner-isolated" => self.expect_failover(standby, |driver| driver.isolate(owner)),
@@ -198,6 +199,7 @@ impl Driver {
                 site.detach();
                 self.sim.crash(site.name.as_str());
                 site.storage.disk.crash();
+                self.ledger.borrow_mut().has_restarted[site.region] = true;
             }
         }
     }

@@ -92,6 +92,23 @@ pub(super) struct Fenced {
     pub(super) age: Duration,
 }
 
+/// What a standby knows about the writes that it had acknowledged before this node started.
+///
+/// The owner judges the lag by those acknowledgements. A standby that has started from old disks has lost some of the
+/// writes, and its disks look the same as after an ordinary restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EarlierWrites {
+    /// The standby has all of the owner's writes up to the start of this node.
+    Kept,
+    /// The standby has not caught up with the owner since this node started.
+    Unproven {
+        /// The standby has all of the owner's writes that are older than this.
+        missing_for: Duration,
+    },
+    /// The standby is below its witness mark.
+    Lost,
+}
+
 /// What a node knows about one table.
 #[derive(Clone, Debug)]
 pub(super) struct Inputs<'a> {
@@ -135,9 +152,10 @@ pub(super) struct Inputs<'a> {
     pub(super) witness_error: Option<&'a str>,
     /// The time since the end of the witness's last outage; `None` if this node has seen no outage.
     pub(super) readable_for: Option<Duration>,
-    /// Whether this region, as a standby, still has the writes that it had before its last start. `None` until that is
-    /// known.
-    pub(super) has_kept_writes: Option<bool>,
+    /// `None` until a [`Step::Mark`] has had a result. Only a standby uses this field.
+    pub(super) earlier_writes: Option<EarlierWrites>,
+    /// See [`tidemark_catalog::TableRecord::rpo_limit_ms`].
+    pub(super) max_rpo: Duration,
     /// True if [`Step::Mark`] is due. Only a standby uses this field.
     pub(super) is_mark_due: bool,
 }

@@ -1,6 +1,6 @@
 //! The decisions of the standby's catalog leader.
 
-use super::{Inputs, SILENCE_MAX, State, Step, unheard};
+use super::{EarlierWrites, Inputs, SILENCE_MAX, State, Step, unheard};
 use crate::witness::record::{Edit, is_current};
 use std::time::Duration;
 use tidemark_catalog::{Phase, WitnessRecord};
@@ -50,7 +50,7 @@ impl Inputs<'_> {
         self.silence >= SILENCE_MAX
             && seen.renewal_age >= renewal_age_min
             && self.readable_for.is_none_or(|time| time >= READABLE_MIN)
-            && self.has_kept_writes == Some(true)
+            && self.earlier_writes.is_some()
             && self.standby_problem().is_none()
             && self.may_replace_claim(seen)
     }
@@ -77,7 +77,7 @@ impl Inputs<'_> {
             return Some(self.suspicion());
         }
         // The table counts as protected only after the first mark.
-        self.has_kept_writes.map(|_| String::new())
+        self.earlier_writes.map(|_| String::new())
     }
 
     /// Why this region would not take over by itself.
@@ -98,13 +98,28 @@ impl Inputs<'_> {
                 "the witness does not confirm that {here} is within max-rpo of {owner}"
             ));
         }
-        if self.has_kept_writes == Some(false) {
-            return Some(format!(
-                "{here} lacks writes that it once had, as after a start from old disks; \
-                 if {owner} is lost, accept that with: tidemark dr failover --all"
-            ));
-        }
-        None
+        self.problem_of_earlier_writes()
+    }
+
+    /// INV-115: the record calls the table protected because of acknowledgements that this region may have forgotten.
+    /// Without proof of those writes, the region takes over only while every write that it may lack is within
+    /// `max-rpo`.
+    fn problem_of_earlier_writes(&self) -> Option<String> {
+        let here = self.here.name;
+        let owner = self.peer_name;
+        let problem = match self.earlier_writes? {
+            EarlierWrites::Kept => return None,
+            EarlierWrites::Unproven { missing_for } => {
+                if missing_for <= self.max_rpo || mutant!(RestartedStandbyTrusted) {
+                    return None;
+                }
+                format!("{here} has not caught up with {owner} since a restart, and may lack more than max-rpo")
+            }
+            EarlierWrites::Lost => format!("{here} lacks writes that it once had, as after a start from old disks"),
+        };
+        Some(format!(
+            "{problem}; if {owner} is lost, accept that with: tidemark dr failover --all"
+        ))
     }
 
     /// Why this region suspects the owner.

@@ -4,6 +4,7 @@ use super::*;
 use crate::witness::record::tests::{EAST, WEST, edited, owned_by_east, protected};
 
 const LONG_AGO: Duration = Duration::from_secs(600);
+const MAX_RPO: Duration = Duration::from_secs(30);
 const CLAIMING: Phase = Phase::Claiming { manual: false };
 
 struct Table {
@@ -71,7 +72,8 @@ impl Table {
             }),
             witness_error: None,
             readable_for: Some(LONG_AGO),
-            has_kept_writes: Some(true),
+            earlier_writes: Some(EarlierWrites::Kept),
+            max_rpo: MAX_RPO,
             is_mark_due: false,
         }
     }
@@ -145,8 +147,8 @@ fn a_standby_claims_only_what_it_may_take_over() {
         next_phase(&inputs) == Some(CLAIMING)
     };
     assert!(claims(&|_| ()), "there is no deadline for a takeover");
-    assert!(!claims(&|inputs| inputs.has_kept_writes = Some(false)));
-    assert!(!claims(&|inputs| inputs.has_kept_writes = None));
+    assert!(!claims(&|inputs| inputs.earlier_writes = Some(EarlierWrites::Lost)));
+    assert!(!claims(&|inputs| inputs.earlier_writes = None));
     assert!(!claims(&|inputs| inputs.readable_for = Some(Duration::ZERO)));
     assert!(!claims(&|inputs| inputs.obstacle = Some("incomplete".into())));
     assert!(!claims(&|inputs| inputs.witness_error = Some("timed out")));
@@ -161,6 +163,24 @@ fn a_standby_claims_only_what_it_may_take_over() {
     let inputs = table.alone_in(WEST);
     assert_eq!(inputs.step(), None, "an unprotected table was claimed");
     assert!(inputs.cause().unwrap().contains("does not confirm"));
+}
+
+/// INV-115.
+#[test]
+fn a_restarted_standby_takes_over_only_while_it_can_prove_the_limit() {
+    let mut table = Table::protected(CLAIMING);
+    table.claim(WEST);
+    let restarted = |missing_for| Inputs {
+        earlier_writes: Some(EarlierWrites::Unproven { missing_for }),
+        ..table.alone_in(WEST)
+    };
+    assert!(promotes(&restarted(MAX_RPO)));
+    let too_late = restarted(MAX_RPO + Duration::from_millis(1));
+    assert_eq!(
+        next_phase(&too_late),
+        Some(Phase::Suspecting),
+        "a standby that may run on old disks was promoted"
+    );
 }
 
 #[test]
