@@ -30,6 +30,9 @@ impl ClusterVersion {
     pub const ARRIVALS: ClusterVersion = ClusterVersion(3);
     /// Every tablet tells a resync whether it has recently raised a TTL or a version limit.
     pub const REPORTED_RAISES: ClusterVersion = ClusterVersion(3);
+    /// The first version in which a region refuses to join a sync round with conditional writes that it took while its
+    /// link was disabled, even if the writes came after the round was planned.
+    pub const CHECKED_MERGES: ClusterVersion = ClusterVersion(3);
     /// The first version in which a node can ask a tablet's leader to wait until its lag is below a limit.
     pub const LAG_WAITS: ClusterVersion = ClusterVersion(3);
 

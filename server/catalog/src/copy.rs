@@ -145,6 +145,13 @@ impl TableRecord {
         members.map(|(name, _)| name)
     }
 
+    /// True if this region has removed its link with `peer`, and no later link has been established.
+    pub fn has_unlinked(&self, peer: &str) -> bool {
+        self.regions
+            .get(peer)
+            .is_some_and(|member| *member != Membership::Linked)
+    }
+
     /// The regions that this copy is or was linked with.
     pub fn known_regions(&self) -> impl Iterator<Item = &String> {
         let new = self.links.keys().filter(|name| !self.regions.contains_key(*name));

@@ -105,6 +105,15 @@ impl RoundPlan {
     pub fn member(&self, name: &str) -> Option<&RoundMember> {
         self.members.iter().find(|member| member.name == name)
     }
+
+    /// True if a node of release 0.2.0 or earlier has made the plan of this round.
+    ///
+    /// Such nodes also store and forward the plans of later releases, and refuse a field that they do not know. A later
+    /// release therefore marks the random key of the plan. TLS 1.3 marks a random value for the same reason (RFC 8446,
+    /// section 4.1.3).
+    pub fn is_from_earlier_release(&self) -> bool {
+        !self.signing_key.as_ref().is_some_and(SigningKey::has_prefix)
+    }
 }
 
 /// One region of a round.

@@ -15,7 +15,7 @@ use crate::record::{LinkPhase, LinkRecord, TableRecord};
 use crate::round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 use crate::state::{CatalogState, Outcome, table_mut};
 use std::collections::BTreeMap;
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result, TableId};
 
 /// The round of a `Command::JoinRound`.
 pub(crate) struct Join<'a> {
@@ -56,12 +56,15 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     if let (None, Some(new)) = (next.view.table(join.table), new) {
         create(&mut next, join.table, new)?;
     }
+    let checks_separation = next.view.version >= ClusterVersion::CHECKED_MERGES;
     let table = table_mut(&mut next, join.table)?;
     table.check_not_restoring()?;
     check_links(table, here, join)?;
     // INV-99: they may have come after the coordinator looked.
     let has_source = (join.plan.members.iter()).any(|member| member.name != here.name && member.found.has_rows);
-    if table.unchecked_writes && here.found.lost_data && has_source {
+    let has_old_values =
+        (here.found.lost_data && has_source) || (checks_separation && is_separated(table, here, join.plan));
+    if table.unchecked_writes && has_old_values {
         return Err(outdated(join, "this region has taken conditional writes meanwhile"));
     }
     adopt_history(table, here, join)?;
@@ -76,6 +79,17 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     let output = CommandOutput::Table(table.id);
     *state = next;
     Ok(Outcome::changed(output))
+}
+
+/// True if this region does not own the table, and has removed its link with a member that has rows of the table.
+fn is_separated(table: &TableRecord, here: &RoundMember, plan: &RoundPlan) -> bool {
+    let has_other_owner = table
+        .ownership
+        .as_ref()
+        .is_some_and(|ours| ours.owner_name != here.name);
+    let brings_rows = |member: &&RoundMember| member.found.has_rows && member.found.history == table.history;
+    let mut sources = plan.members.iter().filter(brings_rows);
+    has_other_owner && sources.any(|member| table.has_unlinked(&member.name))
 }
 
 fn create(state: &mut CatalogState, name: &str, new: &NewTable) -> Result<()> {

@@ -98,18 +98,62 @@ async fn conditional_writes_of_a_removed_home_are_never_merged() {
     for survivor in [&west, &north] {
         survivor.replicator.disable("t", "east", true).await.unwrap();
     }
-    let admitting = async {
-        while !east.view().table("t").unwrap().unchecked_writes {
-            let _ = east.replicator.admit_conditional(&east.tablets("t")[0]).await;
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LONG, admitting).await.unwrap();
+    admit_conditional_write_alone(&east).await;
     for survivor in [&west, &north] {
         partition(&wires, "east", &survivor.name, false);
     }
     let refusal = west.replicator.resync("t", "east", false).await.unwrap_err();
-    assert!(refusal.message().contains("continued without it"), "{refusal}");
+    assert!(refusal.message().contains("east may have taken"), "{refusal}");
+}
+
+/// INV-99.
+#[tokio::test(start_paused = true)]
+async fn copies_that_both_took_conditional_writes_without_a_link_are_never_merged() {
+    for keeps_owners_copy in [true, false] {
+        let (_wires, east, west) = linked(10, ActiveActive).await;
+        east.put("t", "a", "m", "1").await;
+        until_equal("t", &[&east, &west]).await;
+        east.replicator.disable("t", "west", false).await.unwrap();
+        admit_conditional_write_alone(&east).await;
+        enable(&west, &east, None, &[&east, &west]).await;
+
+        east.replicator.disable("t", "west", false).await.unwrap();
+        for region in [&east, &west] {
+            admit_conditional_write_alone(region).await;
+        }
+        let enabled = east.replicator.enable("t", "west").await.unwrap_err();
+        let resynced = west.replicator.resync("t", "east", false).await.unwrap_err();
+        for refusal in [enabled, resynced] {
+            assert!(refusal.next_action().contains("table rename t t-west"), "{refusal}");
+        }
+
+        let [kept, aside] = if keeps_owners_copy {
+            [&east, &west]
+        } else {
+            [&west, &east]
+        };
+        let rename = Command::RenameTable {
+            table: aside.view().table("t").unwrap().id,
+            name: "t-aside".into(),
+        };
+        aside.catalog.execute(rename).await.unwrap();
+        kept.replicator.resync("t", &aside.name, false).await.unwrap();
+        settle(&[&east, &west]).await;
+        until_equal("t", &[&east, &west]).await;
+        east.stop().await;
+        west.stop().await;
+    }
+}
+
+/// Returns once the region has recorded a conditional write that no peer has acknowledged.
+async fn admit_conditional_write_alone(region: &Region) {
+    let admitting = async {
+        while !region.view().table("t").unwrap().unchecked_writes {
+            let _ = region.replicator.admit_conditional(&region.tablets("t")[0]).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(LONG, admitting).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

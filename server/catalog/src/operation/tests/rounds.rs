@@ -221,3 +221,25 @@ fn a_round_ends_with_its_last_link() {
     assert_eq!(fixture.phase(), SyncPhase::Done);
     assert!(fixture.lacks_data(), "the copy never came");
 }
+
+/// INV-99. West owns the table, and this region takes its first conditional write after the round was planned.
+#[test]
+fn a_late_conditional_write_without_the_link_outdates_the_plan() {
+    let mut fixture = Fixture::ready();
+    let mode = tidemark_base::ReplicationMode::ActiveActive;
+    let of_west = crate::Ownership::default().next(RegionId(2), mode, (RegionId(2), "west"), false);
+    let plan = RoundPlan {
+        ownership: Some(of_west.unwrap()),
+        ..with_west(Merging)
+    };
+    fixture.run(join("t", 1, plan.clone())).unwrap();
+    fixture.advance(1, [copy(true), RoundStep::Copied, RoundStep::Done]);
+    fixture.run(link(LinkChange::Remove)).unwrap();
+    fixture.run(link(LinkChange::SetUncheckedWrites(true))).unwrap();
+
+    fixture.state.view.version = tidemark_base::ClusterVersion::CHECKED_MERGES;
+    fixture.rejected(join("t", 2, plan.clone()), Reason::SyncOutdated);
+    // A replica of release 0.2.0 accepts the command, so every replica must accept it until the upgrade is finalized.
+    fixture.state.view.version = tidemark_base::ClusterVersion::CHANGES;
+    fixture.run(join("t", 2, plan)).unwrap();
+}

@@ -60,7 +60,8 @@ pub(super) fn table_mut(members: &mut [MemberState], at: usize) -> &mut TableRec
 pub(super) fn finish_round(members: &mut [MemberState], at: usize, peer: usize, round: u64) {
     link_mut(members, at, peer).token = round;
     let record = json!({
-        "id": round, "coordinator": 1, "phase": SyncPhase::Done, "started_ms": 1, "plan": {"members": []}
+        "id": round, "completed": round, "coordinator": 1, "phase": SyncPhase::Done, "started_ms": 1,
+        "plan": {"members": []}
     });
     table_mut(members, at).sync = Some(from_value(record).unwrap());
 }

@@ -2,6 +2,7 @@
 
 use super::MemberState;
 use super::families::reconcile;
+use super::releases::check_planner;
 use crate::call::{TabletCall, call_tablet};
 use crate::link::admin::LinkAdmin;
 use crate::peer_check::check_peer;
@@ -104,6 +105,7 @@ impl LinkAdmin {
         if let Some(table) = view.table(&request.table)
             && !table.has_joined(request.round)?
         {
+            check_planner(&plan, &view.region_name, &from.name, &table.name)?;
             self.adopt_families(&view, table, &from.name, &families, &plan).await?;
         }
         let split_at = request.split_at;
@@ -183,7 +185,8 @@ impl LinkAdmin {
             );
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
         }
-        // A coordinator of release 0.2.0 makes such a plan. With `SyncOutdated` it would make the same plan for ever.
+        // A coordinator of release 0.2.0 makes such a plan for a copy that had no rows. With `SyncOutdated` it would make
+        // the same plan for ever.
         if both.raises_retention() && plan.keeps_history {
             let message = format!(
                 "{} must raise a TTL or a version limit, which needs a new history window",

@@ -13,6 +13,7 @@
 //! The plan is in the catalog and every step is idempotent, so a round needs no operator once the coordinator has
 //! joined it. [`plan`], [`families`] and [`progress`] decide; [`start`], [`member`] and [`driver`] do the I/O.
 
+mod conditional;
 pub(crate) mod driver;
 pub(crate) mod families;
 #[cfg(test)]
@@ -22,6 +23,7 @@ pub(crate) mod member;
 mod owner;
 pub(crate) mod plan;
 pub(crate) mod progress;
+mod releases;
 pub(crate) mod start;
 
 use crate::call::malformed;

@@ -13,7 +13,7 @@ fn has_links(member: &MemberState) -> bool {
     member.table.as_ref().is_some_and(|table| !table.links.is_empty())
 }
 
-fn merged<'a>(members: impl Iterator<Item = &'a MemberState>) -> Option<Ownership> {
+pub(super) fn merged<'a>(members: impl Iterator<Item = &'a MemberState>) -> Option<Ownership> {
     let all = members.filter_map(ownership_of).map(Ownership::shared);
     all.reduce(|one, other| one.merge(&other).shared())
 }

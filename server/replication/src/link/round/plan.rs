@@ -2,10 +2,9 @@
 
 use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
 use tidemark_catalog::{
-    FoundCopy, Gap, LinkRecord, MemberRole, Membership, Ownership, RolledBack, RoundMember, RoundPlan, SyncRecord,
-    TableRecord,
+    FoundCopy, Gap, LinkRecord, MemberRole, Membership, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord,
 };
 
 /// The states of all regions of a table.
@@ -87,43 +86,6 @@ impl Survey {
         let message = format!("all regions of a table must be linked, but {} {why} {name}", at.name);
         let action = format!("run in region {}: {}", at.name, other.peer_add_command());
         Err(self.rejection(Reason::PeerNotFound, message).action(action))
-    }
-
-    /// INV-99: last writer wins, so an increment of an old value would replace the confirmed ones in `other`.
-    fn check_mergeable(&self, member: &MemberState, other: &MemberState) -> Result<()> {
-        // A table from before its first link has kept no record.
-        let is_unchecked = member.table.as_ref().is_some_and(|table| {
-            table.unchecked_writes
-                || (table.regions.is_empty() && member.may_have_rows() && predates_link(member, other))
-        });
-        let Some(theirs) = other.table.as_ref().filter(|_| is_unchecked && other.may_have_rows()) else {
-            return Ok(());
-        };
-        let (table, stale, good) = (&self.table, &member.name, &other.name);
-        // Only then could the others confirm writes without it. An active-passive table orders them by its epochs.
-        let has_other_home = |ours: &Ownership| ours.mode == ReplicationMode::ActiveActive && ours.owner_name != *stale;
-        let is_replaced = theirs.ownership.as_ref().is_some_and(has_other_home)
-            && other.history() == member.history()
-            && other.link(stale).is_none()
-            && theirs.live_links().next().is_some();
-        let why = if self.has_lost_data(member) {
-            "after it was rolled back"
-        } else if is_replaced {
-            "while the other regions continued without it"
-        } else {
-            return Ok(());
-        };
-        let message = format!(
-            "region {stale} may have taken conditional writes {why}; a merge could undo confirmed increments and locks \
-             of {good}"
-        );
-        let action = format!(
-            "set its copy aside, with the writes that only it has: run in region {stale}: tidemark replication disable \
-             {table} --peer {good} --local-only (and for its other peers), then tidemark table rename {table} \
-             {table}-{stale}; to rebuild it, {}",
-            resync_action(table, good, stale)
-        );
-        Err(self.rejection(Reason::TableMismatch, message).action(action))
     }
 
     /// `enable` treats all members alike, so it must not merge a region that is known to be behind.
@@ -209,7 +171,7 @@ impl Survey {
     }
 
     /// True if `member` runs on old disks, whether or not a link has noticed it.
-    fn has_lost_data(&self, member: &MemberState) -> bool {
+    pub(super) fn has_lost_data(&self, member: &MemberState) -> bool {
         // Both regions have removed this link. Apart from old disks, only an interrupted `disable` leaves it behind.
         let has_ended_link = |other: &MemberState| {
             let membership = other.table.as_ref().and_then(|table| table.regions.get(&member.name));
@@ -315,7 +277,7 @@ impl Survey {
 }
 
 /// True if `other` has an established link with this copy, from a sync round that `member` has never seen.
-fn predates_link(member: &MemberState, other: &MemberState) -> bool {
+pub(super) fn predates_link(member: &MemberState, other: &MemberState) -> bool {
     let own_token = member.link(&other.name).map_or(0, |link| link.token);
     let last_seen = member.round_id().max(own_token);
     let is_unseen = |link: &LinkRecord| link.was_established() && link.token > last_seen;

@@ -3,6 +3,7 @@
 use super::MemberState;
 use super::families::{added, check_keeps_cells, reconcile, retention_differs};
 use super::plan::Survey;
+use super::releases::{check_kept_links, check_versions, may_run_earlier_release};
 use crate::call::PeerCall;
 use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan};
 use crate::peer_check::known_peer;
@@ -92,6 +93,10 @@ impl Proposal {
             families = both.coordinator.families;
         }
         let mut plan = survey.plan(&unlinking);
+        // `enable` starts no round if all links exist.
+        if survey.resync || !survey.is_full_mesh() {
+            check_kept_links(&survey, &plan)?;
+        }
         plan.ownership = Some(survey.ownership(mode)?);
         if plan.keeps_history
             && let Some(cause) = why_history_ends(&survey, raising)?
@@ -129,8 +134,7 @@ fn why_history_ends(survey: &Survey, raising: Option<&MemberState>) -> Result<Op
         return Ok(None);
     };
     let name = &unknown.name;
-    let version = unknown.table.as_ref().map(|table| table.versions.local);
-    if version < Some(ClusterVersion::REPORTED_RAISES) && unknown.has_rows.is_some() {
+    if may_run_earlier_release(unknown) && unknown.has_rows.is_some() {
         return Ok(Some(format!("{name} has not finished its upgrade from release 0.2.0")));
     }
     let message = format!(
@@ -249,19 +253,6 @@ impl LinkAdmin {
         let state = self.ask(view, &found, PeerCall::RoundStatus(request)).await?;
         Ok((state, response.cluster_version))
     }
-}
-
-/// INV-118: every member must be able to read what the table has written anywhere. `versions` are the members'.
-fn check_versions(table: &str, members: &[MemberState], versions: &[ClusterVersion]) -> Result<()> {
-    let copies = members.iter().filter_map(|member| member.table.as_ref());
-    let needed = copies.map(|copy| copy.versions.shared).max().unwrap_or_default();
-    let Some((member, version)) = members.iter().zip(versions).find(|(_, version)| **version < needed) else {
-        return Ok(());
-    };
-    let name = &member.name;
-    let message = format!("table {table} has data of {needed}, and region {name} has {version}");
-    let action = format!("upgrade {name}, run there: tidemark cluster finalize; then repeat this command");
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message).action(action))
 }
 
 /// Explains the failure at a region that the operator did not name.

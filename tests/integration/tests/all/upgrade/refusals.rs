@@ -130,6 +130,39 @@ async fn an_older_region_is_not_linked_and_an_older_node_does_not_join() {
     .await;
 }
 
+/// INV-97. Without the binary of release 0.2.0, the old release is this build, whose plans are safe.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resync_that_release_0_2_has_planned_waits_for_the_upgrade() {
+    const RESYNC: &str = "replication resync telemetry --peer west --yes";
+    run_test(async {
+        let mut cluster = TestCluster::start_prepared(old_world(WorldOptions::two(1))?).await?;
+        cluster.replicate(&[]).await?;
+        run(&cluster, EAST, "put telemetry both m:temperature=1 --wait-for-peer").await?;
+        restart(&mut cluster, WEST, Release::New).await?;
+        run(
+            &cluster,
+            EAST,
+            "replication disable telemetry --peer west --local-only --yes",
+        )
+        .await?;
+        run(&cluster, EAST, "put telemetry only-east m:temperature=2").await?;
+        if previous_release().is_some() {
+            ensure_fails(&cluster, EAST, RESYNC, "upgrade every node of east").await?;
+        }
+
+        restart(&mut cluster, EAST, Release::New).await?;
+        run(&cluster, EAST, RESYNC).await?;
+        cluster.wait_equal().await?;
+        ensure!(
+            run(&cluster, WEST, "get telemetry only-east")
+                .await?
+                .contains("temperature")
+        );
+        Ok(())
+    })
+    .await;
+}
+
 /// A tablet's log entry or snapshot can reach a node before the catalog has told it of the finalization.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_records_the_version_of_a_request_first_or_exits() {
