@@ -185,8 +185,8 @@ impl LinkAdmin {
             );
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::SyncOutdated, message));
         }
-        // A coordinator of release 0.2.0 makes such a plan for a copy that had no rows. With `SyncOutdated` it would make
-        // the same plan for ever.
+        // A coordinator of release 0.2.0 makes such a plan for a copy that had no rows. With `SyncOutdated` it would
+        // make the same plan for ever.
         if both.raises_retention() && plan.keeps_history {
             let message = format!(
                 "{} must raise a TTL or a version limit, which needs a new history window",

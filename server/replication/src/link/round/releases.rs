@@ -21,8 +21,8 @@ pub(super) fn check_versions(table: &str, members: &[MemberState], versions: &[C
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message).action(action))
 }
 
-/// INV-97, INV-99: the region `here` does not merge its rows by a plan of an earlier release. Such a plan may still fill
-/// an empty copy.
+/// INV-97, INV-99: the region `here` does not merge its rows by a plan of an earlier release. Such a plan may still
+/// fill an empty copy.
 pub(super) fn check_planner(plan: &RoundPlan, here: &str, caller: &str, table: &str) -> Result<()> {
     let has_rows = plan.member(here).is_some_and(|member| member.found.has_rows);
     if !has_rows || !plan.is_from_earlier_release() {
@@ -35,8 +35,8 @@ pub(super) fn check_planner(plan: &RoundPlan, here: &str, caller: &str, table: &
     Err(unsupported(message).action(action))
 }
 
-/// INV-98: a region of release 0.2.0 may hold back a peer's late raise in the stream, but it accepts the same raise in a
-/// copy. Only a new link removes the raise before the copy.
+/// INV-98: a region of release 0.2.0 may hold back a peer's late raise in the stream, but it accepts the same raise in
+/// a copy. Only a new link removes the raise before the copy.
 pub(super) fn check_kept_links(survey: &Survey, plan: &RoundPlan) -> Result<()> {
     for receiver in survey.members.iter().filter(|member| may_run_earlier_release(member)) {
         let keeps_link = |sender: &&MemberState| {
