@@ -216,8 +216,9 @@ impl Protector {
         Ok(Done::Wrote(written.await.err()))
     }
 
-    /// INV-115: a standby that has started from old disks lacks more than the owner knows. The mark reveals disks that
-    /// are older than the mark. Only the owner's writes up to the start of this node rule out all old disks.
+    /// INV-115: a standby that has started from old disks lacks more than the owner knows. The mark reveals only a
+    /// snapshot that was taken before the mark. So the standby must also receive the owner's writes up to the time at
+    /// which this node started.
     async fn mark(&self, job: &Job, watermark: &Watermark) -> Outcome<Option<EarlierWrites>> {
         let table = job.table();
         let Key { witness, folder, .. } = &job.key;

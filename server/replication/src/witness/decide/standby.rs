@@ -107,19 +107,21 @@ impl Inputs<'_> {
     fn problem_of_earlier_writes(&self) -> Option<String> {
         let here = self.here.name;
         let owner = self.peer_name;
-        let problem = match self.earlier_writes? {
-            EarlierWrites::Kept => return None,
+        match self.earlier_writes? {
+            EarlierWrites::Kept => None,
             EarlierWrites::Unproven { missing_for } => {
                 if missing_for <= self.max_rpo || mutant!(RestartedStandbyTrusted) {
                     return None;
                 }
-                format!("{here} has not caught up with {owner} since a restart, and may lack more than max-rpo")
+                Some(format!(
+                    "{here} has not caught up with {owner} since a restart, and may lack more than max-rpo"
+                ))
             }
-            EarlierWrites::Lost => format!("{here} lacks writes that it once had, as after a start from old disks"),
-        };
-        Some(format!(
-            "{problem}; if {owner} is lost, accept that with: tidemark dr failover --all"
-        ))
+            EarlierWrites::Lost => Some(format!(
+                "{here} lacks writes that it once had, as after a start from old disks; \
+                 if {owner} is lost, accept that with: tidemark dr failover --all"
+            )),
+        }
     }
 
     /// Why this region suspects the owner.
