@@ -1511,6 +1511,9 @@ pub struct LinkOptions {
     /// The table's mode, for EnableReplication only. ACTIVE_PASSIVE makes this region the owner.
     #[prost(enumeration = "ReplicationMode", tag = "3")]
     pub mode: i32,
+    /// For EnableReplication only: merge copies whose link was disabled, even if that may undo increments or locks.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnableReplicationRequest {

@@ -344,6 +344,7 @@ fn link_options(options: Option<v1::LinkOptions>) -> Result<LinkOptions, Error> 
         backlog_budget: options.backlog_budget,
         copy_rate: options.copy_rate,
         mode: crate::mode::decode(options.mode)?,
+        force: options.force,
     })
 }
 

@@ -242,6 +242,7 @@ fn join(table: String, peer: String, region: u16, cluster_id: String, round: u64
         signing_key: None,
         resync: round.is_multiple_of(2),
         keeps_history: false,
+        is_forced: false,
         request: None,
         ownership: crate::Ownership::default()
             .next(RegionId(1), Default::default(), (RegionId(1), "east"), false)

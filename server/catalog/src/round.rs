@@ -87,6 +87,10 @@ pub struct RoundPlan {
     /// See [`tidemark_base::SyncRound::keeps_history`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_history: bool,
+    /// The operator has accepted that the merge may undo conditional writes of separated copies (INV-99). It is false
+    /// before [`tidemark_base::ClusterVersion::CHECKED_MERGES`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_forced: bool,
     /// Identifies the client's request, so that its retry does not start another round.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<u64>,
@@ -108,9 +112,8 @@ impl RoundPlan {
 
     /// True if a node of release 0.2.0 or earlier has made the plan of this round.
     ///
-    /// Such nodes also store and forward the plans of later releases, and refuse a field that they do not know. A later
-    /// release therefore marks the random key of the plan. TLS 1.3 marks a random value for the same reason (RFC 8446,
-    /// section 4.1.3).
+    /// The plan cannot name its release in a new field, because a node of 0.2.0 refuses a plan with an unknown field.
+    /// The signing key has a prefix instead. TLS 1.3 marks a random value in a similar way (RFC 8446, section 4.1.3).
     pub fn is_from_earlier_release(&self) -> bool {
         !self.signing_key.as_ref().is_some_and(SigningKey::has_prefix)
     }

@@ -29,6 +29,9 @@ pub struct LinkOptions {
     /// The table's mode, for [`Admin::enable_replication_with`] only. Active-passive makes this region the owner
     /// of a table without links, and otherwise requires that it is the owner.
     pub mode: Option<ReplicationMode>,
+    /// For [`Admin::enable_replication_with`] only: merges copies whose link was disabled, even if that may undo
+    /// increments or locks.
+    pub force: bool,
 }
 
 impl LinkOptions {
@@ -47,6 +50,12 @@ impl LinkOptions {
     /// Sets [`mode`](field@Self::mode).
     pub fn mode(mut self, mode: impl Into<Option<ReplicationMode>>) -> LinkOptions {
         self.mode = mode.into();
+        self
+    }
+
+    /// Sets [`force`](field@Self::force).
+    pub fn force(mut self, force: bool) -> LinkOptions {
+        self.force = force;
         self
     }
 }
@@ -205,6 +214,7 @@ impl From<LinkOptions> for v1::LinkOptions {
             copy_rate: options.copy_rate,
             backlog_budget: options.backlog_budget,
             mode: super::dr::wire_mode(options.mode),
+            force: options.force,
         }
     }
 }

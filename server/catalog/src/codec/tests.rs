@@ -335,6 +335,7 @@ fn join() -> Command {
             signing_key: None,
             resync: false,
             keeps_history: false,
+            is_forced: false,
             request: None,
             ownership: None,
             members,

@@ -56,12 +56,12 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     if let (None, Some(new)) = (next.view.table(join.table), new) {
         create(&mut next, join.table, new)?;
     }
-    let checks_separation = next.view.version >= ClusterVersion::CHECKED_MERGES;
     let table = table_mut(&mut next, join.table)?;
     table.check_not_restoring()?;
     check_links(table, here, join)?;
     // INV-99: they may have come after the coordinator looked.
     let has_source = (join.plan.members.iter()).any(|member| member.name != here.name && member.found.has_rows);
+    let checks_separation = table.versions.shared >= ClusterVersion::CHECKED_MERGES && !join.plan.is_forced;
     let has_old_values =
         (here.found.lost_data && has_source) || (checks_separation && is_separated(table, here, join.plan));
     if table.unchecked_writes && has_old_values {

@@ -46,6 +46,8 @@ pub struct LinkOptions {
     /// The table's mode, for `enable` only. Active-passive makes this region the primary of a table without
     /// links, and otherwise requires that it is the owner.
     pub mode: Option<ReplicationMode>,
+    /// For `enable` only: merges separated copies, although that may undo their conditional writes (INV-99).
+    pub force: bool,
 }
 
 /// Dependencies of the link operations, on both the calling and the called side.
@@ -62,7 +64,7 @@ pub(crate) struct LinkAdmin {
 impl LinkAdmin {
     /// Links the table with `peer` and with all regions that either is linked with, unless those links exist.
     pub(crate) async fn enable(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
-        let proposal = self.start(table, peer, false, None, options.mode).await?;
+        let proposal = self.start(table, peer, false, None, options).await?;
         self.set_options(table, peer, options).await?;
         let is_done = self.await_round(table, peer).await?;
         let mut enabled = proposal.enabled;
@@ -84,9 +86,11 @@ impl LinkAdmin {
     ) -> Result<ResyncPlan> {
         let view = self.catalog.view();
         let mut plan = if dry_run {
-            self.propose(table, peer, true, None).await?.resync
+            self.propose(table, peer, true, LinkOptions::default()).await?.resync
         } else {
-            self.start(table, peer, true, request, None).await?.resync
+            self.start(table, peer, true, request, LinkOptions::default())
+                .await?
+                .resync
         };
         let is_linked = |other: &&TableRecord| other.name != table && other.links.contains_key(peer);
         if plan.new_cluster {
@@ -107,12 +111,12 @@ impl LinkAdmin {
         peer: &str,
         resync: bool,
         request: Option<u64>,
-        mode: Option<ReplicationMode>,
+        options: LinkOptions,
     ) -> Result<Proposal> {
         let mut attempts = 0;
         loop {
-            let mut proposal = self.propose(table, peer, resync, mode).await?;
-            if mode == Some(ReplicationMode::ActivePassive) {
+            let mut proposal = self.propose(table, peer, resync, options).await?;
+            if options.mode == Some(ReplicationMode::ActivePassive) {
                 proposal.check_owner(table)?;
             }
             let latest = proposal

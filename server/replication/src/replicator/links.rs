@@ -104,7 +104,7 @@ impl Replicator {
         let options = LinkOptions {
             backlog_budget,
             copy_rate,
-            mode: None,
+            ..LinkOptions::default()
         };
         self.inner.admin.set_options(table, peer, options).await
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
 use tidemark_base::{CopyState, Reason, WriteKind};
 use tidemark_catalog::{Command, LinkChange, RolledBack};
+use tidemark_replication::LinkOptions;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -108,41 +109,35 @@ async fn conditional_writes_of_a_removed_home_are_never_merged() {
 
 /// INV-99.
 #[tokio::test(start_paused = true)]
-async fn copies_that_both_took_conditional_writes_without_a_link_are_never_merged() {
-    for keeps_owners_copy in [true, false] {
-        let (_wires, east, west) = linked(10, ActiveActive).await;
-        east.put("t", "a", "m", "1").await;
-        until_equal("t", &[&east, &west]).await;
-        east.replicator.disable("t", "west", false).await.unwrap();
-        admit_conditional_write_alone(&east).await;
-        enable(&west, &east, None, &[&east, &west]).await;
+async fn conditional_writes_without_a_link_are_merged_only_for_the_owner_or_by_force() {
+    let (_wires, east, west) = linked(10, ActiveActive).await;
+    east.put("t", "a", "m", "1").await;
+    until_equal("t", &[&east, &west]).await;
+    east.replicator.disable("t", "west", false).await.unwrap();
+    admit_conditional_write_alone(&east).await;
+    enable(&west, &east, None, &[&east, &west]).await;
 
-        east.replicator.disable("t", "west", false).await.unwrap();
-        for region in [&east, &west] {
-            admit_conditional_write_alone(region).await;
-        }
-        let enabled = east.replicator.enable("t", "west").await.unwrap_err();
-        let resynced = west.replicator.resync("t", "east", false).await.unwrap_err();
-        for refusal in [enabled, resynced] {
-            assert!(refusal.next_action().contains("table rename t t-west"), "{refusal}");
-        }
-
-        let [kept, aside] = if keeps_owners_copy {
-            [&east, &west]
-        } else {
-            [&west, &east]
-        };
-        let rename = Command::RenameTable {
-            table: aside.view().table("t").unwrap().id,
-            name: "t-aside".into(),
-        };
-        aside.catalog.execute(rename).await.unwrap();
-        kept.replicator.resync("t", &aside.name, false).await.unwrap();
-        settle(&[&east, &west]).await;
-        until_equal("t", &[&east, &west]).await;
-        east.stop().await;
-        west.stop().await;
+    east.replicator.disable("t", "west", false).await.unwrap();
+    for region in [&east, &west] {
+        admit_conditional_write_alone(region).await;
     }
+    west.put("t", "b", "m", "2").await;
+    let resynced = west.replicator.resync("t", "east", false).await.unwrap_err();
+    assert_eq!(resynced.reason(), Reason::TableMismatch);
+    let enabled = east.replicator.enable("t", "west").await.unwrap_err();
+    assert!(
+        enabled.next_action().contains("enable t --peer west --force"),
+        "{enabled}"
+    );
+
+    let forced = LinkOptions {
+        force: true,
+        ..LinkOptions::default()
+    };
+    east.replicator.enable_with("t", "west", forced).await.unwrap();
+    settle(&[&east, &west]).await;
+    until_equal("t", &[&east, &west]).await;
+    assert_eq!(east.cells("t").len(), 2);
 }
 
 /// Returns once the region has recorded a conditional write that no peer has acknowledged.

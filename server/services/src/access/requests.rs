@@ -150,6 +150,7 @@ inspect! { m;
         "copy_rate": m.options.and_then(|options| options.copy_rate),
         "backlog_budget": m.options.and_then(|options| options.backlog_budget),
         "mode": m.options.filter(|options| options.mode != 0).map(|options| options.mode().as_str_name()),
+        "force": m.options.is_some_and(|options| options.force).then_some(true),
     })),
     v1::ResyncReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "dry_run": m.dry_run})),
     v1::DisableReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "local_only": m.local_only})),

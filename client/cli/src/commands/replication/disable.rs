@@ -91,6 +91,7 @@ fn losses(links: &[LinkStatus], peer: &str) -> Vec<String> {
              it there too, then run: tidemark replication resync {table} --peer {other}"
         ));
     }
+    lines.push("a later merge is refused if any region but the present owner takes increments or locks".to_owned());
     lines.push(format!(
         "to merge the regions again: tidemark replication enable {table} --peer {peer}"
     ));
@@ -109,7 +110,7 @@ mod tests {
             peer: peer.into(),
             ..LinkStatus::default()
         };
-        assert_eq!(losses(&[link("west")], "west").len(), 2);
+        assert_eq!(losses(&[link("west")], "west").len(), 3);
         let behind = LinkStatus {
             lag_ms: 7,
             rpo_ms: 9,

@@ -40,6 +40,9 @@ pub(crate) struct Enable {
     /// The table's mode; for active-passive, run it in the owner [default: unchanged, at first active-active]
     #[arg(long, value_enum)]
     mode: Option<Mode>,
+    /// Merge copies whose link was disabled, even if that may undo increments or locks
+    #[arg(long)]
+    force: bool,
     /// Return once the copy has started
     #[arg(long)]
     no_wait: bool,
@@ -104,7 +107,8 @@ impl From<Options> for LinkOptions {
 pub(super) async fn enable(enable: Enable, context: &Context) -> Result<()> {
     let admin = context.admin_with_timeout(context.timeout_or(START_TIMEOUT)).await?;
     let (table, peer) = (&enable.link.table, resolve_peer(&admin, &enable.link, false).await?);
-    let options = LinkOptions::from(enable.options).mode(enable.mode.map(tidemark_client::ReplicationMode::from));
+    let mode = enable.mode.map(tidemark_client::ReplicationMode::from);
+    let options = LinkOptions::from(enable.options).mode(mode).force(enable.force);
     let before = admin.get_table(table).await;
     let outcome = admin.enable_replication_with(table, &peer, options).await?;
     print_warnings(&outcome.warnings);

@@ -29,6 +29,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
         signing_key: None,
         resync: false,
         keeps_history: false,
+        is_forced: false,
         request: None,
         ownership: None,
         members: [member("east", 1, "id")].into_iter().chain(peers).collect(),
@@ -237,9 +238,13 @@ fn a_late_conditional_write_without_the_link_outdates_the_plan() {
     fixture.run(link(LinkChange::Remove)).unwrap();
     fixture.run(link(LinkChange::SetUncheckedWrites(true))).unwrap();
 
-    fixture.state.view.version = tidemark_base::ClusterVersion::CHECKED_MERGES;
+    let set_version = |fixture: &mut Fixture, version| {
+        let table = fixture.state.view.tables.get_mut(&TableId(1)).unwrap();
+        table.versions.shared = version;
+    };
+    set_version(&mut fixture, tidemark_base::ClusterVersion::CHECKED_MERGES);
     fixture.rejected(join("t", 2, plan.clone()), Reason::SyncOutdated);
     // A replica of release 0.2.0 accepts the command, so every replica must accept it until the upgrade is finalized.
-    fixture.state.view.version = tidemark_base::ClusterVersion::CHANGES;
+    set_version(&mut fixture, tidemark_base::ClusterVersion::CHANGES);
     fixture.run(join("t", 2, plan)).unwrap();
 }

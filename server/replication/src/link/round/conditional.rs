@@ -7,94 +7,95 @@
 use super::owner::merged;
 use super::plan::{Survey, predates_link};
 use super::{MemberState, resync_action};
-use tidemark_base::{Error, Reason, ReplicationMode, Result};
-use tidemark_catalog::{SyncRecord, TableRecord};
+use tidemark_base::{Reason, ReplicationMode, Result};
+use tidemark_catalog::{Membership, SyncRecord, TableRecord};
 
 impl Survey {
-    /// Rejects the round if conditional writes of `member` could replace those of `other`.
-    pub(super) fn check_mergeable(&self, member: &MemberState, other: &MemberState) -> Result<()> {
-        let (Some(ours), Some(theirs)) = (&member.table, &other.table) else {
+    /// Rejects the round if `member` may have taken conditional writes on old disks.
+    pub(super) fn check_old_disks(&self, member: &MemberState, other: &MemberState) -> Result<()> {
+        let Some(ours) = member.table.as_ref().filter(|_| other.may_have_rows()) else {
             return Ok(());
         };
-        if !other.may_have_rows() {
-            return Ok(());
-        }
-        // A table from before its first link has kept no record.
+        // A table records its conditional writes only once it has had a link.
         let predates_record = ours.regions.is_empty() && member.may_have_rows() && predates_link(member, other);
-        if (ours.unchecked_writes || predates_record) && self.has_lost_data(member) {
-            return Err(self.rolled_back(&member.name, &other.name));
-        }
-        if ours.history != theirs.history {
+        if !(ours.unchecked_writes || predates_record) || !self.has_lost_data(member) {
             return Ok(());
         }
-        let Some(latest) = merged([member, other].into_iter()) else {
-            return Ok(());
-        };
-        let is_unsafe = if is_owner(ours, &member.name) && latest.owner_name == member.name {
-            // An owner has the current values, unless a whole round has taken place without the owner.
-            let completed = theirs.sync.as_ref().map_or(0, |round| round.completed);
-            ours.unchecked_writes && completed > member.round_id()
-        } else if ours.has_unlinked(&other.name) {
-            may_have_written_alone(ours, &member.name)
-        } else {
-            // In an active-passive table, the epochs turn the writes of a replaced owner into late writes.
-            ours.unchecked_writes && theirs.has_unlinked(&member.name) && latest.mode == ReplicationMode::ActiveActive
-        };
-        if is_unsafe {
-            return Err(self.separated(&member.name, &other.name));
-        }
-        Ok(())
-    }
-
-    fn rolled_back(&self, stale: &str, good: &str) -> Error {
         let table = &self.table;
+        let stale = &member.name;
+        let good = &other.name;
         let message = format!(
             "region {stale} may have taken conditional writes after it was rolled back; a merge could undo confirmed \
              increments and locks of {good}"
         );
         let action = format!(
-            "set its copy aside, with the writes that only it has: {}; to rebuild it, {}",
-            set_aside_action(table, stale, good),
+            "set its copy aside, with the writes that only it has: run in region {stale}: tidemark replication disable \
+             {table} --peer {good} --local-only (and for its other peers), then tidemark table rename {table} \
+             {table}-{stale}; to rebuild it, {}",
             resync_action(table, good, stale)
         );
-        self.rejection(Reason::TableMismatch, message).action(action)
+        Err(self.rejection(Reason::TableMismatch, message).action(action))
     }
 
-    /// Either copy may have the counters that the application needs, so the operator chooses.
-    fn separated(&self, writer: &str, other: &str) -> Error {
+    /// Rejects the round if a member may have taken conditional writes while it was separated from another member.
+    pub(super) fn check_separations(&self) -> Result<()> {
+        let Some((writer, other)) = self.pairs().find(|(member, other)| has_diverged(member, other)) else {
+            return Ok(());
+        };
         let table = &self.table;
         let message = format!(
-            "region {writer} may have taken conditional writes while it was not linked with {other}; a merge could \
-             undo increments and locks of either region"
+            "region {} may have taken conditional writes, and its copy has been separated from the copy in {}; a \
+             merge could undo increments and locks of either region",
+            writer.name, other.name
         );
+        let here = &self.coordinator().name;
+        let peer = if writer.name == *here {
+            &other.name
+        } else {
+            &writer.name
+        };
         let action = format!(
-            "choose one copy, and set the other copy aside. To keep the copy of {other}, {}; then {}. To keep the \
-             copy of {writer}, swap the two regions in these commands",
-            set_aside_action(table, writer, other),
-            resync_action(table, other, writer)
+            "stop the conditional writes, and save the counters and locks of both regions; then run in region {here}: \
+             tidemark replication enable {table} --peer {peer} --force; then write the correct values again"
         );
-        self.rejection(Reason::TableMismatch, message).action(action)
+        Err(self.rejection(Reason::TableMismatch, message).action(action))
     }
+}
+
+/// True if conditional writes of `member` could rest on older values than `other` has.
+fn has_diverged(member: &MemberState, other: &MemberState) -> bool {
+    let (Some(ours), Some(theirs)) = (&member.table, &other.table) else {
+        return false;
+    };
+    if ours.history != theirs.history || !member.may_have_rows() || !other.may_have_rows() {
+        return false;
+    }
+    let Some(latest) = merged([member, other].into_iter()) else {
+        return false;
+    };
+    if is_owner(ours, &member.name) && latest.owner_name == member.name {
+        // The owner's values are current, unless the other region has ended a round that the owner has never seen.
+        let completed = theirs.sync.as_ref().map_or(0, |round| round.completed);
+        return ours.unchecked_writes && completed > member.round_id();
+    }
+    if ours.regions.get(&other.name) != Some(&Membership::Linked) {
+        return may_have_written_alone(ours, &member.name);
+    }
+    // A failover has replaced this member. In an active-passive table, the epochs turn its writes into late writes.
+    ours.unchecked_writes && theirs.has_unlinked(&member.name) && latest.mode == ReplicationMode::ActiveActive
 }
 
 fn is_owner(table: &TableRecord, region: &str) -> bool {
     table.ownership.as_ref().is_some_and(|ours| ours.owner_name == region)
 }
 
-/// True if the copy in `region` may have taken conditional writes since it removed a link.
+/// True if the copy in `region` has a record of conditional writes, or may have lost that record.
 fn may_have_written_alone(table: &TableRecord, region: &str) -> bool {
-    // Two events clear the record of such writes: the acknowledgement of a remaining peer, and the start of a round.
-    // Release 0.2.0 starts a round without this check, and an upgraded member then refuses to join that round.
+    // The acknowledgement of any remaining peer clears the record.
     let is_owner_of_others = is_owner(table, region) && table.live_links().next().is_some();
-    let is_refused = |round: &SyncRecord| round.plan.is_from_earlier_release() && round.frozen.is_empty();
-    table.unchecked_writes || is_owner_of_others || table.unfinished_round().is_some_and(is_refused)
-}
-
-fn set_aside_action(table: &str, region: &str, peer: &str) -> String {
-    format!(
-        "run in region {region}: tidemark replication disable {table} --peer {peer} --local-only (and for its other \
-         peers), then tidemark table rename {table} {table}-{region}"
-    )
+    // Release 0.2.0 clears the record when it starts a round, even if no other member ever joins that round.
+    let has_not_copied = |round: &SyncRecord| round.plan.is_from_earlier_release() && round.frozen.is_empty();
+    table.unchecked_writes || is_owner_of_others || table.sync.as_ref().is_some_and(has_not_copied)
 }
 
 #[cfg(test)]
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
     use ReplicationMode::{ActiveActive, ActivePassive};
     use tidemark_base::RegionId;
-    use tidemark_catalog::{Membership, Ownership, SyncPhase};
+    use tidemark_catalog::{Ownership, SyncPhase};
 
     /// Returns three members that were once linked. Member 0 is the owner.
     fn after_disable(mode: ReplicationMode) -> Vec<MemberState> {
@@ -132,7 +133,9 @@ mod tests {
             resync: false,
         };
         let expected = format!("region r{at} may have taken conditional writes");
-        survey.check().is_err_and(|error| error.message().contains(&expected))
+        survey
+            .check_separations()
+            .is_err_and(|error| error.message().contains(&expected))
     }
 
     #[test]
@@ -189,7 +192,21 @@ mod tests {
         table_mut(&mut members, 0).links.clear();
         let coordinator = table_mut(&mut members, 1);
         coordinator.regions.insert("r0".into(), Membership::Left);
-        coordinator.sync.as_mut().unwrap().phase = SyncPhase::Freezing;
+        assert!(refuses(&members, 1), "the round was cancelled");
+        table_mut(&mut members, 1).sync.as_mut().unwrap().phase = SyncPhase::Freezing;
         assert!(refuses(&members, 1));
+    }
+
+    /// Member 1 has continued as the owner, and has given its rows to member 2.
+    #[test]
+    fn a_new_region_does_not_hide_the_separation() {
+        let mut members = after_disable(ActiveActive);
+        promote_member_1(&mut members);
+        table_mut(&mut members, 2).ownership = table_mut(&mut members, 1).ownership.clone();
+        members.remove(1);
+        table_mut(&mut members, 0).regions.remove("r2");
+        table_mut(&mut members, 1).regions.remove("r0");
+        table_mut(&mut members, 0).unchecked_writes = true;
+        assert!(refuses(&members, 0));
     }
 }

@@ -6,7 +6,7 @@
 use super::MemberState;
 use super::progress::Standing;
 use crate::call::{PeerCall, call_peer};
-use crate::link::admin::LinkAdmin;
+use crate::link::admin::{LinkAdmin, LinkOptions};
 use crate::link::location::Location;
 use crate::peer_check::known_peer;
 use crate::protocol::RegionIdentity;
@@ -212,7 +212,11 @@ impl LinkAdmin {
                 let Some((peer, _)) = table.live_links().next() else {
                     return Ok(None);
                 };
-                let proposal = self.propose(&table.name, peer, round.plan.resync, None).await?;
+                let options = LinkOptions {
+                    force: round.plan.is_forced,
+                    ..LinkOptions::default()
+                };
+                let proposal = self.propose(&table.name, peer, round.plan.resync, options).await?;
                 return self.begin(&proposal).await.map(|()| None);
             }
             peers => peers?,

@@ -30,7 +30,7 @@ impl Survey {
     }
 
     /// Every ordered pair of members.
-    fn pairs(&self) -> impl Iterator<Item = (&MemberState, &MemberState)> {
+    pub(super) fn pairs(&self) -> impl Iterator<Item = (&MemberState, &MemberState)> {
         let all = self.members.iter();
         let pairs = all.flat_map(|one| self.members.iter().map(move |other| (one, other)));
         pairs.filter(|(one, other)| one.name != other.name)
@@ -48,7 +48,7 @@ impl Survey {
             .try_for_each(|(one, other)| self.check_history(one, other))?;
         self.check_source()?;
         self.pairs()
-            .try_for_each(|(one, other)| self.check_mergeable(one, other))?;
+            .try_for_each(|(one, other)| self.check_old_disks(one, other))?;
         if !self.resync {
             return self.pairs().try_for_each(|(one, other)| self.check_intact(one, other));
         }
@@ -244,6 +244,7 @@ impl Survey {
             keeps_history: self.has_one_window(),
             history: self.history().to_owned(),
             signing_key: None,
+            is_forced: false,
             resync: self.resync,
             request: None,
             ownership: None,

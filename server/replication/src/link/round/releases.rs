@@ -31,12 +31,15 @@ pub(super) fn check_planner(plan: &RoundPlan, here: &str, caller: &str, table: &
     let message = format!(
         "{caller} has planned the merge of table {table} with release 0.2.0, whose bugs could delete cells of {here}"
     );
-    let action = format!("upgrade every node of {caller}, and repeat the command there; you need not finalize");
+    let action = format!(
+        "upgrade every node of {caller}, and repeat the command there. You need not finalize. Until then the \
+         sync round stays open, and cannot end by itself"
+    );
     Err(unsupported(message).action(action))
 }
 
 /// INV-98: a region of release 0.2.0 may hold back a peer's late raise in the stream, but it accepts the same raise in
-/// a copy. Only a new link removes the raise before the copy.
+/// a copy. If the round replaces the link, the sender purges the raise before the copy, so only a kept link is unsafe.
 pub(super) fn check_kept_links(survey: &Survey, plan: &RoundPlan) -> Result<()> {
     for receiver in survey.members.iter().filter(|member| may_run_earlier_release(member)) {
         let keeps_link = |sender: &&MemberState| {

@@ -5,12 +5,12 @@ use super::families::{added, check_keeps_cells, reconcile, retention_differs};
 use super::plan::Survey;
 use super::releases::{check_kept_links, check_versions, may_run_earlier_release};
 use crate::call::PeerCall;
-use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan};
+use crate::link::admin::{Enabled, LinkAdmin, LinkOptions, ResyncPlan};
 use crate::peer_check::known_peer;
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, MergeMode, PeerRecord, RoundPlan, SigningKey, Stamp, TableFamilies, TableRecord,
 };
@@ -46,8 +46,11 @@ impl Proposal {
         Err(error.object(format!("table {table}")).action(action))
     }
 
-    fn of(survey: Survey, peer: &str, now: Stamp, mode: Option<ReplicationMode>) -> Result<Proposal> {
+    fn of(survey: Survey, peer: &str, now: Stamp, options: LinkOptions) -> Result<Proposal> {
         survey.check()?;
+        if !options.force {
+            survey.check_separations()?;
+        }
         let here = survey.coordinator();
         let table = here.table.as_ref();
         let table = table.ok_or_else(|| Error::internal("the coordinator has no such table"))?;
@@ -97,7 +100,8 @@ impl Proposal {
         if survey.resync || !survey.is_full_mesh() {
             check_kept_links(&survey, &plan)?;
         }
-        plan.ownership = Some(survey.ownership(mode)?);
+        plan.ownership = Some(survey.ownership(options.mode)?);
+        plan.is_forced = options.force && table.versions.shared >= ClusterVersion::CHECKED_MERGES;
         if plan.keeps_history
             && let Some(cause) = why_history_ends(&survey, raising)?
         {
@@ -154,7 +158,7 @@ impl LinkAdmin {
         table: &str,
         peer: &str,
         resync: bool,
-        mode: Option<ReplicationMode>,
+        options: LinkOptions,
     ) -> Result<Proposal> {
         self.catalog.read_barrier().await?;
         let view = self.catalog.view();
@@ -184,7 +188,7 @@ impl LinkAdmin {
         check_versions(table, &members, &versions)?;
         let table = table.to_owned();
         let now = Stamp::new(self.clock.now_ms(), view.region);
-        Proposal::of(Survey { table, members, resync }, peer, now, mode)
+        Proposal::of(Survey { table, members, resync }, peer, now, options)
     }
 
     /// Joins the planned round. From then on it continues in the background, also after a crash.

@@ -249,6 +249,7 @@ async fn no_call_or_copy_reaches_another_table() {
         signing_key: None,
         resync: true,
         keeps_history: false,
+        is_forced: false,
         request: None,
         ownership: None,
         members: vec![member],
