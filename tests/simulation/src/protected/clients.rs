@@ -261,6 +261,9 @@ async fn read_across_window(table: &Table, ledger: &Shared) -> turmoil::Result {
 async fn audit(ledger: &Shared) -> turmoil::Result {
     let table = failover::connect(ADMIN_HOST, 0, 2).await?.table(TABLE);
     read_across_window(&table, ledger).await?;
+    // The clients may have deleted every row, and the undo needs a cell to restore.
+    let row = format!("{PREFIX}0");
+    until_done("put", || write(&table, &row, b"audit".to_vec(), false)).await?;
     let settled = async || {
         tokio::time::sleep(SKEW).await;
         let (now, east, west) = (
