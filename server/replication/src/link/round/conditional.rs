@@ -7,7 +7,7 @@
 use super::owner::merged;
 use super::plan::{Survey, predates_link};
 use super::{MemberState, resync_action};
-use tidemark_base::{Reason, ReplicationMode, Result};
+use tidemark_base::{ClusterVersion, Reason, ReplicationMode, Result};
 use tidemark_catalog::{Membership, SyncRecord, TableRecord};
 
 impl Survey {
@@ -89,8 +89,13 @@ fn is_owner(table: &TableRecord, region: &str) -> bool {
     table.ownership.as_ref().is_some_and(|ours| ours.owner_name == region)
 }
 
-/// True if the copy in `region` has a record of conditional writes, or may have lost that record.
+/// True if the copy in `region` has a record of conditional writes, or if that record cannot be trusted.
 fn may_have_written_alone(table: &TableRecord, region: &str) -> bool {
+    // A copy without an owner can take its first conditional write after the round was planned. The catalog refuses to
+    // join the round in that case, but only once the upgrade has been finalized.
+    if table.owner().is_none() && table.versions.shared < ClusterVersion::CHECKED_MERGES {
+        return true;
+    }
     // The acknowledgement of any remaining peer clears the record.
     let is_owner_of_others = is_owner(table, region) && table.live_links().next().is_some();
     // Release 0.2.0 clears the record when it starts a round, even if no other member ever joins that round.
@@ -113,6 +118,7 @@ mod tests {
         for at in 0..3 {
             let table = table_mut(&mut members, at);
             table.ownership = Some(ownership.clone().unwrap());
+            table.versions.shared = ClusterVersion::CHECKED_MERGES;
             for peer in (0..3).filter(|peer| *peer != at) {
                 table.regions.insert(format!("r{peer}"), Membership::Left);
             }
@@ -145,6 +151,15 @@ mod tests {
         assert!(!refuses(&members, 0) && !refuses(&members, 1));
         table_mut(&mut members, 1).unchecked_writes = true;
         assert!(refuses(&members, 1));
+    }
+
+    #[test]
+    fn a_copy_without_an_owner_is_not_merged_before_the_upgrade_is_finalized() {
+        for (mode, is_refused) in [(ActiveActive, true), (ActivePassive, false)] {
+            let mut members = after_disable(mode);
+            table_mut(&mut members, 1).versions.shared = ClusterVersion::CHANGES;
+            assert_eq!(refuses(&members, 1), is_refused, "{mode:?}");
+        }
     }
 
     #[test]
