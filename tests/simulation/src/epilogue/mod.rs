@@ -111,14 +111,17 @@ impl Epilogue<'_> {
             operator.replicate("lost", LOST_ROWS).await
         })?;
         self.write_for(rebuild::WRITING_TIME)?;
+        // The rollback must also lose writes that no peer has, and a fast link may have shipped all writes so far.
+        self.cut_wan();
+        self.write_for(rebuild::WRITING_TIME / 2)?;
         for (site, copy) in self.originals().iter().zip(&self.copies.clone()) {
             self.stop(site);
             site.copy_from(copy)?;
             self.sim.bounce(site.name.as_str());
         }
         self.ledger()?.note_loss(self.region, copied);
-        if cut_off {
-            self.wan().into_iter().for_each(|(a, b)| self.sim.partition(a, b));
+        if !cut_off {
+            self.repair_wan();
         }
         let restored = Rc::new(RefCell::new(Vec::new()));
         let acknowledged = restored.clone();
@@ -137,7 +140,7 @@ impl Epilogue<'_> {
             Ok(())
         })?;
         self.write_for(rebuild::WRITING_TIME / 2)?;
-        self.wan().into_iter().for_each(|(a, b)| self.sim.release(a, b));
+        self.repair_wan();
         self.step("detecting the rollback", &[], async |operator| {
             operator.await_rolled_back(false).await
         })?;
@@ -195,6 +198,18 @@ impl Epilogue<'_> {
             links.extend(peers.map(|there| (here.name.clone(), there.name.clone())));
         }
         links
+    }
+
+    fn cut_wan(&mut self) {
+        for (here, there) in self.wan() {
+            self.sim.partition(here, there);
+        }
+    }
+
+    fn repair_wan(&mut self) {
+        for (here, there) in self.wan() {
+            self.sim.release(here, there);
+        }
     }
 
     /// Stops the region, copies its nodes and starts it again.
