@@ -102,23 +102,17 @@ fn message(output: &str) -> String {
 pub fn caught(with: &Verdict, without: &Verdict, expected: &[&str]) -> Result<(), String> {
     match without {
         Verdict::Passed => {}
-        Verdict::Failed(message) => return Err(format!("it fails without the mutant too: {}", short(message))),
+        Verdict::Failed(message) => return Err(format!("it fails without the mutant too: {message}")),
         Verdict::Inconclusive(why) => return Err(format!("without the mutant: {why}")),
     }
     match with {
         Verdict::Passed => Err("it passes with the mutant".to_owned()),
         Verdict::Inconclusive(why) => Err(format!("with the mutant: {why}")),
         Verdict::Failed(message) if with.failed_unexpectedly(expected) => {
-            Err(format!("it fails with an unexpected message: {}", short(message)))
+            Err(format!("it fails with an unexpected message: {message}"))
         }
         Verdict::Failed(_) => Ok(()),
     }
-}
-
-fn short(message: &str) -> String {
-    const CHARACTERS: usize = 300;
-    let line = message.split_whitespace().collect::<Vec<_>>().join(" ");
-    line.chars().take(CHARACTERS).collect()
 }
 
 #[cfg(test)]
