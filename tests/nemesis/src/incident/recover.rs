@@ -17,6 +17,10 @@ use tidemark_client::{Row, ScanRequest, Timestamp};
 const ADVICE_MAX: usize = 4;
 /// How long the operator waits before a problem counts as lasting.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// How long the owner and the standby must not use the witness before a third region can take over.
+const WITNESS_SILENCE: Duration = Duration::from_secs(60);
+/// How often the operator repeats a forced failover during that silence.
+const FORCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an audit retries a read.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
 /// The broken promises that an error shows.
@@ -118,17 +122,68 @@ impl Run<'_> {
         self.kill(damaged).await?;
         let owner = self.describe(failover.region).await?.field("owner");
         if owner.as_deref() == Some(REGIONS[damaged]) {
-            // The failover is refused until the lease of the stopped region has run out.
-            let began = Instant::now();
-            let mut output = self.command(failover.region, &failover.line).await?;
-            while !output.is_ok() && began.elapsed() < PATIENCE {
-                output = self.command(failover.region, &failover.line).await?;
-            }
-            ensure!(output.is_ok(), "the advised failover has failed: {}", output.error());
-            self.incident.promoted = Some(failover.region);
+            let promoted = self.fail_over_as_advised(failover.clone()).await?;
+            self.incident.promoted = Some(promoted);
         }
         self.wipe(damaged, Deployment::Bare).await?;
         self.command(failover.region, "dr failback --all --yes").await
+    }
+
+    /// Repeats an advised failover until it succeeds, and returns the region that the failover has promoted.
+    ///
+    /// A region refuses the failover until the lease of the stopped owner has run out. A region also refuses if a third
+    /// region has later writes. That refusal names the third region, and the operator then fails over there.
+    async fn fail_over_as_advised(&mut self, mut failover: Advice) -> Result<usize> {
+        let began = Instant::now();
+        let mut refused_in = None;
+        loop {
+            let output = self.command(failover.region, &failover.line).await?;
+            if output.is_ok() {
+                return Ok(failover.region);
+            }
+            ensure!(
+                began.elapsed() < PATIENCE,
+                "the advised failover has failed: {}",
+                output.error()
+            );
+            let Some(elsewhere) = self.failover_elsewhere(failover.region, &output) else {
+                continue;
+            };
+            if refused_in == Some(elsewhere.region) && output.stderr.contains("stop both regions") {
+                self.fail_over_past_standby(&failover, elsewhere.region).await?;
+                return Ok(failover.region);
+            }
+            refused_in = Some(failover.region);
+            failover = elsewhere;
+        }
+    }
+
+    /// Returns the unforced failover that a refusal in `region` advises for another running region.
+    fn failover_elsewhere(&self, region: usize, refusal: &Output) -> Option<Advice> {
+        self.advice_in(region, refusal).into_iter().find(|advice| {
+            let is_unforced = advice.line.starts_with("dr failover") && !advice.line.contains("--force");
+            is_unforced && advice.region != region && self.is_up(advice.region)
+        })
+    }
+
+    /// Promotes a third region that has later writes than the standby. The witness cannot stop the standby for a third
+    /// region, so the operator stops the standby. The third region then refuses even `--force` for a minute.
+    async fn fail_over_past_standby(&mut self, failover: &Advice, standby: usize) -> Result<()> {
+        self.kill(standby).await?;
+        let forced = format!("{} --force", failover.line);
+        let began = Instant::now();
+        loop {
+            let output = self.command(failover.region, &forced).await?;
+            if output.is_ok() {
+                return self.start(standby).await;
+            }
+            ensure!(
+                began.elapsed() < WITNESS_SILENCE + PATIENCE,
+                "the forced failover has failed: {}",
+                output.error()
+            );
+            tokio::time::sleep(FORCE_INTERVAL).await;
+        }
     }
 
     /// The commands that the output suggests, the first one last.

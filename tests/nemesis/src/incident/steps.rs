@@ -87,7 +87,7 @@ impl Run<'_> {
         self.node(region).kill()
     }
 
-    async fn start(&mut self, region: usize) -> Result<()> {
+    pub(super) async fn start(&mut self, region: usize) -> Result<()> {
         self.node(region).start()?;
         self.world.regions[region].wait_ready(READY_TIMEOUT).await?;
         self.register_peers(region).await
