@@ -18,11 +18,11 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const SECRET: &str = "test-secret";
 const URL: &str = "s3://backups/tidemark/east";
 
-/// Asks SeaweedFS for its health, and reads only the status line. On a busy machine, SeaweedFS 4.18 often keeps the
+/// Requests a path from SeaweedFS, and reads only the status line. On a busy machine, SeaweedFS 4.18 often keeps the
 /// connection open despite `Connection: close`, so a client that waits for the end of the stream never finishes.
-async fn is_healthy(address: &str) -> Result<bool> {
+async fn get_succeeds(address: &str, path: &str) -> Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET /healthz HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut status_line = String::new();
     BufReader::new(stream).read_line(&mut status_line).await?;
@@ -64,7 +64,7 @@ async fn spawn_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
         .spawn()
         .context("weed")?;
     let address = format!("{ip}:8333");
-    let ready = || async { Ok(is_healthy(&address).await?.then_some(())) };
+    let ready = || async { Ok(get_succeeds(&address, "/healthz").await?.then_some(())) };
     let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
     if let Err(error) = wait_for("SeaweedFS to start", TIMEOUT, ready).await {
         server.kill().await?;
@@ -73,7 +73,7 @@ async fn spawn_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
     Ok(server)
 }
 
-/// Starts SeaweedFS with the bucket `backups`. It is killed when the child is dropped.
+/// Starts SeaweedFS, and waits until its bucket `backups` takes writes. Dropping the child kills SeaweedFS.
 async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
     let server = spawn_seaweedfs(&dir.join("seaweedfs"), ip).await?;
     let script = format!("echo s3.bucket.create -name backups | weed shell -master={ip}:9333");
@@ -85,6 +85,12 @@ async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
         .output();
     let created = tokio::time::timeout(TIMEOUT, created).await??;
     ensure!(created.status.success(), "{created:?}");
+    // For about 15 s after its start, SeaweedFS reports good health, but delays the allocation of volumes. Writes to a
+    // new bucket would wait for that allocation, and Tidemark's requests would time out.
+    let master = format!("{ip}:9333");
+    let allocation = get_succeeds(&master, "/vol/grow?collection=backups&count=7");
+    let is_allocated = tokio::time::timeout(TIMEOUT, allocation).await??;
+    ensure!(is_allocated, "SeaweedFS has not allocated the bucket's volumes");
     Ok(server)
 }
 
