@@ -149,6 +149,8 @@ impl Run<'_> {
             let Some(elsewhere) = self.failover_elsewhere(failover.region, &output) else {
                 continue;
             };
+            // With a witness, the third region refers back to the standby, which has just refused. The operator then
+            // takes the refusal's other alternative.
             if refused_in == Some(elsewhere.region) && output.stderr.contains("stop both regions") {
                 self.fail_over_past_standby(&failover, elsewhere.region).await?;
                 return Ok(failover.region);
