@@ -1,5 +1,5 @@
 # The context is a directory with one release archive, which `./x dist --sql` builds:
-#   docker build --file server/deploy/Dockerfile --tag tidemark:0.3.0 target/dist
+#   docker build --file server/deploy/Dockerfile --tag tidemark:0.4.0-dev target/dist
 
 FROM debian:trixie-slim AS archive
 ADD tidemark-*-linux-x86_64.tar.gz /archives/

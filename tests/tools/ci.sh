@@ -18,8 +18,8 @@ checks_of_group() {
 
 # The checks of `./x interop` that are too heavy for a group. Only `./x test --release` runs them in full.
 HEAVY_CHECKS=(hbase dist ansible helm::clusters upgrade)
-# A release must be able to upgrade from this commit: 0.2.0.
-PREVIOUS_RELEASE=58379b73
+# A release must be able to upgrade from this commit: 0.3.0.
+PREVIOUS_RELEASE=71698ccc
 # The parts of `./x test --release`. The release workflow gives each part a job, because a job ends after six hours.
 RELEASE_PARTS=(rust interop upgrade soak)
 

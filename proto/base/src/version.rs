@@ -5,6 +5,7 @@
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | The change log: a table setting, a state record, a command, and records in `changes` |
 //! | 3 | 0.3.0 | Bounded heals of changes, more rollup columns, removed types, the record of arrivals |
+//! | 4 | 0.4.0 | Safe defaults: more settings of a table, and grants that belong to one table |
 //!
 //! docs/internals/formats/README.md says how to add one.
 
@@ -35,6 +36,9 @@ impl ClusterVersion {
     pub const CHECKED_MERGES: ClusterVersion = ClusterVersion(3);
     /// The first version in which a node can ask a tablet's leader to wait until its lag is below a limit.
     pub const LAG_WAITS: ClusterVersion = ClusterVersion(3);
+    /// The version of release 0.4.0, which all of its new formats share. Release 0.5.0 deletes the gates on it, except
+    /// those that decide how a stored log entry applies.
+    pub const SAFE_DEFAULTS: ClusterVersion = ClusterVersion(4);
 
     /// The following version.
     pub const fn next(self) -> ClusterVersion {
@@ -67,7 +71,7 @@ impl VersionRange {
     /// The range of this release.
     pub const RELEASE: VersionRange = VersionRange {
         oldest: ClusterVersion::FIRST,
-        newest: ClusterVersion::BOUNDED_HEALS,
+        newest: ClusterVersion::SAFE_DEFAULTS,
     };
 
     /// Fails with `VERSION_UNSUPPORTED` unless the range includes `version`, which is that of `what`.
