@@ -66,9 +66,12 @@ start_azurite() {
     local sas='sv=2019-12-12&ss=b&srt=co&sp=rwc&se=2999-01-01&sig=kuCbpvdBB7tngR95IhheVJk71ETvVud93x95ctkH6ZQ%3D'
     spawn ../azurite "$TIDEMARK_TEST_AZURITE" --blobHost 172.30.0.1 --inMemoryPersistence --skipApiVersionCheck \
         --disableTelemetry --disableProductStyleUrl --silent
-    within 180 curl --fail --silent --request PUT "$endpoint/tidemark?restype=container&$sas"
-    printf '%s\n' "AZURE_STORAGE_ENDPOINT=$endpoint" AZURE_ALLOW_HTTP=true AZURE_STORAGE_ACCOUNT_NAME=devstoreaccount1 \
-        "AZURE_STORAGE_ACCOUNT_KEY=$key" >storage.env
+    local container
+    for container in witness backups; do
+        within 180 curl --fail --silent --request PUT "$endpoint/$container?restype=container&$sas"
+        printf '%s\n' "AZURE_STORAGE_ENDPOINT=$endpoint" AZURE_ALLOW_HTTP=true \
+            AZURE_STORAGE_ACCOUNT_NAME=devstoreaccount1 "AZURE_STORAGE_ACCOUNT_KEY=$key" >"$container.env"
+    done
 }
 
 start_services() {
