@@ -309,11 +309,14 @@ pub enum Reason {
     /// The client did not send the request, because the active region or the table's owner cannot serve it, and the
     /// deadline passed before an election or a failover. Retry. If the owner is lost, run `tidemark dr failover`.
     RegionNotServing,
-    /// The client did not send the request: its preferred region cannot serve, and the other region's copy of the table
-    /// is incomplete. Restore the preferred region, or address the other one directly to use what it has. A backup or
-    /// a schema change also fails with this reason if the state of its region's copy does not allow it. So does a read
-    /// of timestamps that a restore has yet to load: read a later range, or wait.
+    /// The state of this region's copy of the table does not allow the read, backup or schema change; `tidemark table
+    /// describe` shows the state. Use another region, wait until the copy is complete, or read what it has with the
+    /// option `allow-stale`. A read of timestamps that a restore has yet to load also fails with this reason: read a
+    /// later range, or wait.
     CopyIncomplete,
+    /// This region has not caught up, and a peer that responds has writes which the region lacks, so the node refuses a
+    /// read of many rows. Retry later, read in that peer, or accept the old data with the option `allow-stale`.
+    CopyStale,
 
     // Other
     /// A bug in Tidemark. Report it with the message and the node's log.

@@ -47,6 +47,10 @@ pub const EXPECT_REGION_HEADER: &str = "tidemark-expect-region";
 pub const EXPECT_ID_HEADER: &str = "tidemark-expect-id";
 /// The header of a response to `Cluster.Probe` that identifies the server: `CLUSTER/REGION/ID`.
 pub const IDENTITY_HEADER: &str = "tidemark-identity";
+/// The request header, with the value `true`, by which a read accepts a stale or incomplete copy.
+pub const ALLOW_STALE_HEADER: &str = "tidemark-allow-stale";
+/// The response header of a read from a copy that may lack writes: `behind` or `incomplete`.
+pub const STALE_HEADER: &str = "tidemark-stale";
 
 /// The public API: `tidemark.v1`.
 pub mod v1 {
