@@ -232,8 +232,9 @@ pub enum Reason {
     Superseded,
     /// Garbage collection has passed the point in time that a verification or repair uses. Run the command again.
     PinExpired,
-    /// The command would lose rows: a resync from the region that lacks data, or a discard without `--accept-loss`. Run
-    /// it in the other region, or review the rows first.
+    /// The command would lose rows: a resync from the region that lacks data, a discard without `--accept-loss`, or an
+    /// unconfirmed `replication enable` that would merge two copies or end a history window. Run it in the other
+    /// region, or review the rows first.
     WouldLoseData,
 
     // Disaster recovery
