@@ -1,4 +1,4 @@
-"""Measures this commit, and writes the tables of docs/PERFORMANCE.md, the README's fleet table and the chart.
+"""Measures this commit, and writes the tables of docs/PERFORMANCE.md, its chart, and the README's headline figures.
 
 A page names each table with the two lines `<!-- measured: NAME -->` and `<!-- end -->`. The command replaces the text
 between those lines, and changes no page unless every measurement has succeeded.
@@ -20,9 +20,11 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 OUTPUT = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "performance"
 CHART = "docs/images/comparison.svg"
-TABLES = {"release", "fleet", "fleet-cpu", "ingest", "queries", "hbase", "layouts", "floors"}
-# Each page must contain these tables, and may contain the others.
-PAGES = {"docs/PERFORMANCE.md": TABLES, "README.md": {"release", "fleet"}}
+# The marked regions of each page.
+PAGES = {
+    "docs/PERFORMANCE.md": {"release", "fleet", "fleet-cpu", "ingest", "queries", "hbase", "layouts", "floors"},
+    "README.md": {"headline"},
+}
 REGION = re.compile(r"^<!-- measured: (\S+) -->\n(?:(?!<!--).*\n)*<!-- end -->$", re.MULTILINE)
 
 VICTORIA_METRICS_VERSION_MIN = (1, 150, 0)
@@ -44,6 +46,7 @@ FLOORS = {
     "verify": 0.5,
 }
 HBASE_RATES = 9
+HEADLINE_QUERY = "sum by minute: 1 metric, all devices, open hour"
 
 
 def require(condition, message):
@@ -61,7 +64,7 @@ def check_pages():
         names = REGION.findall(text)
         require(len(names) == text.count("<!-- measured:"), f"a marked region of {page} has no end")
         require(required <= set(names), f"{page} has no region for {sorted(required - set(names))}")
-        require(set(names) <= TABLES, f"{page} has unknown regions: {sorted(set(names) - TABLES)}")
+        require(set(names) <= required, f"{page} has unknown regions: {sorted(set(names) - required)}")
 
 
 def check_code(commit):
@@ -151,16 +154,21 @@ def table(header, rows):
     return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
 
 
+def number(value):
+    """Formats a figure with the same digits as in the chart."""
+    decimals = 0 if value >= 100 else 1 if value >= 10 else 2
+    return f"{value:,.{decimals}f}"
+
+
 def figures(label, values, best=min):
-    """Returns a row whose best value is bold. The numbers have the same digits as in the chart."""
+    """Returns a row whose best value is bold."""
     winner = best(value for value in values if value is not None)
     row = [capitalized(label)]
     for value in values:
         if value is None:
             row.append("-")
             continue
-        decimals = 0 if value >= 100 else 1 if value >= 10 else 2
-        text = f"{value:,.{decimals}f}"
+        text = number(value)
         row.append(f"**{text}**" if value == winner else text)
     return row
 
@@ -212,16 +220,51 @@ def geometric_mean_row(report):
     return figures("Geometric mean, as a multiple of VictoriaMetrics' time", means)
 
 
-def release_line(run, report):
-    def version(name):
-        return store_named(report, name)["about"]["version"]
+def version_of(report, name):
+    return store_named(report, name)["about"]["version"]
 
-    line = (
-        f"Tidemark {version('tidemark')} (commit `{run['commit']}`) was measured on {run['date']}, beside "
-        f"VictoriaMetrics {version('victoria-metrics')} and QuestDB {version('questdb')}. The clients and all servers "
-        f"shared one machine with {run['machine']}."
+
+def paragraph(text):
+    return textwrap.fill(text, 120, break_on_hyphens=False)
+
+
+def build_of(report):
+    """Names the measured build. It precedes its release, because the figures are committed before the tag."""
+    return f"a development build of Tidemark {version_of(report, 'tidemark')}"
+
+
+def release_line(run, report):
+    return paragraph(
+        f"The figures are from {build_of(report)} (commit `{run['commit']}`, measured on {run['date']}), "
+        f"VictoriaMetrics {version_of(report, 'victoria-metrics')} and QuestDB {version_of(report, 'questdb')}. "
+        f"The clients and all servers shared one machine with {run['machine']}."
     )
-    return textwrap.fill(line, 120, break_on_hyphens=False)
+
+
+def headline_figures(fleet, name):
+    store = store_named(fleet, name)
+    ingest = store["runs"][0]["ingest"]
+    return {
+        "rate": number(ingest["samples_per_s"] / 1e6),
+        "bytes": number(ingest["bytes_per_sample"]),
+        "chart": number(query_times(store)[fleet["queries"].index(HEADLINE_QUERY)]),
+    }
+
+
+def headline(run, fleet):
+    ours = headline_figures(fleet, "tidemark")
+    theirs = headline_figures(fleet, "victoria-metrics")
+    method = paragraph(
+        f"These figures are for the first hour of {fleet['dataset']['devices']:,} devices, on {build_of(fleet)}. "
+        f"Three nodes and the client shared {run['machine']}. VictoriaMetrics keeps one copy and does not sync."
+    )
+    return (
+        f"- **{ours['rate']} million samples a second,** with three synced copies "
+        f"(VictoriaMetrics: {theirs['rate']}).\n"
+        f"- **{ours['bytes']} bytes on disk** for each sample and copy (VictoriaMetrics: {theirs['bytes']}).\n"
+        f"- **{ours['chart']} ms** for the whole fleet's chart of the hour (VictoriaMetrics: {theirs['chart']} ms).\n"
+        f"\n{method}"
+    )
 
 
 def measure_tables(run, options):
@@ -235,6 +278,7 @@ def measure_tables(run, options):
         floors += measure(name, arguments, parse_floor, statuses=(0, 1))
     hbase = measure("hbase", ["hbase-rate"], parse_hbase)
     return {
+        "headline": headline(run, fleet),
         "release": release_line(run, hosts),
         "fleet": table(columns(fleet, ""), ingest_rows(fleet) + query_rows(fleet, query_times, ", ms")),
         "fleet-cpu": table(columns(fleet, ": server CPU, ms"), query_rows(fleet, query_cpu)),

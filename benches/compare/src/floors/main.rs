@@ -75,7 +75,8 @@ struct Options {
     #[arg(long, value_name = "PATH")]
     tidemarkd: Option<PathBuf>,
     /// A directory with the tidemarkd and tidemark of another release. Without it, the floors that compare with it
-    /// have no reference, which is not a miss
+    /// have no reference, which is not a miss. The bounds of `fleet`, `fleet-history` and `files` are set against
+    /// commit 298d1f85, and the others against db47ec50
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// Directory for the servers' data; a temporary directory by default
