@@ -89,6 +89,8 @@ start_services() {
 install_regions() {
     follow Install
     follow "Replicate a table"
+    # The later steps check that every writer follows the owner, which only this mode requires.
+    tidemark --profile east dr mode telemetry active-passive
     expect "restarts of nodes" "$(node_stops)" 0
     grep -q '"event":"action".*alice.*CreateTable' "$LAB"/east/pods/tidemark-?.log || fail "no audit log on stdout"
 }
@@ -192,7 +194,7 @@ grow_and_scale() {
     follow "Grow the volumes"
     follow Scale
     expect "restarts of nodes" "$(node_stops)" "$before"
-    expect "volumes" "$(kubectl --context west -n db get pvc -o jsonpath="$sizes" | xargs)" "2Ti 2Ti 2Ti 2Ti 2Ti 2Ti"
+    expect "volumes" "$(kubectl --context west -n db get pvc -o jsonpath="$sizes" | xargs)" "6Ti 6Ti 6Ti 6Ti 6Ti 6Ti"
     tidemark --profile west table create spread --family m --split-at b --split-at c --split-at d
     within 300 has_nodes 6
     upgrade west --set replicas=3

@@ -11,10 +11,10 @@ PLAY='ansible-playbook -i inventory.yml playbook/deploy.yml'
 say() { printf '%4d s  %s\n' "$SECONDS" "$*"; }
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
-# Prints the Nth code block of a language in the guide.
+# Prints the Nth code block of a language in the guide, with the name of the archive under test.
 block() {
     awk -v fence="\`\`\`$1" -v n="$2" '$0 == "```" { on = 0 } on; $0 == fence { on = ++seen == n }' \
-        "$HERE/../../../docs/operations/deploy.md"
+        "$HERE/../../../docs/operations/deploy.md" | sed "s/tidemark-VERSION-linux-x86_64/$OLD/g"
 }
 
 operator() { on operator "$(block sh 3 | head -n 1); $1"; }
@@ -58,6 +58,10 @@ install_two_regions() {
         tidemark --profile east token list | grep "\"expires\":\"2"' >/dev/null
     changes_nothing
     say "a second run changes nothing"
+    sed -i s/ttl=30d/ttl=20d/ "$HOME_DIR/inventory.yml"
+    refused 'does not match'
+    sed -i s/ttl=20d/ttl=30d/ "$HOME_DIR/inventory.yml"
+    say "a table that differs from the inventory is reported"
 }
 
 start_broker() {
