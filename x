@@ -146,7 +146,7 @@ absolute() {
 
 require_linux() {
     [[ $OSTYPE == linux* ]] ||
-        die "./x $command needs Linux; use ./x build and the README's tour instead"
+        die "./x $command needs Linux; use ./x build and docs/getting-started.md instead"
 }
 
 format() {

@@ -124,7 +124,7 @@ fn walk(folder: &Path, prefix: &str, files: &mut Vec<File>) {
         let path = format!("{prefix}{name}");
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
-            // `tidemark-dev*` are the data directories of the README's tour.
+            // `tidemark-dev*` are the data directories of docs/getting-started.md.
             if !SKIPPED.contains(&name.as_str()) && !name.starts_with("tidemark-dev") {
                 walk(&entry.path(), &format!("{path}/"), files);
             }
