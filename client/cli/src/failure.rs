@@ -45,6 +45,16 @@ impl Failure {
         Failure::new(ExitStatus::Usage, message)
     }
 
+    /// The usage error for an argument that a parser has rejected.
+    pub(crate) fn of_argument(error: tidemark_base::Error) -> Failure {
+        Failure::usage(error.message()).hint(error.next_action())
+    }
+
+    /// The message and the next step in one line, for clap's report of an invalid value.
+    pub(crate) fn with_next_step(&self) -> String {
+        format!("{}; {}", self.message, self.hint)
+    }
+
     /// Suggests a next step, unless one is already set.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Failure {
         if self.hint.is_empty() {

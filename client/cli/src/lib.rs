@@ -21,6 +21,10 @@
 //! To add a command, add a module to `commands`, a variant to `args::Command` and its name to `args::HELP`. Then run
 //! `./x docs` to regenerate docs/reference/cli.md.
 
+// It comes first, because its macro applies only to the modules that follow.
+#[macro_use]
+mod stderr;
+
 mod args;
 mod columns;
 mod commands;
@@ -36,7 +40,6 @@ mod profiles;
 #[cfg(test)]
 mod reference;
 mod signals;
-mod stderr;
 mod syntax;
 mod wide;
 
@@ -51,13 +54,17 @@ fn has_secret_argument() -> bool {
 
 /// Parses the process's arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    // clap exits by itself after printing help (code 0) or a usage error (code 2).
     let cli = match args::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && has_secret_argument() => {
             let message = "the arguments are invalid, and are not shown because one of them may contain a secret";
             let hint = "put credentials into the environment, and see the command's --help";
             return failure::Failure::usage(message).hint(hint).report();
+        }
+        // clap repeats an invalid argument as it is, and a script may have taken that argument from a device.
+        Err(error) if error.use_stderr() => {
+            stderr::say(error.to_string().trim_end());
+            return ExitCode::from(failure::ExitStatus::Usage as u8);
         }
         Err(error) => error.exit(),
     };

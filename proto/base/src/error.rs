@@ -3,6 +3,8 @@
 //! it differently from every existing one.
 
 use crate::Reason;
+use crate::terminal::printable;
+use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 use strum::{EnumIter, EnumString, IntoStaticStr};
@@ -85,7 +87,7 @@ impl Error {
             kind,
             reason,
             object: String::new(),
-            message: message.into(),
+            message: without_controls(message.into()),
             action: String::new(),
             retry_after: None,
         }))
@@ -113,13 +115,13 @@ impl Error {
 
     /// Sets the affected object (`table telemetry`).
     pub fn object(mut self, object: impl Into<String>) -> Error {
-        self.0.object = object.into();
+        self.0.object = without_controls(object.into());
         self
     }
 
     /// Sets the suggested next step (`create the family: tidemark table alter …`).
     pub fn action(mut self, action: impl Into<String>) -> Error {
-        self.0.action = action.into();
+        self.0.action = without_controls(action.into());
         self
     }
 
@@ -152,6 +154,14 @@ impl Error {
     /// The suggested retry delay, if any.
     pub fn delay(&self) -> Option<Duration> {
         self.0.retry_after
+    }
+}
+
+/// An error may quote a user's text, and any client may print the error.
+fn without_controls(text: String) -> String {
+    match printable(&text) {
+        Cow::Borrowed(_) => text,
+        Cow::Owned(escaped) => escaped,
     }
 }
 

@@ -40,13 +40,19 @@ pub fn qualifier_name(qualifier: &[u8]) -> String {
     }
 }
 
+/// A qualifier in the setting `type.QUALIFIER=TYPE`: [escaped](escape), and without the separators of settings.
+pub fn qualifier_in_setting(qualifier: &[u8]) -> String {
+    escape_if(qualifier, |c| c.is_control() || matches!(c, ',' | '='))
+}
+
 /// Splits a name such as `co2#string`, which stands for the values of that type in a column of another.
 pub fn split_type(name: &str) -> Option<(&str, ValueType)> {
     let (column, value_type) = name.rsplit_once('#')?;
     Some((column, value_type.parse().ok()?))
 }
 
-fn push_hex(text: &mut String, bytes: &[u8]) {
+/// Appends each byte as `\xNN`.
+pub fn push_hex(text: &mut String, bytes: &[u8]) {
     for byte in bytes {
         // Writing to a string cannot fail.
         let _ = write!(text, "\\x{byte:02x}");

@@ -22,7 +22,8 @@
 //! | [`value`] | value types, their stored and text forms |
 //! | [`column_types`] | the types of a family's columns, and how they change |
 //! | [`escape`] | the text form of keys and other bytes |
-//! | [`duration`] | the text form of durations |
+//! | [`duration`], [`time`] | the text forms of durations and times |
+//! | [`terminal`], [`shell`] | text that is safe to print, and words that are safe to paste |
 //! | [`codec`] | bounds-checked decoding and varints |
 //! | [`batch`] | the packed batch: the encoding of writes |
 //! | [`normalize`] | resolves conflicts within one row mutation (R5) |
@@ -62,6 +63,9 @@ pub mod rollup;
 pub mod row_entry;
 pub mod schema;
 pub mod selector;
+pub mod shell;
+pub mod terminal;
+pub mod time;
 pub mod value;
 pub mod version;
 

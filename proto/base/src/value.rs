@@ -12,6 +12,8 @@ pub use crate::column_types::ColumnTypes;
 
 use crate::Reason;
 use crate::error::{Error, Result};
+use crate::escape::qualifier_in_setting;
+use crate::shell::quote;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::fmt;
@@ -92,7 +94,9 @@ impl ValueType {
             ),
             (ValueType::Bytes, _) => (
                 format!("the value has type {given}"),
-                format!("write it as text, or to a typed family: tidemark table alter --add-family NAME:type={given}"),
+                format!(
+                    "write it as text, or to a typed family: tidemark table alter TABLE --add-family NAME:type={given}"
+                ),
             ),
             _ if given.is_bytewise() => (
                 "the value is text or raw bytes".to_owned(),
@@ -146,11 +150,14 @@ impl ValueType {
 
 /// The command that gives a column a type, for the action of an error.
 pub fn retype_command(family: &str, qualifier: &[u8], value_type: impl fmt::Display) -> String {
-    let name = excerpt(qualifier)
-        .replace(',', "\\x2c")
-        .replace('=', "\\x3d")
-        .replace('\'', "\\x27");
-    format!("tidemark table alter TABLE --set-family '{family}:type.{name}={value_type}'")
+    // An error's texts have a limited length on the wire, and a shortened name would be that of another column.
+    const NAME_BYTES_MAX: usize = 512;
+    let mut name = qualifier_in_setting(qualifier);
+    if name.len() > NAME_BYTES_MAX {
+        name = "QUALIFIER".to_owned();
+    }
+    let setting = quote(&format!("{family}:type.{name}={value_type}"));
+    format!("tidemark table alter TABLE --set-family {setting}")
 }
 
 /// `FAMILY:QUALIFIER` for an error message, with the qualifier [shortened](excerpt).
@@ -367,6 +374,14 @@ impl fmt::Display for Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_command_that_sets_a_type_has_the_whole_name_or_none() {
+        let long = "x".repeat(100);
+        let command = retype_command("m", format!("{long} a,b\\").as_bytes(), ValueType::String);
+        assert!(command.ends_with(&format!(r"'m:type.{long} a\x2cb\\=string'")), "{command}");
+        assert!(retype_command("m", &[b'x'; 600], ValueType::Bool).ends_with(" m:type.QUALIFIER=bool"));
+    }
 
     #[test]
     fn values_survive_their_text_and_stored_forms() {

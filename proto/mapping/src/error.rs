@@ -56,10 +56,7 @@ impl fmt::Display for MappingError {
         match &self.next {
             None => Ok(()),
             Some(NextStep::Hint(hint)) => write!(f, "; {hint}"),
-            Some(NextStep::Flags(flags)) => {
-                let words: Vec<String> = flags.iter().map(|flag| quote(flag)).collect();
-                write!(f, " (for example, {})", words.join(" "))
-            }
+            Some(NextStep::Flags(flags)) => write!(f, " (for example, {})", tidemark_base::shell::flags(flags)),
         }
     }
 }
@@ -78,16 +75,6 @@ pub(crate) fn invalid(message: impl Into<String>) -> MappingError {
 /// An error that `flags` resolve.
 pub(crate) fn ask(message: impl Into<String>, flags: &[&str]) -> MappingError {
     MappingError::usage(message).flags(flags)
-}
-
-/// Quotes a word for a POSIX shell, if necessary.
-pub fn quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+@".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
 }
 
 /// The start of `text` in double quotes, for a message.

@@ -32,7 +32,7 @@ pub mod time;
 
 pub use self::column_rules::ColumnRules;
 pub use self::envelope::Envelope;
-pub use self::error::{MappingError, NextStep, excerpt, quote};
+pub use self::error::{MappingError, NextStep, excerpt};
 pub use self::mapper::{Mapper, Point, Rejected};
 pub use self::options::{MessageFormat, Options, SHIPPED, split_lists};
 pub use self::row_key::Template;

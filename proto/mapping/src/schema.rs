@@ -1,6 +1,7 @@
 //! Finds a reading's column in the table, and converts its text to a value of the column's type.
 
-use crate::error::{MappingError, NextStep, Result, ask, excerpt, invalid, quote};
+use tidemark_base::shell::option;
+use crate::error::{MappingError, NextStep, Result, ask, excerpt, invalid};
 use crate::export::unescape_field;
 use crate::number::{Numbers, has_leading_zero, short_decimal};
 use crate::record::{Notation, Reading};
@@ -330,8 +331,8 @@ fn advise(error: MappingError, reading: &Reading<'_>, family: &str, qualifier: &
     match &error.next {
         _ if !error.message.starts_with("TYPE_MISMATCH") => error,
         _ if is_quoted && (reading.text.parse::<f64>().is_ok() || ValueType::Bool.parse(reading.text).is_ok()) => {
-            let name = quote(&String::from_utf8_lossy(reading.name));
-            error.hint(format!("it is quoted; to convert it, add --unquote {name}; {retype}"))
+            let unquote = option("--unquote", &String::from_utf8_lossy(reading.name));
+            error.hint(format!("it is quoted; to convert it, add {unquote}; {retype}"))
         }
         Some(NextStep::Hint(hint)) => {
             let hint = format!("{hint}; {retype}");
@@ -362,9 +363,11 @@ fn plain_number(reading: &Reading<'_>, value_type: ValueType) -> Option<Value> {
 
 fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {
     if reading.notation == Notation::Records {
-        let name = quote(&String::from_utf8_lossy(reading.name));
+        let name = String::from_utf8_lossy(reading.name);
         return Err(invalid("the value is an array of objects").hint(format!(
-            "store them with --records {name}, or leave them out with --exclude {name}"
+            "store them with {}, or leave them out with {}",
+            option("--records", &name),
+            option("--exclude", &name)
         )));
     }
     let is_quoted = reading.notation == Notation::Declared(ValueType::String);
@@ -412,7 +415,7 @@ fn mismatch(text: &str, value_type: ValueType) -> MappingError {
         excerpt(text)
     ));
     if text.len() <= 12 && text.parse::<f64>().is_err() && ValueType::Bool.parse(text).is_err() {
-        error.hint(format!("if it marks a missing reading, add --missing {}", quote(text)))
+        error.hint(format!("if it marks a missing reading, add {}", option("--missing", text)))
     } else {
         error
     }

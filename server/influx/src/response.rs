@@ -57,7 +57,7 @@ impl HttpError {
             503 => "unavailable",
             _ => "invalid",
         };
-        let mut body = json!({"code": code, "message": self.message});
+        let mut body = json!({"code": code, "message": tidemark_base::terminal::printable(&self.message)});
         if let Some(line) = self.line {
             body["line"] = line.into();
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
+use tidemark_base::terminal::{log_line, printable_json};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -19,15 +20,17 @@ const WRITE_WAIT: Duration = Duration::from_millis(250);
 struct Output {
     lines: SyncSender<(Vec<u8>, SyncSender<()>)>,
     hangs: Arc<AtomicBool>,
+    is_json: bool,
 }
 
 impl Output {
-    fn start(mut target: impl Write + Send + 'static) -> io::Result<Output> {
+    fn start(mut target: impl Write + Send + 'static, is_json: bool) -> io::Result<Output> {
         let (lines, queued) = sync_channel::<(Vec<u8>, SyncSender<()>)>(LINES_QUEUED_MAX);
         let hangs = Arc::new(AtomicBool::new(false));
         let output = Output {
             lines,
             hangs: hangs.clone(),
+            is_json,
         };
         std::thread::Builder::new()
             .name("tidemark-log".to_owned())
@@ -43,8 +46,13 @@ impl Output {
 
 impl Write for &Output {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let text = if self.is_json {
+            printable_json(&String::from_utf8_lossy(line)).into_owned()
+        } else {
+            log_line(line)
+        };
         let (done, written) = sync_channel(0);
-        let is_queued = self.lines.try_send((line.to_vec(), done)).is_ok();
+        let is_queued = self.lines.try_send((text.into_bytes(), done)).is_ok();
         if is_queued && !self.hangs.load(Ordering::Relaxed) {
             let has_timed_out = written.recv_timeout(WRITE_WAIT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout);
             self.hangs.store(has_timed_out, Ordering::Relaxed);
@@ -61,13 +69,15 @@ impl Write for &Output {
 pub fn start(settings: &Settings) -> Result<()> {
     let level = &settings.raw.log.level;
     let filter = filter(level)?;
-    let output = Output::start(std::io::stderr()).context("cannot start logging")?;
+    let is_json = settings.raw.log.format == "json";
+    let output = Output::start(std::io::stderr(), is_json).context("cannot start logging")?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(Arc::new(output));
-    let outcome = match settings.raw.log.format.as_str() {
-        "json" => builder.json().try_init(),
-        _ => builder.with_ansi(false).try_init(),
+    let outcome = if is_json {
+        builder.json().try_init()
+    } else {
+        builder.with_ansi(false).try_init()
     };
     outcome.map_err(|e| anyhow::anyhow!("cannot start logging: {e}"))
 }
@@ -119,11 +129,28 @@ mod tests {
     }
 
     #[test]
+    fn a_field_brings_no_control_character_into_the_log() {
+        for (is_json, expected) in [(false, r"\x1b[2J\xc2\x9b\x0a"), (true, r"\u001b[2J\u009b\n")] {
+            let (reader, pipe) = io::pipe().unwrap();
+            let output = Arc::new(Output::start(pipe, is_json).unwrap());
+            let builder = tracing_subscriber::fmt().with_ansi(false).with_writer(output);
+            let log = || tracing::warn!(row = %"\u{1b}[2J\u{9b}\n.", "refused");
+            if is_json {
+                tracing::subscriber::with_default(builder.json().finish(), log);
+            } else {
+                tracing::subscriber::with_default(builder.finish(), log);
+            }
+            let line = io::BufRead::lines(io::BufReader::new(reader)).next().unwrap().unwrap();
+            assert!(line.contains(expected), "{line}");
+        }
+    }
+
+    #[test]
     fn an_output_that_hangs_blocks_nobody() {
         let (mut reader, pipe) = io::pipe().unwrap();
-        let output = Output::start(pipe).unwrap();
+        let output = Output::start(pipe, false).unwrap();
         for _ in 0..2 * LINES_QUEUED_MAX {
-            (&output).write_all(&[b'x'; 100]).unwrap();
+            (&output).write_all(&[b'x'; 99]).unwrap();
         }
         drop(output);
         let written = io::copy(&mut reader, &mut io::sink()).unwrap() as usize / 100;

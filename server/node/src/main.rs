@@ -4,6 +4,7 @@ mod system;
 
 use clap::Parser;
 use std::process::ExitCode;
+use tidemark_base::terminal::printable;
 use tidemark_node::config::args::{Cli, Command, ConfigAction};
 use tidemark_node::identity::Excluded;
 use tidemark_node::{config::check, serve};
@@ -22,7 +23,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // Logging may not be set up yet, so print settings and startup errors directly.
-            eprintln!("tidemarkd: {error:#}");
+            eprintln!("tidemarkd: {}", printable(&format!("{error:#}")));
             if error.is::<Excluded>() {
                 ExitCode::from(Excluded::EXIT_STATUS)
             } else {

@@ -16,6 +16,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use tidemark_base::aggregate::time_zone;
+use tidemark_base::time::parse_time_in;
 use tidemark_client::{AggregateGroup, AggregateRequest, Interval, Number, NumberForm, Sample, SampleValue};
 
 /// The columns that follow those of a group's key.
@@ -80,13 +81,15 @@ pub(crate) struct Aggregate {
 
 pub(crate) async fn run(mut aggregate: Aggregate, context: &Context) -> Result<()> {
     let zone = aggregate.timezone.as_deref().map(time_zone).transpose();
-    let zone = zone.map_err(|error| Failure::usage(error.message()).hint(error.next_action()))?;
+    let zone = zone.map_err(Failure::of_argument)?;
     if let Some(zone) = &zone {
+        let now = Timestamp::now().as_microsecond();
         let Selection {
             cells, silent_since, ..
         } = &mut aggregate.selection;
         for bound in [&mut cells.since, &mut cells.until, silent_since].into_iter().flatten() {
-            add_offset(bound, zone);
+            // In UTC, `--since 2024-04-01` would cut off a part of the local day.
+            *bound = format_time(parse_time_in(bound, now, zone).map_err(Failure::of_argument)?);
         }
     }
     let request = aggregate.request()?;
@@ -144,7 +147,7 @@ impl Aggregate {
         let time = |sample: &Option<Sample>| sample.as_ref().map(|sample| local_time(sample.timestamp, zone));
         let value = |sample: &Option<Sample>| match sample.as_ref().map(|sample| &sample.value) {
             Some(SampleValue::Number(found)) => number(Some(*found)),
-            Some(SampleValue::String(text)) => text.as_str().into(),
+            Some(SampleValue::String(text)) => escape(text.as_bytes()).into(),
             None => Value::Null,
         };
         let key = [
@@ -184,16 +187,5 @@ fn local_time(micros: i64, zone: Option<&TimeZone>) -> String {
     match (zone, Timestamp::from_microsecond(micros)) {
         (Some(zone), Ok(time)) => time.display_with_offset(zone.to_offset(time)).to_string(),
         _ => format_time(micros),
-    }
-}
-
-/// Reads a date or time without an offset in `zone`. In UTC, `--since 2024-04-01` would cut off part of the local day.
-fn add_offset(text: &mut String, zone: &TimeZone) {
-    if text.contains('-')
-        && text.trim().parse::<Timestamp>().is_err()
-        && let Ok(local) = text.trim().parse::<jiff::civil::DateTime>()
-        && let Ok(time) = zone.to_timestamp(local)
-    {
-        *text = time.to_string();
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::commands::archive;
 use crate::commands::import::with_suffix;
-use crate::confirm::quote;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::OutputFormat;
@@ -208,7 +207,7 @@ impl Changes {
                 "add --heal-gaps for the cells of the gap, or read older changes with --from and --archive",
             ),
             Reason::ChangesOff => {
-                failure.replace_hint(format!("tidemark table alter {} --changes 6h", quote(&self.table)))
+                failure.replace_hint(format!("tidemark table alter {} --changes 6h", self.table))
             }
             _ => failure,
         }

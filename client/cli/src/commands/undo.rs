@@ -1,7 +1,9 @@
 //! `tidemark undo`: takes back the deletes of an interval, or all its writes.
 
 use crate::commands::rollup::{RollupBefore, refresh_after_undo, rollups_of};
-use crate::confirm::{confirm, quote};
+use crate::confirm::confirm;
+use crate::syntax::command_line::connection_options;
+use tidemark_base::shell::option;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::print_record;
@@ -18,18 +20,6 @@ const CONCURRENCY: usize = 4;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the command looks for later changes, for a hint.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The options that choose the cluster and the credentials. Each has a value, which is no secret.
-const CONNECTION_OPTIONS: [&str; 9] = [
-    "--address",
-    "--region-addresses",
-    "--expect-region",
-    "--cluster",
-    "--profile",
-    "--ca",
-    "--cert",
-    "--key",
-    "--token-file",
-];
 
 /// Take back the deletes of an interval, or all its writes, in all regions
 #[derive(Debug, Args)]
@@ -278,28 +268,17 @@ fn by_tablet(rows: &RowRange, split_at: &[Vec<u8>]) -> impl Iterator<Item = RowR
 /// The command that undoes the deletes of an interval in the selected rows, with this process's connection.
 pub(super) fn command(table: &str, rows: &Selection, committed: &Range<Timestamp>) -> String {
     let [from, to] = [committed.start, committed.end].map(|time| format_time(time.as_micros()));
-    let mut words = ["tidemark", "undo", table, "--from", &from, "--to", &to]
-        .map(str::to_owned)
-        .to_vec();
-    for (flag, key) in [
+    let mut words = vec![format!("tidemark undo {table} --from {from} --to {to}")];
+    for (flag, value) in [
         ("--prefix", &rows.prefix),
         ("--start", &rows.start),
         ("--end", &rows.end),
         ("--since", &rows.cells.since),
         ("--until", &rows.cells.until),
     ] {
-        words.extend(key.as_ref().map(|key| format!("{flag}={key}")));
+        words.extend(value.as_ref().map(|value| option(flag, value)));
     }
-    words.extend(rows.cells.columns.iter().map(|column| format!("--column={column}")));
-    let mut given = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
-    while let Some(argument) = given.next() {
-        match argument.split_once('=') {
-            Some((name, _)) if CONNECTION_OPTIONS.contains(&name) => words.push(argument),
-            None if CONNECTION_OPTIONS.contains(&&argument[..]) => {
-                words.extend([argument].into_iter().chain(given.next()))
-            }
-            _ => {}
-        }
-    }
-    words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
+    words.extend(rows.cells.columns.iter().map(|column| option("--column", column)));
+    words.extend(connection_options());
+    words.join(" ")
 }

@@ -1,8 +1,10 @@
 //! Prints records as an aligned table, JSON, JSON lines or CSV.
 //!
 //! All formats stream. Tables are printed in pages of [`TABLE_ROWS`] records, each with its own column widths. JSON is
-//! a single array. `null` is an empty field in tables and CSV.
+//! a single array. `null` is an empty field in tables and CSV. No format has control characters, and no CSV field
+//! starts a formula.
 
+mod formula;
 mod report;
 mod table;
 
@@ -12,8 +14,10 @@ use crate::syntax::bytes::escape;
 use crate::syntax::time::format_time;
 use clap::ValueEnum;
 use serde_json::Value;
+use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use tidemark_base::column_types::ColumnType;
+use tidemark_base::terminal::{printable, printable_json};
 use tidemark_client::{Cell, Family, Row};
 use tidemark_mapping::export::spells_value;
 
@@ -77,7 +81,10 @@ impl<W: Write> Printer<W> {
         let out = match format {
             OutputFormat::Csv => {
                 let mut csv = csv::Writer::from_writer(out);
-                csv.write_record(&columns)?;
+                for name in &columns {
+                    csv.write_field(formula::inert(name).as_bytes())?;
+                }
+                csv.write_record(None::<&[u8]>)?;
                 Sink::Csv(Box::new(csv))
             }
             _ => Sink::Plain(out),
@@ -95,7 +102,15 @@ impl<W: Write> Printer<W> {
     pub(crate) fn push(&mut self, record: Vec<Value>) -> Result<()> {
         self.records += 1;
         match &mut self.out {
-            Sink::Csv(csv) => csv.write_record(record.iter().map(text))?,
+            Sink::Csv(csv) => {
+                for value in &record {
+                    match value {
+                        Value::Number(number) => csv.write_field(number.to_string())?,
+                        other => csv.write_field(formula::inert(&text(other)).as_bytes())?,
+                    }
+                }
+                csv.write_record(None::<&[u8]>)?;
+            }
             Sink::Plain(_) if self.format == OutputFormat::Table => {
                 self.held.push(record);
                 if self.held.len() >= TABLE_ROWS {
@@ -136,8 +151,9 @@ impl<W: Write> Printer<W> {
     fn print_table(&mut self) -> Result<()> {
         let records = std::mem::take(&mut self.held)
             .into_iter()
-            .map(|record| record.iter().map(text).collect());
-        let (table, omitted) = table::fitted(&self.columns, records.collect(), table::width());
+            .map(|record| record.iter().map(table_text).collect());
+        let header: Vec<String> = self.columns.iter().map(|name| printable(name).into_owned()).collect();
+        let (table, omitted) = table::fitted(&header, records.collect(), table::width());
         if !omitted.is_empty() && self.records <= TABLE_ROWS as u64 {
             say(format!(
                 "note: there is no room for {}; use --output csv or a wider terminal",
@@ -231,7 +247,7 @@ pub(crate) fn print_record(format: OutputFormat, fields: &[(&str, Value)]) -> Re
     let record: Vec<Value> = fields.iter().map(|(_, value)| value.clone()).collect();
     match format {
         OutputFormat::Table => {
-            let pairs = fields.iter().map(|(name, value)| [(*name).to_owned(), text(value)]);
+            let pairs = fields.iter().map(|(name, value)| [(*name).to_owned(), table_text(value)]);
             writeln!(out, "{}", table::pairs(pairs, table::width()))?;
         }
         OutputFormat::Json | OutputFormat::Jsonl => writeln!(out, "{}", object(&columns, &record))?,
@@ -251,17 +267,21 @@ fn object(columns: &[String], record: &[Value]) -> String {
     let fields: Vec<String> = fields
         .map(|(name, value)| format!("{}:{value}", Value::from(name.as_str())))
         .collect();
-    format!("{{{}}}", fields.join(","))
+    format!("{{{}}}", printable_json(&fields.join(",")))
 }
 
 /// Formats a value for a table or CSV field.
-fn text(value: &Value) -> String {
+fn text(value: &Value) -> Cow<'_, str> {
     match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Array(values) => values.iter().map(text).collect::<Vec<_>>().join(" "),
-        other => other.to_string(),
+        Value::Null => "".into(),
+        Value::String(text) => text.into(),
+        Value::Array(values) => values.iter().map(text).collect::<Vec<_>>().join(" ").into(),
+        other => other.to_string().into(),
     }
+}
+
+fn table_text(value: &Value) -> String {
+    printable(&text(value)).into_owned()
 }
 
 #[cfg(test)]
@@ -276,6 +296,30 @@ mod tests {
         }
         printer.finish().unwrap();
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn no_format_prints_a_control_character() {
+        let text = "\u{1b}]0;a\u{7}\r\t\u{7f}\u{9b}";
+        for format in OutputFormat::value_variants() {
+            let mut out = Vec::new();
+            let mut printer = Printer::new(*format, vec![text.into(), "list".into()], &mut out).unwrap();
+            printer.push(vec![text.into(), vec![text].into()]).unwrap();
+            printer.finish().unwrap();
+            let out = String::from_utf8(out).unwrap();
+            assert!(!out.replace('\n', "").contains(char::is_control), "{out:?}");
+        }
+        let json = print(OutputFormat::Jsonl, &[vec![text.into(), 1.into()]]);
+        assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["row"], text);
+    }
+
+    #[test]
+    fn neither_a_header_nor_a_list_starts_a_formula() {
+        let mut out = Vec::new();
+        let mut printer = Printer::new(OutputFormat::Csv, vec!["=a".into(), "b".into()], &mut out).unwrap();
+        printer.push(vec![vec!["@x", "y"].into(), (-3.5).into()]).unwrap();
+        printer.finish().unwrap();
+        assert_eq!(String::from_utf8(out).unwrap(), "\\x3da,b\n\\x40x y,-3.5\n");
     }
 
     #[test]

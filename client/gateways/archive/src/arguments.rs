@@ -2,14 +2,12 @@
 
 use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 use tidemark_base::duration::parse_duration;
 use tidemark_client::Timestamp;
-use tidemark_serving::{Login, Rows};
+use tidemark_serving::{Login, Rows, time_arg};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -102,7 +100,7 @@ pub struct Backfill {
     pub parallel: NonZeroUsize,
     /// Go day by day from this time on, and archive all older cells in one last step [default: the longest TTL before
     /// the archive began, or 30 days]
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     pub daily_from: Option<Timestamp>,
 }
 
@@ -153,10 +151,10 @@ pub struct Changes {
     /// The table
     pub table: String,
     /// The first commit time: RFC 3339, a date, an offset such as -15m, or a Unix time such as 1709251200s
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     pub from: Timestamp,
     /// Print only the changes that were committed before this time, and then exit
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     pub until: Option<Timestamp>,
     /// The table's archive
     #[arg(long, value_name = "URL")]
@@ -185,34 +183,4 @@ fn buffer_bytes(text: &str) -> Result<usize, &'static str> {
         Ok(size) if (ByteSize::kib(64)..=ByteSize::gib(4)).contains(&size) => Ok(size.as_u64() as usize),
         _ => Err("use a size from 64KiB to 4GiB"),
     }
-}
-
-fn time(text: &str) -> Result<Timestamp, &'static str> {
-    let time = relative_time(text)
-        .or_else(|| unix_time(text))
-        .or_else(|| calendar_time(text));
-    time.ok_or("use RFC 3339 (2013-12-02T21:15:00Z), -15m, now, or a Unix time with its unit (1709251200s)")
-}
-
-fn relative_time(text: &str) -> Option<Timestamp> {
-    match text.split_at_checked(1)? {
-        ("n", "ow") => Some(Timestamp::now()),
-        ("-", offset) => Some(Timestamp::now() - parse_duration(offset)?),
-        ("+", offset) => Some(Timestamp::now() + parse_duration(offset)?),
-        _ => None,
-    }
-}
-
-/// As in `tidemark`, a time outside 1980 to 2199 needs an `@`, because `15s` usually means `-15s`.
-fn unix_time(text: &str) -> Option<Timestamp> {
-    let since_epoch = text.strip_prefix('@').unwrap_or(text);
-    let micros = i64::try_from(parse_duration(since_epoch)?.as_micros()).ok()?;
-    let is_plausible = (315_532_800..7_258_118_400).contains(&(micros / 1_000_000));
-    (is_plausible || since_epoch != text).then_some(Timestamp::from_micros(micros))
-}
-
-fn calendar_time(text: &str) -> Option<Timestamp> {
-    let in_utc = |_| TimeZone::UTC.to_timestamp(text.parse::<DateTime>()?);
-    let time = text.parse::<jiff::Timestamp>().or_else(in_utc).ok()?;
-    Some(Timestamp::from_micros(time.as_microsecond()))
 }

@@ -42,20 +42,20 @@ mod view;
 use arguments::{Arguments, Command};
 use clap::Parser;
 use error::ArchiveError;
-use std::io::{ErrorKind, IsTerminal, Write};
+use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
-use tracing_subscriber::EnvFilter;
 
 /// The commands run on the main thread, where the kernel's blocking calls hold up neither connections nor metrics.
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    log_to_stderr();
+    // The kernel logs each of its steps, and errors that this program handles.
+    tidemark_serving::log_to_stderr("info,delta_kernel=off");
     match execute(arguments).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(ArchiveError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error}");
+            tidemark_serving::say(format_args!("error: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -81,14 +81,4 @@ async fn execute(arguments: Arguments) -> error::Result<()> {
             write!(std::io::stdout(), "{}", view::statement(view).await).map_err(ArchiveError::Output)
         }
     }
-}
-
-/// The kernel logs each of its steps, and errors that this program handles.
-fn log_to_stderr() {
-    tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,delta_kernel=off")))
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal())
-        .with_target(false)
-        .init();
 }

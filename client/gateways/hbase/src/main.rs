@@ -9,9 +9,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    tidemark_serving::log_to_stderr();
+    tidemark_serving::log_to_stderr("info");
     tidemark_hbase::run(arguments).unwrap_or_else(|error| {
-        eprintln!("error: {error:#}");
+        tidemark_serving::say(format_args!("error: {error:#}"));
         ExitCode::FAILURE
     })
 }

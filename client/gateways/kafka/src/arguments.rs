@@ -6,7 +6,7 @@ use clap::{Parser, ValueEnum};
 use jiff::Timestamp;
 use std::path::PathBuf;
 use tidemark_mapping::MessageFormat;
-use tidemark_serving::Login;
+use tidemark_serving::{Login, time_arg};
 
 const HELP_TEMPLATE: &str = "{about}
 
@@ -108,14 +108,15 @@ pub(crate) enum Commit {
     Local,
 }
 
-/// Takes no duration such as `1h`, with which every restart would skip other messages.
-pub(crate) fn past_time(text: &str) -> Result<Timestamp, &'static str> {
-    let time = text.parse().or_else(|_| format!("{text}T00:00:00Z").parse());
-    let time = time.map_err(|_| "give a date, or a time with its zone, such as 2026-03-01T12:00:00Z")?;
-    if !(Timestamp::UNIX_EPOCH..=Timestamp::now()).contains(&time) {
-        return Err("give a time between 1970 and now");
+/// Takes no relative time such as `-1h`, with which every restart would skip other messages.
+pub(crate) fn past_time(text: &str) -> Result<Timestamp, String> {
+    if text.trim() == "now" || text.trim().starts_with(['-', '+']) {
+        return Err("give a date or a fixed time, such as 2026-03-01T12:00:00Z".to_owned());
     }
-    Ok(time)
+    match Timestamp::from_microsecond(time_arg(text)?.as_micros()) {
+        Ok(time) if (Timestamp::UNIX_EPOCH..=Timestamp::now()).contains(&time) => Ok(time),
+        _ => Err("give a time between 1970 and now".to_owned()),
+    }
 }
 
 /// librdkafka would take a pattern too, which could match the dead-letter topic.

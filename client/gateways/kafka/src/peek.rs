@@ -1,5 +1,6 @@
 //! Reads partitions without joining the group or committing: for `--dry-run`, and to find a corrupt batch.
 
+use tidemark_base::terminal::printable_json;
 use crate::arguments::Arguments;
 use crate::client_log::Log;
 use crate::failure::{Failure, Positions, is_corrupt};
@@ -111,8 +112,8 @@ pub(crate) fn dry_run(
         if read.map_err(Failure::into_error)? > 0 {
             eprintln!("skipped: {place} has a routine message or no value");
         }
-        out.write_all(lines.as_bytes())?;
-        causes.iter().for_each(|cause| eprintln!("{cause}"));
+        out.write_all(printable_json(&lines).as_bytes())?;
+        causes.iter().for_each(tidemark_serving::say);
         (messages, rejected) = (messages + 1, rejected + usize::from(!causes.is_empty()));
     }
     ensure!(

@@ -60,7 +60,8 @@ impl Error {
     pub fn new(code: &str, message: impl ToString) -> Error {
         Error {
             code: code.to_owned(),
-            message: message.to_string(),
+            // It may quote a device's text, and psql prints it as it is.
+            message: tidemark_base::terminal::printable(&message.to_string()).into_owned(),
             hint: String::new(),
         }
     }

@@ -36,10 +36,10 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    tidemark_serving::log_to_stderr();
+    tidemark_serving::log_to_stderr("info");
     let run = if arguments.backend { backend::run } else { frontend::run };
     run(arguments).unwrap_or_else(|error| {
-        eprintln!("error: {error:#}");
+        tidemark_serving::say(format_args!("error: {error:#}"));
         ExitCode::FAILURE
     })
 }

@@ -5,6 +5,7 @@
 //! repeats is therefore two `1h` buckets, and the `6h` bucket that contains it is seven hours long.
 
 use crate::Reason;
+use crate::duration::{parse_duration, parse_span};
 use crate::error::{Error, Result};
 use crate::range::TimestampRange;
 use jiff::civil::{Date, date};
@@ -28,6 +29,42 @@ pub enum Interval {
     Weeks(u32),
     /// Calendar months, counted from January of year 0, so that 3 gives quarters and 12 gives years.
     Months(u32),
+}
+
+impl Interval {
+    /// Parses a positive length: a [duration](parse_duration) such as `15m`, or whole calendar units such as `1d`,
+    /// `2w`, `1month`, `1quarter` and `1y`. The count of a single calendar unit may be omitted.
+    pub fn parse(text: &str) -> Option<Interval> {
+        let text = text.trim();
+        if text.starts_with(|c: char| c.is_ascii_alphabetic()) {
+            return Interval::parse_calendar(&format!("1{text}"));
+        }
+        if let Some(interval) = Interval::parse_calendar(text) {
+            return Some(interval);
+        }
+        let length = parse_duration(text)?;
+        let micros = i64::try_from(length.as_micros()).ok()?;
+        (micros > 0 && length.subsec_nanos().is_multiple_of(1_000)).then_some(Interval::Micros(micros))
+    }
+
+    fn parse_calendar(text: &str) -> Option<Interval> {
+        // jiff has no quarters.
+        if let Some(count) = ["quarters", "quarter", "q"].iter().find_map(|unit| text.strip_suffix(unit)) {
+            let months = count.trim_end().parse::<u32>().ok()?.checked_mul(3)?;
+            return Interval::parse_calendar(&format!("{months}mo"));
+        }
+        let span = parse_span(text)?;
+        if !span.years(0).months(0).weeks(0).days(0).is_zero() {
+            return None;
+        }
+        let months = u32::try_from(12 * i32::from(span.get_years()) + span.get_months()).ok()?;
+        match (months, span.get_weeks().unsigned_abs(), span.get_days().unsigned_abs()) {
+            (1.., 0, 0) => Some(Interval::Months(months)),
+            (0, weeks @ 1.., 0) => Some(Interval::Weeks(weeks)),
+            (0, 0, days @ 1..) => Some(Interval::Days(days)),
+            _ => None,
+        }
+    }
 }
 
 /// In the syntax of the command line, in which `1d` is a calendar day and `24h` is not.
@@ -203,6 +240,29 @@ impl WallClock<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn calendar_units_never_become_average_lengths() {
+        for (text, expected) in [
+            ("1m", Interval::Micros(60_000_000)),
+            ("1h30m", Interval::Micros(5_400_000_000)),
+            ("24h", Interval::Micros(86_400_000_000)),
+            ("1d12h", Interval::Micros(129_600_000_000)),
+            ("7d", Interval::Days(7)),
+            ("week", Interval::Weeks(1)),
+            ("1month", Interval::Months(1)),
+            ("2 quarters", Interval::Months(6)),
+            ("10y", Interval::Months(120)),
+        ] {
+            assert_eq!(Interval::parse(text), Some(expected), "{text}");
+            assert_eq!(Interval::parse(&expected.to_string()), Some(expected), "{text}");
+        }
+        let empty = ["0s", "0d", "0q", "1ns"];
+        let malformed = ["15", "", "h", "10M", "-1d", "1month 2h", "1month 1d", "1.5y", "4000000000y"];
+        for text in empty.into_iter().chain(malformed) {
+            assert_eq!(Interval::parse(text), None, "{text}");
+        }
+    }
     use Interval::{Days, Micros, Months, Weeks};
 
     const HOUR: i64 = 3_600_000_000;

@@ -19,6 +19,7 @@ use crate::ids::FamilyId;
 use crate::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
 use crate::names::check_name;
 use crate::reason::Reason;
+use crate::shell::option;
 use bytes::Bytes;
 use std::fmt;
 
@@ -130,27 +131,38 @@ impl Rollup {
         (spare / 2 / SECOND * SECOND).clamp(SECOND, DAY)
     }
 
-    /// What decides the meaning of the cells, as options of the command line. A table keeps it for life.
+    /// What decides the meaning of the cells. A table stores this text and compares it for life, so its form must never
+    /// change. It is not quoted for a shell; the rollup's `Display` is.
     pub fn shape(&self) -> String {
-        let mut text = format!("--every {}", self.interval);
+        let mut parts = Vec::new();
+        for (flag, value) in self.shape_options() {
+            let mark = if flag == "--separator" { "'" } else { "" };
+            parts.push(format!("{flag} {mark}{value}{mark}"));
+        }
+        parts.join(" ")
+    }
+
+    /// The flags of the shape, with their values.
+    fn shape_options(&self) -> Vec<(&'static str, String)> {
+        let mut options = vec![("--every", self.interval.to_string())];
         if !self.timezone.is_empty() {
-            text += &format!(" --timezone {}", self.timezone);
+            options.push(("--timezone", self.timezone.clone()));
         }
         match &self.grouping {
             Grouping::Fleet => {}
             Grouping::Prefix { length, separator } => {
-                text += &format!(" --by-prefix {length}");
-                text.extend(separator.map(|byte| format!(" --separator '{}'", escape(&[byte]))));
+                options.push(("--by-prefix", length.to_string()));
+                options.extend(separator.map(|byte| ("--separator", escape(&[byte]))));
             }
-            Grouping::Column { family, qualifier } => text += &format!(" --by {family}:{}", escape(qualifier)),
+            Grouping::Column { family, qualifier } => options.push(("--by", format!("{family}:{}", escape(qualifier)))),
         }
         if self.columns.is_empty() {
-            text += &format!(" --column {}", self.family);
+            options.push(("--column", self.family.clone()));
         }
         for column in &self.columns {
-            text += &format!(" --column {}:{}", self.family, escape(column));
+            options.push(("--column", format!("{}:{}", self.family, escape(column))));
         }
-        text
+        options
     }
 
     /// Checks the limits that need no table.
@@ -183,11 +195,14 @@ impl Rollup {
     }
 }
 
-/// The options of `tidemark rollup create`.
+/// The options of `tidemark rollup create`, quoted for a shell.
 impl fmt::Display for Rollup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let window = format_duration(self.window_micros);
-        write!(f, "--from {} {} --window {window}", self.source, self.shape())
+        write!(f, "--from {}", self.source)?;
+        for (flag, value) in self.shape_options() {
+            write!(f, " {}", option(flag, &value))?;
+        }
+        write!(f, " --window {}", format_duration(self.window_micros))
     }
 }
 
@@ -207,6 +222,21 @@ fn invalid(message: impl Into<String>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_options_are_quoted_and_the_stored_shape_is_not() {
+        let mut rollup = Rollup::new("meters", "m", Interval::Days(1));
+        rollup.columns = vec!["Energy (kWh)".into()];
+        rollup.grouping = Grouping::Prefix {
+            length: 2,
+            separator: Some(b'-'),
+        };
+        assert_eq!(rollup.shape(), "--every 1d --by-prefix 2 --separator '-' --column m:Energy (kWh)");
+        assert_eq!(
+            rollup.to_string(),
+            "--from meters --every 1d --by-prefix 2 --separator=- --column 'm:Energy (kWh)' --window 0s"
+        );
+    }
     use proptest::prelude::*;
 
     #[test]

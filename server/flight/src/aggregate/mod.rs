@@ -341,23 +341,13 @@ pub(crate) fn wire_comparison(op: Op, value: &Operand) -> v1::Compare {
 
 /// Parses a count and a unit. Days and longer units follow the calendar.
 fn interval(text: &str) -> Result<Interval> {
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let count = digits.parse::<i64>().ok();
-    let micros = |each: i64| count?.checked_mul(each).map(Interval::BucketMicros);
-    let calendar = |each: u32| u32::try_from(count?).ok()?.checked_mul(each);
-    let interval = match unit {
-        "us" => micros(1),
-        "ms" => micros(1_000),
-        "s" => micros(1_000_000),
-        "m" | "min" => micros(60_000_000),
-        "h" => micros(3_600_000_000),
-        "d" => calendar(1).map(Interval::BucketDays),
-        "w" => calendar(1).map(Interval::BucketWeeks),
-        "mo" | "month" | "months" => calendar(1).map(Interval::BucketMonths),
-        "q" | "quarter" | "quarters" => calendar(3).map(Interval::BucketMonths),
-        "y" | "year" | "years" => calendar(12).map(Interval::BucketMonths),
-        _ => None,
-    };
+    use tidemark_base::aggregate::Interval as Length;
+    let interval = Length::parse(text).map(|length| match length {
+        Length::Micros(micros) => Interval::BucketMicros(micros),
+        Length::Days(days) => Interval::BucketDays(days),
+        Length::Weeks(weeks) => Interval::BucketWeeks(weeks),
+        Length::Months(months) => Interval::BucketMonths(months),
+    });
     interval.ok_or_else(|| {
         let message = format!("\"{}\" is not a bucket length", excerpt(text.as_bytes()));
         Error::invalid(Reason::FilterInvalid, message)
@@ -375,7 +365,7 @@ mod tests {
         assert_eq!(interval("24h").unwrap(), Interval::BucketMicros(86_400_000_000));
         assert_eq!(interval("1d").unwrap(), Interval::BucketDays(1));
         assert_eq!(interval("2quarters").unwrap(), Interval::BucketMonths(6));
-        for text in ["", "h", "60", "-1h", "1.5h", "1M", "9999999999999h", "400000000y"] {
+        for text in ["", "h", "60", "-1h", "0s", "1M", "9999999999999h", "400000000y"] {
             assert_eq!(interval(text).unwrap_err().reason(), Reason::FilterInvalid, "{text}");
         }
     }

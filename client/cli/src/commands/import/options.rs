@@ -8,7 +8,9 @@ use jiff::Timestamp;
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::{MappingError, NextStep, Options};
 
-pub(super) use tidemark_mapping::{excerpt, quote};
+pub(super) use crate::syntax::command_line::command_with;
+pub(super) use tidemark_base::shell::quote;
+pub(super) use tidemark_mapping::excerpt;
 
 /// The value of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -130,13 +132,6 @@ pub(super) fn fatal(message: impl Into<String>) -> Failure {
 /// An error that `flags` resolve. Its next step is the current command line with them.
 pub(super) fn ask(message: impl Into<String>, flags: &[&str]) -> Failure {
     Failure::usage(message).hint(command_with(flags))
-}
-
-/// The current command line with `flags` appended, quoted for a shell.
-pub(super) fn command_with(flags: &[&str]) -> String {
-    let given = std::env::args_os().skip(1).map(|word| quote(&word.to_string_lossy()));
-    let words: Vec<String> = given.chain(flags.iter().map(|flag| quote(flag))).collect();
-    format!("tidemark {}", words.join(" "))
 }
 
 /// A count with its noun: `1 cell`, `2 cells`.

@@ -142,9 +142,8 @@ impl Encodings {
         if !settings.is_empty() {
             findings.push(Finding::Note(format!(
                 "if the applications write these types, set them at any time: tidemark table alter {table} \
-                 --set-family '{}:{}'",
-                family.name,
-                settings.join(",")
+                 --set-family {}",
+                tidemark_base::shell::quote(&format!("{}:{}", family.name, settings.join(",")))
             )));
         }
         findings

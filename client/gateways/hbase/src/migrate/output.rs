@@ -6,10 +6,12 @@ use anyhow::{Context, Result};
 use std::fmt::Display;
 use std::io::Write;
 use std::process::ExitCode;
+use tidemark_base::terminal::printable;
 
 /// Prints a result. Unlike `println!`, it does not panic if the pipe is closed.
 pub(crate) fn print(table: &TableName, line: impl Display) -> Result<()> {
-    writeln!(std::io::stdout().lock(), "{table}: {line}").context("cannot write to standard output")
+    let line = format!("{table}: {line}");
+    writeln!(std::io::stdout().lock(), "{}", printable(&line)).context("cannot write to standard output")
 }
 
 /// A key as the HBase shell accepts it between double quotes. It has no spaces.

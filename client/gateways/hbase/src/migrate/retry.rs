@@ -43,7 +43,7 @@ impl Retry {
         let delay = self.backoff.next_delay(rand::random());
         // A region that moves causes a few failures, which are not worth a message.
         if self.backoff.is_at_max() {
-            eprintln!("retrying: {error:#}");
+            tidemark_serving::say(format_args!("retrying: {error:#}"));
         }
         tokio::time::sleep(delay).await;
         Ok(())

@@ -34,7 +34,6 @@ use std::mem::take;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::duration::parse_duration;
 use tokio::time::Instant;
 
 const COMMAND: &str = "verify";
@@ -367,15 +366,10 @@ pub(super) fn time_text(time_ms: Option<i64>) -> Result<String> {
     Ok(time.map_or_else(|| "none".to_owned(), |time| time.to_string()))
 }
 
-pub(super) fn time_ms(text: &str) -> Result<i64, &'static str> {
-    let time = match text.strip_prefix('-') {
-        Some(ago) => parse_duration(ago).and_then(|ago| {
-            let ago_ms = i64::try_from(ago.as_millis()).ok()?;
-            Some(now_ms() - ago_ms)
-        }),
-        None if text == "now" => Some(now_ms()),
-        None => text.parse().ok().map(jiff::Timestamp::as_millisecond),
-    };
-    time.filter(|ms| *ms > 0)
-        .ok_or("give now, a time such as -10m, or one such as 2026-03-01T12:00:00Z")
+pub(super) fn time_ms(text: &str) -> Result<i64, String> {
+    let time_ms = tidemark_serving::time_arg(text)?.as_millis();
+    if time_ms <= 0 {
+        return Err("give a time after 1970".to_owned());
+    }
+    Ok(time_ms)
 }

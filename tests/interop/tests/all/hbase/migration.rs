@@ -87,7 +87,7 @@ impl Migration {
             "pending set REPLICATION_SCOPE",
             "storage expected size",
             "type 0:q0 looks like string",
-            "tidemark table alter hb.iot.readings --set-family 'hb.0:type.q0=string'",
+            "tidemark table alter hb.iot.readings --set-family hb.0:type.q0=string",
         ];
         self.run("check --create", 0, &findings).await?;
         let types = "--set-family hb.0:type.q0=decimal+bytes";

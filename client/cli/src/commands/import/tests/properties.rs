@@ -15,6 +15,9 @@ const EXAMPLES: [&str; 7] = [
     "#datatype,string,long,dateTime,double,string\n,result,table,_time,_value,_field\n,,0,2024-05-01T10:00:00Z,1,v\n",
 ];
 
+/// Texts of the characters that matter to a spreadsheet.
+const FORMULA: &str = "[-=+@＝＋－＠;\", \t\r1e.]{1,6}";
+
 /// An edit: the offset, the number of bytes to remove, and the bytes to insert.
 type Edit = (prop::sample::Index, usize, Vec<u8>);
 
@@ -32,6 +35,24 @@ fn assert_terminates(bytes: &[u8]) {
     }
 }
 
+fn keys(length_min: usize) -> impl Strategy<Value = Vec<u8>> {
+    prop_oneof![
+        proptest::collection::vec(any::<u8>(), length_min..20),
+        FORMULA.prop_map(String::into_bytes),
+    ]
+}
+
+fn assert_no_formula(csv: &[u8]) {
+    for record in csv::ReaderBuilder::new().has_headers(false).from_reader(csv).records() {
+        for field in &record.unwrap() {
+            let is_number = field.starts_with('-') && field.parse::<f64>().is_ok();
+            let mut cells = field.split(';').map(|cell| cell.trim_start_matches([' ', '"']));
+            let has_sign = cells.any(|cell| cell.starts_with(|c| "=+-@＝＋－＠\t\r".contains(c)));
+            assert!(is_number || !has_sign, "{field}");
+        }
+    }
+}
+
 fn values() -> impl Strategy<Value = Value> {
     prop_oneof![
         proptest::collection::vec(any::<u8>(), 1..40).prop_map(|bytes| Value::Bytes(bytes.into())),
@@ -40,6 +61,8 @@ fn values() -> impl Strategy<Value = Value> {
         any::<i64>().prop_map(Value::Int64),
         any::<bool>().prop_map(Value::Bool),
         "[ #,\"\\\\\n\r1é]{1,8}|NA".prop_map(Value::String),
+        FORMULA.prop_map(Value::String),
+        FORMULA.prop_map(|text| Value::Bytes(text.into())),
     ]
 }
 
@@ -65,8 +88,8 @@ proptest! {
 
     #[test]
     fn exported_cells_round_trip(
-        row in proptest::collection::vec(any::<u8>(), 1..20),
-        qualifier in proptest::collection::vec(any::<u8>(), 0..20),
+        row in keys(1),
+        qualifier in keys(0),
         value in values(),
         timestamp in 0..4_000_000_000_000_000i64,
     ) {
@@ -84,6 +107,9 @@ proptest! {
                 let record = fields.iter().map(|field| (*field).into()).chain(last);
                 printer.push(record.take(names.len()).collect()).unwrap();
                 printer.finish().unwrap();
+                if format == OutputFormat::Csv {
+                    assert_no_formula(&out);
+                }
                 let family = Family::new("m").types(ColumnTypes::all(value.value_type()));
                 prop_assert_eq!(read_into(family, out, &[]), [format!("{row} {time} {qualifier}={value}")]);
             }
