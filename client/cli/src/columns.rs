@@ -32,13 +32,13 @@ pub(crate) async fn columns_of(table: &Table, scan: ScanRequest) -> Result<Vec<F
 /// Warns of each named column that no row in the key range has, because a misspelled name would select nothing. The
 /// command itself reports any error.
 pub(crate) async fn warn_of_missing_columns(table: &Table, selection: &Selection) {
-    let (Ok(range), Ok(columns)) = (selection.range(), selection.named_columns()) else {
+    let (Ok(ranges), Ok(columns)) = (selection.ranges(), selection.named_columns()) else {
         return;
     };
     for (family, qualifier) in columns {
         let filter = Filter::new().columns([(&family, &qualifier)]).latest(1).strip_values();
         let filter = filter.as_of(selection.cells.as_of);
-        let mut rows = table.scan(ScanRequest::range(range.clone()).filter(filter).limit(1));
+        let mut rows = table.scan(ScanRequest::ranges(ranges.clone()).filter(filter).limit(1));
         if let Ok(Ok(None)) = tokio::time::timeout(SEARCH_TIMEOUT, rows.try_next()).await {
             say(format_args!(
                 "warning: no row in the key range has the column {family}:{}; list the columns: tidemark table columns {}",

@@ -19,7 +19,7 @@ const BUFFER_BYTES: usize = 8 << 20;
 
 /// A scan whose cells are grouped by row and timestamp.
 pub(crate) struct WideScan {
-    pub(crate) range: RowRange,
+    pub(crate) ranges: Vec<RowRange>,
     pub(crate) reverse: bool,
     /// The maximum number of rows; 0 = no limit.
     pub(crate) limit: u64,
@@ -43,7 +43,7 @@ impl WideScan {
             Some(latest) => self.filter.clone().latest(latest),
             None => self.filter.clone(),
         };
-        let request = ScanRequest::range(self.range.clone()).filter(filter);
+        let request = ScanRequest::ranges(self.ranges.clone()).filter(filter);
         request.limit(self.limit).reverse(self.reverse)
     }
 
@@ -53,18 +53,28 @@ impl WideScan {
         while let Some(long) = self.short_rows(table, &mut rows, each).await? {
             self.long_row(table, &long, each).await?;
             rows += 1;
-            let row = RowRange::row(&long.row.key);
-            if self.reverse {
-                self.range.end = Some(row.start);
-            } else {
-                self.range.start = row.end.unwrap_or_default();
-            }
-            if rows == limit || self.range.is_empty() {
+            self.skip_through(&long.row.key);
+            if rows == limit || self.ranges.is_empty() {
                 break;
             }
             self.limit = limit.saturating_sub(rows);
         }
         Ok(rows)
+    }
+
+    /// Leaves only the keys that the scan meets after this one.
+    fn skip_through(&mut self, key: &[u8]) {
+        let row = RowRange::row(key);
+        let mut rest = RowRange::all();
+        if self.reverse {
+            rest.end = Some(row.start);
+        } else {
+            rest.start = row.end.unwrap_or_default();
+        }
+        for range in &mut self.ranges {
+            *range = range.intersect(&rest);
+        }
+        self.ranges.retain(|range| !range.is_empty());
     }
 
     /// Visits and counts rows up to the first long one, which it returns.
@@ -260,6 +270,21 @@ mod tests {
         }
         assert_eq!(visited, timestamps.len());
         reads
+    }
+
+    #[test]
+    fn a_scan_continues_with_the_ranges_beyond_a_long_row() {
+        for (reverse, expected) in [(false, b"c"), (true, b"a")] {
+            let mut scan = WideScan {
+                ranges: [b"a", b"b", b"c"].map(|key| RowRange::row(key)).to_vec(),
+                reverse,
+                limit: 0,
+                filter: Filter::new(),
+                latest: None,
+            };
+            scan.skip_through(b"b");
+            assert_eq!(scan.ranges, [RowRange::row(expected)]);
+        }
     }
 
     #[test]

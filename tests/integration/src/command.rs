@@ -36,6 +36,11 @@ impl Tidemark {
         })
     }
 
+    /// The value of `--address`.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
     /// Runs a command to completion.
     pub async fn run<S: AsRef<str>>(&self, arguments: &[S]) -> Result<CommandOutput> {
         let output = tokio::process::Command::new(&self.binary)

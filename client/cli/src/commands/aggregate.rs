@@ -123,7 +123,7 @@ impl Aggregate {
     fn request(&self) -> Result<AggregateRequest> {
         if self.selection.limit.is_some() || self.selection.reverse {
             return Err(Failure::usage("aggregate does not support --limit or --reverse")
-                .hint("select rows with --prefix, --start and --end"));
+                .hint("select rows with --row, --prefix, --start and --end"));
         }
         let mut request = AggregateRequest::of(self.selection.request()?)
             .timezone(self.timezone.clone().unwrap_or_default())

@@ -14,6 +14,7 @@ use clap::Args;
 #[command(before_help = "\
 Examples:
   tidemark count telemetry
+  tidemark count telemetry --row device-17 --row device-18
   tidemark count telemetry --prefix device- --since -1h")]
 pub(crate) struct Count {
     /// Table name

@@ -4,10 +4,10 @@ use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::peer_wait::PeerWait;
 use crate::syntax::bytes::{column, unescape};
-use crate::syntax::selection::{CellSelection, Selection};
+use crate::syntax::selection::{CellSelection, NamedRows, Selection};
 use crate::syntax::time;
 use clap::Args;
-use tidemark_client::{RowMutation, Timestamp, TimestampRange};
+use tidemark_client::{Durable, RowMutation, Timestamp, TimestampRange, Written};
 
 /// Delete a row, part of a row, or a range of rows
 #[derive(Debug, Args)]
@@ -76,7 +76,34 @@ pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
     let write = delete
         .peer_wait
         .run(table, |table| async move { table.mutate_row(mutation).await });
-    Ok(write.await?.peer?)
+    let deleted = Selection {
+        named: NamedRows {
+            keys: vec![row.clone()],
+        },
+        cells: deleted_cells(&delete.columns, timestamps),
+        ..Selection::default()
+    };
+    report(&delete.table, &deleted, write.await?)
+}
+
+/// The cells of a delete, with absolute times, so that an undo selects the same cells later.
+fn deleted_cells(columns: &[String], timestamps: TimestampRange) -> CellSelection {
+    // No cell has a negative timestamp, and `undo` takes none.
+    let text = |time: Timestamp| time::format_time(time.as_micros().max(0));
+    CellSelection {
+        columns: columns.to_vec(),
+        since: timestamps.start.map(text),
+        until: timestamps.end.map(text),
+        ..CellSelection::default()
+    }
+}
+
+/// Prints the command that undoes the delete, if the table keeps history.
+fn report(table: &str, deleted: &Selection, written: Durable<Written>) -> Result<()> {
+    if let Some(committed) = &written.value.committed {
+        eprintln!("to undo it: {}", super::undo::command(table, deleted, committed));
+    }
+    Ok(written.peer?)
 }
 
 fn timestamps(delete: &Delete) -> Result<TimestampRange> {
@@ -110,6 +137,7 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
         prefix: delete.prefix,
         start: delete.start,
         end: delete.end,
+        cells: deleted_cells(&[], timestamps),
         ..Selection::default()
     };
     let range = selection.range()?;
@@ -129,12 +157,5 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
             table.delete_range(range, timestamps).await
         }
     });
-    let written = write.await?;
-    if let Some(committed) = &written.value.committed {
-        eprintln!(
-            "to undo it: {}",
-            super::undo::command(&delete.table, &selection, committed)
-        );
-    }
-    Ok(written.peer?)
+    report(&delete.table, &selection, write.await?)
 }

@@ -11,7 +11,8 @@ use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::{CellSelection, Selection};
 use crate::wide::{WideScan, visit_lines};
 use clap::Args;
-use std::io::{BufWriter, Write, stdout};
+use std::io::{BufWriter, IsTerminal, Stdout, Write, stdout};
+use tidemark_base::terminal::printable;
 use tidemark_client::{Cell, Reason, Row, RowRange, Table};
 
 /// Read a row: the latest value of each column, or its history
@@ -30,7 +31,7 @@ pub(crate) struct Get {
     table: String,
     /// Row key
     row: String,
-    /// Print only the values, as raw bytes
+    /// Print only the values, as raw bytes. A terminal gets their control characters escaped
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
@@ -48,7 +49,7 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     if is_default {
         cells.latest = Some(1);
     }
-    let scan = get.cells.wide_scan(RowRange::row(&unescape(&get.row)?))?;
+    let scan = get.cells.wide_scan(vec![RowRange::row(&unescape(&get.row)?)])?;
     let client = context.client().await?;
     let table = client.table(&get.table).with_consistency(get.consistency.announce());
     warn_if_stale(&table).await;
@@ -61,8 +62,7 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     warn_of_missing_columns(&table, &row).await;
     let found = if get.raw {
         let mut out = BufWriter::new(stdout());
-        let write = |row: &Row| Ok(row.cells.iter().try_for_each(|cell| out.write_all(&cell.value))?);
-        let found = read(&table, &scan, write).await?;
+        let found = read(&table, &scan, |row| write_raw(&mut out, row)).await?;
         out.flush()?;
         found
     } else if shows_series(context, &client, &get.table, &get.cells).await? {
@@ -81,6 +81,18 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
             format!("tidemark scan {} --latest 1 --limit 10", get.table)
         }),
     )
+}
+
+fn write_raw(out: &mut BufWriter<Stdout>, row: &Row) -> Result<()> {
+    let is_terminal = out.get_ref().is_terminal();
+    for cell in &row.cells {
+        if is_terminal {
+            out.write_all(printable(&String::from_utf8_lossy(&cell.value)).as_bytes())?;
+        } else {
+            out.write_all(&cell.value)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns false, and prints nothing, if the row has no cells.
@@ -130,7 +142,7 @@ async fn read_latest(table: &Table, scan: &WideScan) -> Result<Option<Option<Row
         return Ok(None);
     }
     match table
-        .get_filtered(&scan.range.start, scan.filter.clone().latest(1))
+        .get_filtered(&scan.ranges[0].start, scan.filter.clone().latest(1))
         .await
     {
         Err(error) if error.reason() == Reason::ResponseTooLarge => Ok(None),

@@ -7,7 +7,7 @@ use tidemark_base::shell::option;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::print_record;
-use crate::syntax::selection::{CellSelection, Selection};
+use crate::syntax::selection::{CellSelection, NamedRows, Selection};
 use crate::syntax::time::{format_time, time_arg};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -27,6 +27,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
     before_help = "\
 Examples:
   tidemark undo telemetry --from -15m --dry-run
+  tidemark undo telemetry --from -15m --row device-17
   tidemark undo telemetry --from 2026-03-01T14:05:00Z --to 2026-03-01T14:06:00Z --prefix device-
   tidemark undo telemetry --writes --from -2h --to -90m --column m:pressure",
     after_help = "\
@@ -43,6 +44,8 @@ pub(crate) struct Undo {
     /// Undo the changes before this time [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     to: Option<Timestamp>,
+    #[command(flatten)]
+    named: NamedRows,
     /// Only in rows whose key starts with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
@@ -110,6 +113,7 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
     }
     let exact = |time: Timestamp| format_time(time.as_micros());
     let selection = Selection {
+        named: undo.named.clone(),
         prefix: undo.prefix.clone(),
         start: undo.start.clone(),
         end: undo.end.clone(),
@@ -126,14 +130,16 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
         .writes(undo.writes)
         .dry_run(undo.dry_run)
         .force(undo.force);
-    let (rows, client) = (selection.range()?, context.client().await?);
+    let ranges = selection.ranges()?;
+    let client = context.client().await?;
     let (table, info) = (client.table(&undo.table), client.admin().get_table(&undo.table).await?);
     let mut rollups = Vec::new();
     if undo.writes && !undo.dry_run {
         rollups = rollups_of(&client, &info.name).await?;
         confirm_writes(&undo, &committed, &rollups)?;
     }
-    let parts = by_tablet(&rows, &info.split_at).map(|rows| {
+    let parts = ranges.iter().flat_map(|rows| by_tablet(rows, &info.split_at));
+    let parts = parts.map(|rows| {
         let mut last_row = None;
         table.undo(request.clone().rows(&rows)).map_ok(move |mut page| {
             page.rows
@@ -232,12 +238,13 @@ async fn report_later_changes(table: &Table, undo: &Undo, mut selection: Selecti
         let until = undo.until.map_or(committed.end, |until| until.min(committed.end));
         selection.cells.until = Some(format_time(until.as_micros()));
     }
-    let (Ok(rows), Ok(filter)) = (selection.range(), selection.cells.filter()) else {
+    let (Ok(ranges), Ok(filter)) = (selection.ranges(), selection.cells.filter()) else {
         return;
     };
     let since = committed.start..Timestamp::now();
-    let request = tidemark_client::Undo::new(since.clone()).rows(&rows).filter(&filter);
-    let pages = table.undo(request.writes(undo.writes).dry_run(true).force(true));
+    let request = tidemark_client::Undo::new(since.clone()).filter(&filter);
+    let request = request.writes(undo.writes).dry_run(true).force(true);
+    let pages = stream::iter(&ranges).flat_map(|rows| table.undo(request.clone().rows(rows)));
     let search = pages.try_any(async |page| page.cells > 0);
     let verb = match tokio::time::timeout(SEARCH_TIMEOUT, search).await {
         Ok(Ok(false)) => return,
@@ -269,6 +276,7 @@ fn by_tablet(rows: &RowRange, split_at: &[Vec<u8>]) -> impl Iterator<Item = RowR
 pub(super) fn command(table: &str, rows: &Selection, committed: &Range<Timestamp>) -> String {
     let [from, to] = [committed.start, committed.end].map(|time| format_time(time.as_micros()));
     let mut words = vec![format!("tidemark undo {table} --from {from} --to {to}")];
+    words.extend(rows.named.keys.iter().map(|key| option("--row", key)));
     for (flag, value) in [
         ("--prefix", &rows.prefix),
         ("--start", &rows.start),

@@ -13,6 +13,8 @@ use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, Timestamp, Times
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Selection")]
 pub(crate) struct Selection {
+    #[command(flatten)]
+    pub(crate) named: NamedRows,
     /// Only rows whose key starts with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     pub(crate) prefix: Option<String>,
@@ -43,6 +45,14 @@ pub(crate) struct Selection {
     /// Scan in descending key order
     #[arg(long)]
     pub(crate) reverse: bool,
+}
+
+/// The flag that names single rows, for a command that also has `--prefix`, `--start` and `--end`.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct NamedRows {
+    /// Only the row with exactly this key; repeatable
+    #[arg(long = "row", value_name = "KEY", conflicts_with_all = ["prefix", "start", "end"])]
+    pub(crate) keys: Vec<String>,
 }
 
 /// Flags that select cells within a row.
@@ -134,7 +144,7 @@ impl Selection {
 
     /// The scan request for the selection.
     pub(crate) fn request(&self) -> Result<ScanRequest> {
-        let request = ScanRequest::range(self.range()?);
+        let request = ScanRequest::ranges(self.ranges()?);
         Ok(request
             .filter(self.filter()?)
             .limit(self.limit.unwrap_or(0))
@@ -143,14 +153,30 @@ impl Selection {
 
     /// The scan of the selection by row and timestamp.
     pub(crate) fn wide_scan(&self) -> Result<WideScan> {
-        let mut scan = self.cells.wide_scan(self.range()?)?;
+        let mut scan = self.cells.wide_scan(self.ranges()?)?;
         scan.filter = self.select_rows(scan.filter)?;
         scan.limit = self.limit.unwrap_or(0);
         scan.reverse = self.reverse;
         Ok(scan)
     }
 
-    /// The selected key range.
+    /// The selected key ranges, in order: one for each `--row`, or else the [range](Selection::range).
+    pub(crate) fn ranges(&self) -> Result<Vec<RowRange>> {
+        if self.named.keys.is_empty() {
+            return Ok(vec![self.range()?]);
+        }
+        let mut keys = BTreeSet::new();
+        for key in &self.named.keys {
+            // Typically an unset shell variable. It would select nothing, and the command would succeed.
+            if key.is_empty() {
+                return Err(Failure::usage("--row is empty").hint("give the key of a row"));
+            }
+            keys.insert(unescape(key)?);
+        }
+        Ok(keys.iter().map(|key| RowRange::row(key)).collect())
+    }
+
+    /// The key range of `--prefix`, `--start` and `--end`. A command with `--row` needs [`Selection::ranges`].
     pub(crate) fn range(&self) -> Result<RowRange> {
         if let Some(prefix) = &self.prefix {
             return Ok(RowRange::prefix(&unescape(prefix)?));
@@ -243,14 +269,14 @@ impl CellSelection {
         self.value.is_some() || self.value_text.is_some() || self.value_regex.is_some()
     }
 
-    /// The scan of the selected cells in `range`, by row and timestamp.
-    pub(crate) fn wide_scan(&self, range: RowRange) -> Result<WideScan> {
+    /// The scan of the selected cells in `ranges`, by row and timestamp.
+    pub(crate) fn wide_scan(&self, ranges: Vec<RowRange>) -> Result<WideScan> {
         let every_version = CellSelection {
             latest: None,
             ..self.clone()
         };
         Ok(WideScan {
-            range,
+            ranges,
             reverse: false,
             limit: 0,
             filter: every_version.filter()?,
@@ -340,6 +366,15 @@ fn comparison(text: &str) -> Result<(CompareOp, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn named_rows_are_sorted_and_distinct() {
+        let mut selection = Selection::default();
+        selection.named.keys = ["b", "\\x61", "a"].map(String::from).to_vec();
+        assert_eq!(selection.ranges().unwrap(), [RowRange::row(b"a"), RowRange::row(b"b")]);
+        selection.named.keys.push(String::new());
+        assert!(selection.ranges().is_err());
+    }
 
     #[test]
     fn comparisons() {

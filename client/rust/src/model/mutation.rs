@@ -49,8 +49,8 @@ pub struct RowMutation {
 pub struct Written {
     /// The name of the region that acknowledged the write.
     pub region: String,
-    /// The interval with which [`Table::undo`](crate::Table::undo) undoes this range delete. `None` for other writes,
-    /// and if the table keeps no history.
+    /// The interval with which [`Table::undo`](crate::Table::undo) undoes this delete. `None` for an
+    /// [idempotent](RowMutation::is_idempotent) write, which may be sent twice, and if the table keeps no history.
     pub committed: Option<std::ops::Range<Timestamp>>,
 }
 

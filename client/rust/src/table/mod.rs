@@ -370,15 +370,10 @@ impl Table {
         batch: PackedBatch,
     ) -> std::result::Result<Written, Failure> {
         let response = write(target, sending, self, tablet, &batch).await?;
-        let is_range_delete = || {
-            matches!(
-                batch.rows().next(),
-                Some(tidemark_base::batch::RowRef::RangeDelete { .. })
-            )
-        };
+        // The interval covers only the last attempt, and an earlier one may have been committed too.
         let committed = response
             .committed
-            .filter(|_| is_range_delete())
+            .filter(|_| matches!(sending, Sending::Once))
             .and_then(|interval| interval.start.zip(interval.end));
         first_failure(response)?;
         Ok(Written {

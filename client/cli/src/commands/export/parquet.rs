@@ -117,7 +117,7 @@ async fn wide_shape(
 
 /// The type that the first keys need.
 async fn sample_row_type(table: &Table, selection: &Selection) -> Result<RowType> {
-    let keys = ScanRequest::range(selection.range()?).filter(Filter::new().cells_per_row(1).strip_values());
+    let keys = ScanRequest::ranges(selection.ranges()?).filter(Filter::new().cells_per_row(1).strip_values());
     let rows: Vec<Row> = table.scan(keys.limit(SAMPLE_ROWS)).try_collect().await?;
     Ok(RowType::of(rows.iter().map(|row| &row.key[..])))
 }
@@ -125,7 +125,7 @@ async fn sample_row_type(table: &Table, selection: &Selection) -> Result<RowType
 /// The parts of `timestamps` that fall on each UTC day with a selected cell. The servers find the days, so that an
 /// outlier in 1970 does not cost a scan for every day since.
 async fn days(table: &Table, selection: &Selection, timestamps: TimestampRange) -> Result<Vec<TimestampRange>> {
-    let scan = ScanRequest::range(selection.range()?).filter(selection.filter()?.timestamps(timestamps));
+    let scan = ScanRequest::ranges(selection.ranges()?).filter(selection.filter()?.timestamps(timestamps));
     let mut groups = table.aggregate(AggregateRequest::of(scan).interval(Interval::Micros(DAY_MICROS)));
     let mut starts = BTreeSet::new();
     while let Some(group) = groups.try_next().await? {
