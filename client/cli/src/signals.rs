@@ -1,6 +1,24 @@
 //! The signals that ask a command to stop: Ctrl-C, and SIGTERM or, on Windows, Ctrl-Break.
 
-use futures::stream::{Stream, poll_fn, select};
+use crate::failure::ExitStatus;
+use futures::stream::{Stream, StreamExt, poll_fn, select};
+
+/// Runs `work`, or drops it at the first signal and returns `None`. A second signal ends the process, because `work`
+/// may be blocked in a write.
+pub(crate) async fn unless_stopped<T>(work: impl Future<Output = T>) -> std::io::Result<Option<T>> {
+    let mut first = stop_requests()?;
+    let mut second = stop_requests()?.skip(1);
+    tokio::spawn(async move {
+        if second.next().await.is_some() {
+            std::process::exit(ExitStatus::Rejected as i32);
+        }
+    });
+    tokio::select! {
+        biased;
+        _ = first.next() => Ok(None),
+        outcome = work => Ok(Some(outcome)),
+    }
+}
 
 /// Yields once per signal. From this call on, they no longer end the process.
 pub(crate) fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {

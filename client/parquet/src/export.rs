@@ -88,12 +88,10 @@ pub struct Exported {
     pub records: u64,
     /// The cells in the records.
     pub cells: u64,
-    /// Cells that were left out, because the wide form has no field for them.
-    pub omitted: u64,
 }
 
-/// A running export. If it is dropped before [`Export::finish`], a file does not appear, and a directory stays marked
-/// as incomplete.
+/// A running export. If it is dropped before [`Export::finish`], a file does not appear, and a directory is emptied
+/// again. If the process is killed or the store fails, the directory stays marked as incomplete.
 pub struct Export {
     target: Target,
     batch: BatchBuilder,
@@ -103,6 +101,8 @@ pub struct Export {
     directory: Location,
     file: Option<FileWriter>,
     markers: Vec<Location>,
+    /// The finished files of a directory that is still incomplete.
+    parts: Vec<Location>,
     totals: Exported,
 }
 
@@ -122,13 +122,14 @@ impl Export {
             directory: target.location.clone(),
             file: None,
             markers: Vec::new(),
+            parts: Vec::new(),
             totals: Exported::default(),
             target,
         };
         if export.target.is_directory {
             export.mark()?;
             // The end of the export deletes the marker, so learn now whether the location allows that.
-            export.markers.drain(..).try_for_each(|marker| marker.delete())?;
+            export.unmark()?;
             export.mark()?;
         }
         Ok(export)
@@ -136,7 +137,10 @@ impl Export {
 
     /// Adds cells of one row. In the wide form they are all cells of one timestamp, in column order. A partitioned
     /// export starts a file whenever the day changes, so add one day after the other.
-    pub fn push(&mut self, row: &[u8], cells: &[Cell]) -> Result<()> {
+    ///
+    /// Returns the number of cells that were added. The wide form has no field for the others.
+    pub fn push(&mut self, row: &[u8], cells: &[Cell]) -> Result<usize> {
+        let mut added = 0;
         let per_record = if self.batch.is_wide() { cells.len().max(1) } else { 1 };
         for record in cells.chunks(per_record) {
             let day = record[0].timestamp.as_micros().div_euclid(DAY_MICROS);
@@ -146,12 +150,12 @@ impl Export {
             let found = self.batch.push(row, record)?;
             self.totals.records += u64::from(found > 0);
             self.totals.cells += found as u64;
-            self.totals.omitted += (record.len() - found) as u64;
+            added += found;
             if self.batch.is_full() {
                 self.write_batch()?;
             }
         }
-        Ok(())
+        Ok(added)
     }
 
     /// Completes the export. Without records it writes one empty file, from which readers take the schema.
@@ -161,8 +165,8 @@ impl Export {
             self.write_batch()?;
             self.finish_file()?;
         }
-        // The top directory's marker goes last.
-        self.markers.iter().rev().try_for_each(Location::delete)?;
+        self.parts.clear();
+        self.unmark()?;
         if self.target.is_directory {
             self.target.location.join(SUCCESS)?.put("")?;
         }
@@ -176,6 +180,12 @@ impl Export {
             self.markers.push(marker);
         }
         Ok(())
+    }
+
+    /// The top directory's marker goes last.
+    fn unmark(&mut self) -> Result<()> {
+        let markers = std::mem::take(&mut self.markers);
+        markers.iter().rev().try_for_each(Location::delete)
     }
 
     fn start_day(&mut self, day: i64) -> Result<()> {
@@ -210,9 +220,24 @@ impl Export {
             self.write_batch()?;
         }
         if let Some(file) = self.file.take() {
+            // It is listed first, because a request that fails may have created it all the same.
+            if self.target.is_directory {
+                self.parts.push(file.location.clone());
+            }
             self.totals.bytes += file.finish()? as u64;
             self.totals.files += 1;
         }
         Ok(())
+    }
+}
+
+impl Drop for Export {
+    /// Empties the directory, so that a scheduled export can be repeated. The markers stay while any file does.
+    fn drop(&mut self) {
+        self.file = None;
+        if self.parts.iter().try_for_each(Location::delete).is_ok() {
+            // The export's own error matters more than this one.
+            let _ = self.unmark();
+        }
     }
 }

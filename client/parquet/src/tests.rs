@@ -88,15 +88,13 @@ async fn a_partitioned_export_has_a_directory_per_day() {
     let dir = tempfile::tempdir().unwrap();
     let mut export = start(dir.path(), true, wide(&["a", "date"]));
     let last = DAY_MICROS - 1;
-    export
-        .push(b"r", &[cell("a", last, 1.5), cell("b", last, 9.0)])
-        .unwrap();
-    export.push(b"s", &[cell("b", last, 9.0)]).unwrap();
+    assert_eq!(export.push(b"r", &[cell("a", last, 1.5), cell("b", last, 9.0)]).unwrap(), 1);
+    assert_eq!(export.push(b"s", &[cell("b", last, 9.0)]).unwrap(), 0);
     export.push(b"r", &[cell("date", DAY_MICROS, 2.5)]).unwrap();
     let totals = export.finish().unwrap();
     assert_eq!(
-        (totals.files, totals.records, totals.cells, totals.omitted),
-        (2, 2, 2, 2)
+        (totals.files, totals.records, totals.cells),
+        (2, 2, 2)
     );
     assert!(dir.path().join("_SUCCESS").exists());
 
@@ -111,13 +109,12 @@ async fn a_partitioned_export_has_a_directory_per_day() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_interrupted_export_is_neither_readable_nor_reused() {
+async fn an_unfinished_export_is_not_readable_and_a_failed_one_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let mut export = start(dir.path(), true, Shape::Long);
     export
         .push(b"r", &[cell("a", 0, 1.0), cell("a", DAY_MICROS, 2.0)])
         .unwrap();
-    drop(export);
     assert!(dir.path().join("date=1970-01-01/part-00000.parquet").exists());
     assert!(!dir.path().join("_SUCCESS").exists());
     for directory in ["", "date=1970-01-01"] {
@@ -126,6 +123,9 @@ async fn an_interrupted_export_is_neither_readable_nor_reused() {
     }
     let error = Target::open(dir.path().to_str().unwrap(), true).unwrap_err();
     assert!(error.to_string().contains("not empty"), "{error}");
+    drop(export);
+    start(dir.path(), true, Shape::Long).finish().unwrap();
+    assert_eq!(files(dir.path()).len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

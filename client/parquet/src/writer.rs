@@ -20,7 +20,7 @@ const PART_BYTES: usize = 16 << 20;
 const PARTS_IN_FLIGHT: usize = 2;
 
 pub(crate) struct FileWriter {
-    location: Location,
+    pub(crate) location: Location,
     encoder: ArrowWriter<Vec<u8>>,
     /// `None` once the upload is being completed.
     upload: Option<BufWriter>,

@@ -1,8 +1,10 @@
 //! `tidemark export`: writes a table's cells as CSV, JSON lines or Parquet, in forms that `import` reads.
 
+mod file;
 mod parquet;
 
-use super::import::with_suffix;
+pub(super) use self::file::write_file;
+
 use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -14,10 +16,7 @@ use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
 use crate::wide::WideScan;
 use clap::{Args, ValueEnum};
-use flate2::Compression;
-use flate2::write::GzEncoder;
-use std::fs::File;
-use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+use crate::signals::unless_stopped;
 use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
 use tidemark_client::{Cell, Family, Table};
@@ -51,6 +50,7 @@ enum RowKeyType {
 Examples:
   tidemark export telemetry > telemetry.csv
   tidemark export telemetry --prefix device- --since -1d --to device.jsonl.gz
+  tidemark export telemetry --row device-17 --row device-18 --to two.csv
   tidemark export telemetry --consistency local --to rescued.csv.gz
   tidemark export telemetry --wide --column m:temperature --column m:humidity
   tidemark export telemetry --wide --to telemetry.parquet
@@ -61,7 +61,7 @@ With --wide, each record is one row at one timestamp, with a field per column. A
 columns.
 
 A Parquet export is one file or a directory, which must be empty. Either can be local or in an object store (s3://, \
-az://, gs://), with the credentials in the environment."
+az://, gs://), with the credentials in the environment. A failed export leaves the destination as it was."
 )]
 pub(crate) struct Export {
     /// Table name
@@ -118,6 +118,15 @@ impl Export {
 }
 
 pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
+    if export.to.is_none() {
+        return run_to_end(export, context).await;
+    }
+    // Dropping the export removes what it has written.
+    let stopped = || Failure::new(ExitStatus::Rejected, "the export was interrupted").hint("repeat the command");
+    unless_stopped(run_to_end(export, context)).await?.ok_or_else(stopped)?
+}
+
+async fn run_to_end(export: Export, context: &Context) -> Result<()> {
     // A plain name such as out.dat is clearly a file here.
     if let Some(to) = export.to.as_deref().map(Path::to_string_lossy)
         && to.contains(['/', '=', '@'])
@@ -176,101 +185,6 @@ pub(super) fn format_of(path: &Path) -> (OutputFormat, bool) {
     (format, plain.is_some())
 }
 
-/// Creates the file only if `write` succeeds.
-pub(super) async fn write_file(
-    path: &Path,
-    gzip: bool,
-    write: impl AsyncFnOnce(&mut dyn Write) -> Result<()>,
-) -> Result<()> {
-    let mut output = OutputFile::new(path);
-    let file = output.create()?;
-    let is_regular = file.metadata()?.is_file();
-    let written = async {
-        if gzip {
-            let mut encoder = GzEncoder::new(&file, Compression::default());
-            write(&mut encoder).await?;
-            encoder.finish()?;
-        } else {
-            write(&mut &file).await?;
-        }
-        if is_regular {
-            file.sync_all()?;
-        }
-        Ok(())
-    };
-    if let Err(failure) = written.await {
-        // A file that is overwritten in place cannot be removed. The export's own error matters more than this one.
-        let _ = file.set_len(0);
-        return Err(failure);
-    }
-    output.finish()
-}
-
-/// The output file. It is written under a temporary name and renamed when complete, because a truncated export would
-/// look like a complete one.
-struct OutputFile {
-    path: PathBuf,
-    /// The temporary file, removed on drop unless finished. `None` when writing directly, for example to a pipe.
-    temporary: Option<PathBuf>,
-}
-
-impl OutputFile {
-    fn new(to: &Path) -> OutputFile {
-        // Resolve symlinks, or the rename would replace the link itself.
-        let path = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
-        let is_file = !path.exists() || path.is_file();
-        let temporary = is_file.then(|| with_suffix(&path, ".tidemark-export-draft"));
-        OutputFile { path, temporary }
-    }
-
-    fn create(&mut self) -> Result<File> {
-        let old = std::fs::metadata(&self.path).ok();
-        if let Some(temporary) = &self.temporary {
-            match File::create(temporary) {
-                Ok(file) => {
-                    if let Some(old) = old {
-                        file.set_permissions(old.permissions())?;
-                    }
-                    return Ok(file);
-                }
-                // The file may be writable in a read-only directory; then overwrite it in place. Do not do so for other
-                // errors: on a full disk, that would destroy the previous export.
-                Err(error) if old.is_some() && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
-                    self.temporary = None;
-                }
-                Err(error) => return Err(Failure::from(error).context(&temporary.display().to_string())),
-            }
-        }
-        File::create(&self.path).map_err(|e| Failure::from(e).context(&self.path.display().to_string()))
-    }
-
-    /// Moves the temporary file into place. On failure it is kept, because it may be the only complete copy.
-    fn finish(mut self) -> Result<()> {
-        let Some(temporary) = self.temporary.take() else {
-            return Ok(());
-        };
-        // A bind-mounted file cannot be replaced by a rename.
-        let copy = |_| std::fs::copy(&temporary, &self.path).and_then(|_| std::fs::remove_file(&temporary));
-        std::fs::rename(&temporary, &self.path).or_else(copy).map_err(|error| {
-            Failure::from(error)
-                .context(&self.path.display().to_string())
-                .replace_hint(format!(
-                    "the complete export is in {}; move it into place",
-                    temporary.display()
-                ))
-        })
-    }
-}
-
-impl Drop for OutputFile {
-    fn drop(&mut self) {
-        if let Some(temporary) = self.temporary.take() {
-            // The file may never have been created.
-            let _ = std::fs::remove_file(temporary);
-        }
-    }
-}
-
 /// Writes one record per row and timestamp. Returns the number of rows.
 async fn wide<W: Write>(
     table: &Table,
@@ -282,25 +196,26 @@ async fn wide<W: Write>(
     let scan = selection.wide_scan()?;
     let columns = find_columns(table, selection, &scan).await?;
     let mut printer = Printer::new(format, columns.header(), out)?;
-    let mut omitted = 0;
     let mut write_line = |key: &[u8], cells: &[Cell]| {
         if format == OutputFormat::Csv {
             check_wide(key, cells)?;
         }
         let (record, unknown) = columns.record(key, cells, families);
-        omitted += unknown;
+        if unknown > 0 {
+            return Err(new_column(key));
+        }
         printer.push(record)
     };
     let rows = scan.run(table, &mut write_line).await?;
     printer.finish()?;
-    warn_of_omitted(omitted as u64);
     Ok(rows)
 }
 
-fn warn_of_omitted(cells: u64) {
-    if cells > 0 {
-        eprintln!("warning: {cells} cells are omitted, because their columns were first written during the export");
-    }
+/// The error for a cell that a wide export has no field for. Without the cell, the export would not be complete.
+fn new_column(key: &[u8]) -> Failure {
+    let message = format!("row {} has a column that appeared after the export had chosen its fields", escape(key));
+    Failure::new(ExitStatus::Unavailable, message)
+        .hint("repeat the export; if new columns keep arriving, add --until or --column, or omit --wide")
 }
 
 async fn find_columns(table: &Table, selection: &Selection, scan: &WideScan) -> Result<WideColumns> {
@@ -350,29 +265,6 @@ fn check_wide(key: &[u8], cells: &[Cell]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_previous_export_survives_a_failure_to_create_the_temporary_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("t.csv");
-        std::fs::write(&path, "old").unwrap();
-        let mut output = OutputFile::new(&path);
-        std::fs::create_dir(output.temporary.as_ref().unwrap()).unwrap();
-        assert!(output.create().is_err());
-        assert_eq!(std::fs::read(&path).unwrap(), b"old");
-    }
-
-    #[test]
-    fn the_temporary_file_is_kept_if_it_cannot_be_moved_into_place() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("t.csv");
-        let mut output = OutputFile::new(&path);
-        let temporary = output.temporary.clone().unwrap();
-        output.create().unwrap().write_all(b"new").unwrap();
-        std::fs::create_dir(&path).unwrap();
-        assert!(output.finish().is_err());
-        assert_eq!(std::fs::read(temporary).unwrap(), b"new");
-    }
 
     #[test]
     fn the_format_follows_the_file_name() {

@@ -1,6 +1,6 @@
 //! Exports to Parquet: finds the columns and days of the selection, and scans one day after the other.
 
-use super::{Export, RowKeyType, find_columns, warn_of_omitted};
+use super::{Export, RowKeyType, find_columns, new_column};
 use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -61,7 +61,12 @@ pub(super) async fn run(export: Export, context: &Context) -> Result<()> {
         None => sample_row_type(&table, &selection).await?,
     };
     let mut files = tidemark_parquet::Export::start(target, shape, row_type)?;
-    let mut push = |row: &[u8], cells: &[Cell]| files.push(row, cells).map_err(Failure::from);
+    let mut push = |row: &[u8], cells: &[Cell]| {
+        if files.push(row, cells)? < cells.len() {
+            return Err(new_column(row));
+        }
+        Ok(())
+    };
     for window in windows {
         let mut scan = selection.wide_scan()?;
         scan.filter = scan.filter.timestamps(window);
@@ -73,7 +78,6 @@ pub(super) async fn run(export: Export, context: &Context) -> Result<()> {
         }
     }
     let totals = files.finish()?;
-    warn_of_omitted(totals.omitted);
     let fields = [
         ("files", totals.files.into()),
         ("records", totals.records.into()),

@@ -91,10 +91,8 @@ async fn exports_import_to_the_same_cells() {
             "string",
         ];
         fixture.cli.rejected(&export, 1, &["--row-type binary"]).await?;
-        fixture
-            .cli
-            .rejected(&["import", &failed, "--dry-run"], 1, &["incomplete export"])
-            .await?;
+        // It has left no file, so the corrected command finds the directory empty.
+        fixture.cli.ok(&[&export[..7], &["binary"]].concat()).await?;
         fixture.round_trip("binary", "binary.parquet", "", " --wide").await
     })
     .await;
