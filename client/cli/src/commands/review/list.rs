@@ -122,10 +122,7 @@ pub(crate) async fn list(List { selection, limit }: List, context: &Context) -> 
     } else {
         selection.report_obsolete(printed, &entries);
     }
-    for gap in gaps(&entries) {
-        say(format_args!("warning: the list is incomplete: {gap}"));
-    }
-    Ok(())
+    check_complete(&entries, "list")
 }
 
 pub(super) async fn export(Export { selection, to }: Export, context: &Context) -> Result<()> {
@@ -145,11 +142,16 @@ pub(super) async fn export(Export { selection, to }: Export, context: &Context) 
     }
     say(summary(printed, &entries, "exported", selection.kind));
     selection.report_obsolete(printed, &entries);
-    let gaps = gaps(&entries);
+    check_complete(&entries, "export")
+}
+
+/// Fails if the nodes could not return every entry. `output` is the noun for the message.
+fn check_complete(entries: &ReviewList, output: &str) -> Result<()> {
+    let gaps = gaps(entries);
     if gaps.is_empty() {
         return Ok(());
     }
-    let message = format!("the export is incomplete: {}", gaps.join("; "));
+    let message = format!("the {output} is incomplete: {}", gaps.join("; "));
     Err(Failure::new(ExitStatus::Partial, message))
 }
 
