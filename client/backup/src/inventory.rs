@@ -8,6 +8,7 @@ use crate::now_ms;
 use crate::store::{Store, sizes_of};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::shell::quote;
 
 const CONCURRENCY: usize = 8;
 
@@ -236,7 +237,10 @@ pub fn select<'a>(
     id: Option<&BackupId>,
     region: Option<&str>,
 ) -> Result<&'a Backup> {
-    let (url, list) = (store.url(), format!("tidemark backup list --from {}", store.url()));
+    let (url, list) = (
+        store.url(),
+        format!("tidemark backup list --from {}", quote(store.url())),
+    );
     if let Some(id) = id {
         let found = backups.iter().find(|backup| backup.id == *id);
         return found.ok_or_else(|| BackupError::rejected(format!("{url} has no backup {id}"), list));
@@ -306,8 +310,9 @@ fn ambiguous(url: &str, choices: &[&Backup]) -> BackupError {
         message += &format!("\n  {} ({details})", choice.id);
     }
     let action = format!(
-        "choose one: tidemark backup restore --from {url} --backup ID --table NEW; or narrow the choice with \
-         --source TABLE or --source-region REGION"
+        "choose one: tidemark backup restore --from {} --backup ID --table NEW; or narrow the choice with \
+         --source TABLE or --source-region REGION",
+        quote(url)
     );
     BackupError::rejected(message, action)
 }

@@ -17,9 +17,7 @@ pub(crate) fn confirm(action: &str, consequences: &[String], yes: bool) -> Resul
         return Ok(());
     }
     if !(stdin().is_terminal() && stderr().is_terminal()) {
-        return Err(
-            Failure::usage(format!("{action} requires confirmation")).hint(command_with(&["--yes"]))
-        );
+        return Err(Failure::usage(format!("{action} requires confirmation")).hint(command_with(&["--yes"])));
     }
     eprint!("Continue? [y/N] ");
     let mut answer = String::new();

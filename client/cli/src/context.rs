@@ -9,6 +9,7 @@ use crate::syntax::time::duration_arg;
 use clap::Args;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
+use tidemark_base::shell::quote;
 use tidemark_client::{
     Admin, Client, ClientError, ClientOptionsBuilder, Peer, Reason, RegionEndpoints, RetryPolicy, Table,
 };
@@ -185,7 +186,7 @@ impl Context {
 
     /// The flags that direct another command to a peer region.
     pub(crate) fn peer_flags(&self, peer: &Peer) -> String {
-        let address = format!("--address {}", peer.addresses.join(","));
+        let address = format!("--address {}", quote(&peer.addresses.join(",")));
         let secure = self
             .connection
             .get()

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use tidemark_base::shell::quote;
 
 /// The contents of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -52,7 +53,7 @@ impl Profiles {
         let Some(mut settings) = self.profiles.get(name).cloned() else {
             let names: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
             let hint = if names.is_empty() {
-                format!("create it: tidemark profile set {name} --address HOST:PORT")
+                format!("create it: tidemark profile set {} --address HOST:PORT", quote(name))
             } else {
                 format!("use one of: {}", names.join(", "))
             };

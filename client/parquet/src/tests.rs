@@ -88,14 +88,16 @@ async fn a_partitioned_export_has_a_directory_per_day() {
     let dir = tempfile::tempdir().unwrap();
     let mut export = start(dir.path(), true, wide(&["a", "date"]));
     let last = DAY_MICROS - 1;
-    assert_eq!(export.push(b"r", &[cell("a", last, 1.5), cell("b", last, 9.0)]).unwrap(), 1);
+    assert_eq!(
+        export
+            .push(b"r", &[cell("a", last, 1.5), cell("b", last, 9.0)])
+            .unwrap(),
+        1
+    );
     assert_eq!(export.push(b"s", &[cell("b", last, 9.0)]).unwrap(), 0);
     export.push(b"r", &[cell("date", DAY_MICROS, 2.5)]).unwrap();
     let totals = export.finish().unwrap();
-    assert_eq!(
-        (totals.files, totals.records, totals.cells),
-        (2, 2, 2)
-    );
+    assert_eq!((totals.files, totals.records, totals.cells), (2, 2, 2));
     assert!(dir.path().join("_SUCCESS").exists());
 
     let files = files(dir.path());

@@ -96,7 +96,9 @@ mod tests {
     #[test]
     fn other_text_is_rejected() {
         let no_fixed_length = ["10M", "1M", "1mo", "1month", "1y", "1y 1d"];
-        let malformed = ["", " ", "15", "h", "1h30", "1m s", "1H", "1e3s", "P1D", "1h ago", "1d ago"];
+        let malformed = [
+            "", " ", "15", "h", "1h30", "1m s", "1H", "1e3s", "P1D", "1h ago", "1d ago",
+        ];
         let bad_numbers = ["-1s", "+1s", "1,500s", "1.2.3s", "0.5ns", "18446744073709551616s"];
         for text in no_fixed_length.into_iter().chain(malformed).chain(bad_numbers) {
             assert_eq!(parse_duration(text), None, "{text}");

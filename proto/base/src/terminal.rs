@@ -66,7 +66,10 @@ mod tests {
         let all: String = ('\0'..='\u{ff}').collect();
         assert!(!printable_line(&all).contains(char::is_control));
         assert_eq!(String::from_iter(printable(&all).matches(char::is_control)), "\n");
-        assert_eq!(printable("a\u{1b}[0m\r\n\u{9b}\\x00"), "a\\x1b[0m\\x0d\n\\xc2\\x9b\\x00");
+        assert_eq!(
+            printable("a\u{1b}[0m\r\n\u{9b}\\x00"),
+            "a\\x1b[0m\\x0d\n\\xc2\\x9b\\x00"
+        );
         assert_eq!(printable_json("\"\u{7f}\u{9b}°\"\n"), "\"\\u007f\\u009b°\"\n");
         assert_eq!(log_line(b"WARN a\nERROR b\x07\n"), "WARN a\\x0aERROR b\\x07\n");
     }

@@ -379,7 +379,10 @@ mod tests {
     fn the_command_that_sets_a_type_has_the_whole_name_or_none() {
         let long = "x".repeat(100);
         let command = retype_command("m", format!("{long} a,b\\").as_bytes(), ValueType::String);
-        assert!(command.ends_with(&format!(r"'m:type.{long} a\x2cb\\=string'")), "{command}");
+        assert!(
+            command.ends_with(&format!(r"'m:type.{long} a\x2cb\\=string'")),
+            "{command}"
+        );
         assert!(retype_command("m", &[b'x'; 600], ValueType::Bool).ends_with(" m:type.QUALIFIER=bool"));
     }
 

@@ -1,6 +1,5 @@
 //! Finds a reading's column in the table, and converts its text to a value of the column's type.
 
-use tidemark_base::shell::option;
 use crate::error::{MappingError, NextStep, Result, ask, excerpt, invalid};
 use crate::export::unescape_field;
 use crate::number::{Numbers, has_leading_zero, short_decimal};
@@ -9,6 +8,7 @@ use std::borrow::Cow;
 use tidemark_base::column_types::{ColumnType, default_family};
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
 use tidemark_base::names::check_name;
+use tidemark_base::shell::option;
 use tidemark_base::value::{ColumnTypes, Value, ValueType, retype_command};
 
 /// The family that `--create` uses without `--family`.
@@ -415,7 +415,10 @@ fn mismatch(text: &str, value_type: ValueType) -> MappingError {
         excerpt(text)
     ));
     if text.len() <= 12 && text.parse::<f64>().is_err() && ValueType::Bool.parse(text).is_err() {
-        error.hint(format!("if it marks a missing reading, add {}", option("--missing", text)))
+        error.hint(format!(
+            "if it marks a missing reading, add {}",
+            option("--missing", text)
+        ))
     } else {
         error
     }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tidemark_base::limits::NAME_BYTES_MAX;
+use tidemark_base::shell::quote;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_catalog::access::{AccessPolicy, Permission, Principal, TokenId};
 use tidemark_tls::Certificate;
@@ -153,14 +154,15 @@ impl Caller {
             }
             Need::Credentials | Need::AnyGrant => {
                 return denied(format!("{self} has no grant in region {region}")).action(format!(
-                    "ask an administrator to run: tidemark access grant PERMISSION --to {self} --table TABLE"
+                    "ask an administrator to run: tidemark access grant PERMISSION --to {} --table TABLE",
+                    quote(&self.to_string())
                 ));
             }
             Need::Describe => Permission::Read,
             Need::Permission(permission) => permission,
         };
         let (object, flag) = match table.map(shorten) {
-            Some(table) => (format!("table {table}"), format!("--table {table}")),
+            Some(table) => (format!("table {table}"), format!("--table {}", quote(&table))),
             None => ("the cluster".to_owned(), "--all-tables".to_owned()),
         };
         let message = match need {
@@ -174,7 +176,8 @@ impl Caller {
             _ => permission.to_string(),
         };
         denied(message).object(object).action(format!(
-            "ask an administrator to run in region {region}: tidemark access grant {permission} --to {self} {flag}"
+            "ask an administrator to run in region {region}: tidemark access grant {permission} --to {} {flag}",
+            quote(&self.to_string())
         ))
     }
 }

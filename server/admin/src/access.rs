@@ -6,6 +6,7 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::shell::quote;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_catalog::access::{
     AccessChange, AccessPolicy, ImportedGrants, Permission, Principal, Privilege, Provenance, TokenRecord,
@@ -264,7 +265,8 @@ fn partial_revocations(policy: &AccessPolicy) -> Vec<String> {
     let grants = policy.grants().filter(|(_, provenance)| is_partial(provenance));
     let grants = grants.map(|(grant, provenance)| {
         let (permission, principal) = (grant.privilege.permission, &grant.principal);
-        let command = format!("tidemark access revoke {permission} --from {principal} --all-tables");
+        let from = quote(&principal.to_string());
+        let command = format!("tidemark access revoke {permission} --from {from} --all-tables");
         warning(
             format!("{permission} of {}", policy.label(principal)),
             provenance,

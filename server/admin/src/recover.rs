@@ -1,6 +1,7 @@
 //! Handles `Recover`: previews or runs an unsafe recovery, and describes what it loses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::shell::quote;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, Result, RowRange, TabletId};
 use tidemark_catalog::CatalogView;
 use tidemark_control::recovery::{Forced, Preview, Recoverer};
@@ -60,7 +61,7 @@ async fn forward(
     if call.forwarded {
         let address = context.nodes.address(newest).unwrap_or_default();
         let error = rejected(format!("{newest} has the newest catalog, so it must plan the recovery"));
-        return Err(error.action(format!("repeat the command with --address {address}")));
+        return Err(error.action(format!("repeat the command with --address {}", quote(&address))));
     }
     let request = forwarded_request(context, request, call.remaining());
     let response = context.nodes.cluster(newest)?.recover(request).await;

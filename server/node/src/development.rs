@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_admin::sample::{self, SampleFleet};
+use tidemark_base::shell::quote;
 use tidemark_ops::Readiness;
 use tidemark_runtime::CancellationToken;
 use tidemark_services::ServiceContext;
@@ -73,7 +74,7 @@ fn greeting(settings: &Settings, fleet: Option<&SampleFleet>) -> String {
     let cli = if address == CLI_DEFAULT_ADDRESS {
         "tidemark".to_owned()
     } else {
-        format!("tidemark --address {address}")
+        format!("tidemark --address {}", quote(&address))
     };
     if let Some(fleet) = fleet {
         let table = sample::TABLE;

@@ -22,6 +22,7 @@ use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tidemark_base::Reason;
+use tidemark_base::shell::quote;
 use tidemark_base::version::newer_data;
 use tidemark_base::{ClusterVersion, Error, ErrorKind};
 use tidemark_catalog::REJOIN_ACTION;
@@ -188,7 +189,8 @@ impl DataDir {
 
     /// The steps that replace this node if its directory is unusable.
     pub fn rejoin_advice(&self) -> String {
-        let (root, identity) = (self.root.display(), self.identity());
+        let root = quote(&self.root.to_string_lossy());
+        let identity = self.identity();
         format!(
             "To rejoin as a new node, which copies its replicas from the others:\n  \
              1. mv {root} {root}.damaged   (keep it until tidemark cluster health reports no problem)\n  \

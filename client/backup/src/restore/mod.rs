@@ -17,6 +17,7 @@ use std::time::Duration;
 use tidemark_base::codec::put_slice;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::names::check_name;
+use tidemark_base::shell::quote;
 use tidemark_base::{Error, ErrorKind, RowRange};
 use tidemark_client::{Client, ClientError, Family, TableInfo, TableSpec, Timestamp, TimestampRange};
 use xxhash_rust::xxh3::xxh3_64;
@@ -105,7 +106,7 @@ async fn restore_leased(
 ) -> Result<Restored> {
     // INV-93: a prune that has not seen the lease has removed the manifest by now.
     if Manifest::load(store, &manifest.id).await?.is_none() {
-        let action = format!("choose another: tidemark backup list --from {}", store.url());
+        let action = format!("choose another: tidemark backup list --from {}", quote(store.url()));
         return Err(BackupError::rejected(
             format!("backup {} has just been pruned", manifest.id),
             action,

@@ -206,9 +206,7 @@ impl Changes {
             Reason::ChangesGap => failure.replace_hint(
                 "add --heal-gaps for the cells of the gap, or read older changes with --from and --archive",
             ),
-            Reason::ChangesOff => {
-                failure.replace_hint(format!("tidemark table alter {} --changes 6h", self.table))
-            }
+            Reason::ChangesOff => failure.replace_hint(format!("tidemark table alter {} --changes 6h", self.table)),
             _ => failure,
         }
     }

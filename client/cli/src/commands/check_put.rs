@@ -70,7 +70,11 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
     let matched = write.await?;
     if matched.value == absent {
         let message = format!("nothing was written: the condition does not hold for row {}", check.row);
-        let next = format!("tidemark get {} {}", check.table, tidemark_base::shell::key(&unescape(&check.row)?));
+        let next = format!(
+            "tidemark get {} {}",
+            check.table,
+            tidemark_base::shell::key(&unescape(&check.row)?)
+        );
         return Err(Failure::new(ExitStatus::Rejected, message).hint(next));
     }
     Ok(matched.peer?)

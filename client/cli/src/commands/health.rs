@@ -7,6 +7,7 @@ use crate::syntax::time::duration_arg;
 use clap::Args;
 use std::io::Write;
 use std::time::{Duration, Instant};
+use tidemark_base::terminal::printable;
 use tidemark_client::Health as Report;
 
 const EXAMPLES: &str = "\
@@ -86,10 +87,15 @@ async fn check_until_healthy(context: &Context, wait: Duration) -> Result<Report
 fn print_text(report: &Report) -> Result<()> {
     let mut out = std::io::stdout().lock();
     for problem in &report.problems {
-        writeln!(out, "{problem}\n  next: {}", problem.action)?;
+        writeln!(
+            out,
+            "{}\n  next: {}",
+            printable(&problem.to_string()),
+            printable(&problem.action)
+        )?;
     }
     for operation in &report.operations {
-        writeln!(out, "info: {}", operation.message)?;
+        writeln!(out, "info: {}", printable(&operation.message))?;
     }
     Ok(())
 }

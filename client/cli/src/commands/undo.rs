@@ -2,17 +2,17 @@
 
 use crate::commands::rollup::{RollupBefore, refresh_after_undo, rollups_of};
 use crate::confirm::confirm;
-use crate::syntax::command_line::connection_options;
-use tidemark_base::shell::option;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::print_record;
+use crate::syntax::command_line::connection_options;
 use crate::syntax::selection::{CellSelection, NamedRows, Selection};
 use crate::syntax::time::{format_time, time_arg};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::time::{Duration, Instant};
+use tidemark_base::shell::option;
 use tidemark_client::{Family, RowRange, Table, Timestamp, UndoPage};
 
 /// How many tablets are restored at a time.

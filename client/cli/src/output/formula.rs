@@ -68,7 +68,16 @@ mod tests {
 
     #[test]
     fn numbers_and_ordinary_text_are_not_even_copied() {
-        for text in ["-3.5", "-1e-7", "-Infinity", "pump-1", "a=b; c", "2024-05-01T12:00:00Z", "°C", ""] {
+        for text in [
+            "-3.5",
+            "-1e-7",
+            "-Infinity",
+            "pump-1",
+            "a=b; c",
+            "2024-05-01T12:00:00Z",
+            "°C",
+            "",
+        ] {
             assert!(matches!(inert(text), Cow::Borrowed(same) if same == text), "{text}");
         }
     }

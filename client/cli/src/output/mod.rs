@@ -247,7 +247,9 @@ pub(crate) fn print_record(format: OutputFormat, fields: &[(&str, Value)]) -> Re
     let record: Vec<Value> = fields.iter().map(|(_, value)| value.clone()).collect();
     match format {
         OutputFormat::Table => {
-            let pairs = fields.iter().map(|(name, value)| [(*name).to_owned(), table_text(value)]);
+            let pairs = fields
+                .iter()
+                .map(|(name, value)| [(*name).to_owned(), table_text(value)]);
             writeln!(out, "{}", table::pairs(pairs, table::width()))?;
         }
         OutputFormat::Json | OutputFormat::Jsonl => writeln!(out, "{}", object(&columns, &record))?,

@@ -64,6 +64,9 @@ mod tests {
             with_flags(&arguments, &["--yes"]),
             "tidemark --address '[::1]:7311' delete '--ca=a b' t --yes -- --key m"
         );
-        assert_eq!(connection_options_in(&arguments), ["--address '[::1]:7311'", "--ca 'a b'"]);
+        assert_eq!(
+            connection_options_in(&arguments),
+            ["--address '[::1]:7311'", "--ca 'a b'"]
+        );
     }
 }

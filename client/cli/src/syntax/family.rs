@@ -6,10 +6,11 @@
 //! A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
 
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::syntax::bytes::{escape, unescape};
+use crate::syntax::bytes::unescape;
 use crate::syntax::time::{duration, format_duration};
 use std::collections::BTreeMap;
 use tidemark_base::column_types::TypeSet;
+use tidemark_base::escape::qualifier_in_setting;
 use tidemark_client::{AddedType, Compression, Encoding, Family, FamilyChange, Layout, ValueType};
 
 const COLUMN_TYPES: &str = "a column's type must be float64, int64, bool, string or bytes; \
@@ -182,7 +183,7 @@ pub(crate) fn format(family: &Family) -> String {
         let mut shown = added.unwrap_or(value_type.into());
         shown.others = family.types.column(qualifier).other_types().collect();
         if value_type != family.types.default || shown.others != TypeSet::default() {
-            let qualifier = escape(qualifier).replace(',', "\\x2c").replace('=', "\\x3d");
+            let qualifier = qualifier_in_setting(qualifier);
             settings.push(format!("type.{qualifier}={shown}"));
         }
     }

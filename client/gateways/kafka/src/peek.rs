@@ -1,6 +1,5 @@
 //! Reads partitions without joining the group or committing: for `--dry-run`, and to find a corrupt batch.
 
-use tidemark_base::terminal::printable_json;
 use crate::arguments::Arguments;
 use crate::client_log::Log;
 use crate::failure::{Failure, Positions, is_corrupt};
@@ -16,6 +15,7 @@ use serde_json::json;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidemark_base::terminal::printable_json;
 use tidemark_client::Value;
 use tidemark_mapping::Point;
 

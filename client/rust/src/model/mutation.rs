@@ -482,7 +482,8 @@ pub(crate) fn family_not_found(table: &str, family: &str) -> ClientError {
     )
     .with_object(format!("table {table}"))
     .with_action(format!(
-        "check the name; if the family is new, add it with: tidemark table alter {table} --add-family {family}"
+        "check the name; if the family is new, add it with: tidemark table alter {table} --add-family {}",
+        tidemark_base::shell::quote(family)
     ))
 }
 

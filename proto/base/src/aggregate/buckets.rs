@@ -49,7 +49,10 @@ impl Interval {
 
     fn parse_calendar(text: &str) -> Option<Interval> {
         // jiff has no quarters.
-        if let Some(count) = ["quarters", "quarter", "q"].iter().find_map(|unit| text.strip_suffix(unit)) {
+        if let Some(count) = ["quarters", "quarter", "q"]
+            .iter()
+            .find_map(|unit| text.strip_suffix(unit))
+        {
             let months = count.trim_end().parse::<u32>().ok()?.checked_mul(3)?;
             return Interval::parse_calendar(&format!("{months}mo"));
         }
@@ -258,7 +261,17 @@ mod tests {
             assert_eq!(Interval::parse(&expected.to_string()), Some(expected), "{text}");
         }
         let empty = ["0s", "0d", "0q", "1ns"];
-        let malformed = ["15", "", "h", "10M", "-1d", "1month 2h", "1month 1d", "1.5y", "4000000000y"];
+        let malformed = [
+            "15",
+            "",
+            "h",
+            "10M",
+            "-1d",
+            "1month 2h",
+            "1month 1d",
+            "1.5y",
+            "4000000000y",
+        ];
         for text in empty.into_iter().chain(malformed) {
             assert_eq!(Interval::parse(text), None, "{text}");
         }

@@ -231,7 +231,10 @@ mod tests {
             length: 2,
             separator: Some(b'-'),
         };
-        assert_eq!(rollup.shape(), "--every 1d --by-prefix 2 --separator '-' --column m:Energy (kWh)");
+        assert_eq!(
+            rollup.shape(),
+            "--every 1d --by-prefix 2 --separator '-' --column m:Energy (kWh)"
+        );
         assert_eq!(
             rollup.to_string(),
             "--from meters --every 1d --by-prefix 2 --separator=- --column 'm:Energy (kWh)' --window 0s"

@@ -1,9 +1,9 @@
 //! Chooses the format of times from a sample, or asks if the sample allows several readings.
 
-use tidemark_base::shell::quote;
 use super::pattern::{Parsed, Patterns, epoch_nanos};
 use super::{TimeUnit, ask_for_unit};
 use crate::error::{MappingError, Result, ask, excerpt};
+use tidemark_base::shell::quote;
 
 /// The formats of dates that are detected besides ISO 8601.
 const DATES: [&str; 27] = [

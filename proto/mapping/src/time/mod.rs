@@ -12,13 +12,13 @@ mod zone;
 pub use self::columns::{find_time_columns, is_time_name, is_time_part_name, may_name_time};
 pub(crate) use self::{columns::TimeNames, columns::ambiguous_time, zone::zone_arg};
 
-use tidemark_base::shell::quote;
 use self::pattern::{Parsed, Patterns, epoch_nanos};
 use self::zone::Zone;
 use crate::error::{MappingError, Result, ask, excerpt, invalid};
 use crate::options::Options;
 use clap::ValueEnum;
 use std::ops::Range;
+use tidemark_base::shell::quote;
 
 /// Nanosecond timestamps below this (March 1973) are far more likely to be in another unit.
 const PLAUSIBLE_NANOS_MIN: i128 = 100_000_000_000_000_000;

@@ -8,6 +8,7 @@ use tidemark_base::ColumnTypes;
 use tidemark_base::duration::format_duration;
 use tidemark_base::rollup::Rollup;
 use tidemark_base::schema::{Compression, Precision};
+use tidemark_base::shell::quote;
 
 /// One effect of a merge on a table. A family that was dropped and added again has two.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,7 +132,9 @@ impl fmt::Display for SchemaChange {
                 let to = format!("{to:?}").to_lowercase();
                 write!(f, "set-family {family}:compression={to}")
             }
-            SchemaChange::Columns(family, settings) => write!(f, "set-family {family}:{settings}"),
+            SchemaChange::Columns(family, settings) => {
+                write!(f, "set-family {}", quote(&format!("{family}:{settings}")))
+            }
             SchemaChange::MaxFuture(micros) => write!(f, "max-future {}", format_duration(*micros)),
             SchemaChange::MaxRpo(limit) => write!(f, "max-rpo {}", or_none(limit.map(|limit| limit.to_string()))),
             SchemaChange::Precision(precision) => write!(f, "precision {precision}"),

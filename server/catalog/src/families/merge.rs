@@ -14,9 +14,9 @@ use super::stamp::{Stamp, Stamps};
 use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 use crate::operation::family;
 use tidemark_base::column_types::name_bytes;
+use tidemark_base::escape::qualifier_in_setting;
 use tidemark_base::limits::{ADDED_TYPES_BYTES_MAX, DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX};
 use tidemark_base::schema::{Compression, Precision};
-use tidemark_base::value::excerpt;
 use tidemark_base::{ColumnTypes, Result};
 
 /// The most typed IDs that a table takes from its peers. It leaves room in the schema for the untyped ID and the typed
@@ -275,7 +275,7 @@ fn merge_types(ours: &mut ColumnTypes, stamps: &mut Stamps, theirs: &FamilyRecor
         if old.is_none_or(|old| (old.value_type, old.encoding) != (merged.value_type, merged.encoding))
             && changes.len() < CHANGES_SHOWN_MAX
         {
-            changes.push(format!("type.{}={merged}", excerpt(qualifier)));
+            changes.push(format!("type.{}={merged}", qualifier_in_setting(qualifier)));
         }
     }
     changes

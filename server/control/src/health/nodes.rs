@@ -5,6 +5,7 @@ use super::{GroupHealth, Groups, Inputs};
 use crate::planner::Space;
 use crate::region::Pong;
 use tidemark_base::limits::MAX_SKEW_MS;
+use tidemark_base::shell::quote;
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::{NodeLiveness, NodeRecord, NodeState, TabletRecord};
 
@@ -240,7 +241,7 @@ pub(super) fn places(inputs: &Inputs<'_>) -> Vec<NodeId> {
 /// The command that starts a new node in the zone of `like`.
 fn join(inputs: &Inputs<'_>, like: &NodeRecord) -> String {
     let own = inputs.view.nodes.get(&inputs.node);
-    let address = own.map_or("HOST:PORT", |own| &own.address);
+    let address = quote(own.map_or("HOST:PORT", |own| &own.address));
     format!("tidemarkd --data-dir EMPTY_DIR --zone {} --join {address}", like.zone)
 }
 

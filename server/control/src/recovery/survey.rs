@@ -7,6 +7,7 @@ use super::plan::Reports;
 use super::{RecoveryRpc, ReplicaReport, rejected};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::shell::quote;
 use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, Result};
 use tidemark_catalog::CatalogView;
 
@@ -132,7 +133,8 @@ fn silent(node: NodeId, error: Error) -> Error {
 /// The node at `address` has a newer catalog, which has removed this node.
 fn send_elsewhere(removal: &Error, address: &str) -> Error {
     rejected(format!("{}, so it cannot recover it", removal.message())).action(format!(
-        "stop that node, and repeat the command with --address {address}"
+        "stop that node, and repeat the command with --address {}",
+        quote(address)
     ))
 }
 

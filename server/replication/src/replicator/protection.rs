@@ -8,6 +8,7 @@ use crate::witness::driver::Driver;
 use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tidemark_base::shell::quote;
 use tidemark_base::{Error, ErrorKind, Hlc, Reason, Result, TableId};
 use tidemark_catalog::{Impairment, Phase, Witness, WriteStop};
 use tidemark_proto::v1::SetWitnessRequest;
@@ -68,7 +69,7 @@ impl Replicator {
                 inherited.map_err(|error| {
                     let message = format!("the table is replicated, but has no witness: {}", error.message());
                     Error::new(error.kind(), error.reason(), message)
-                        .action(format!("tidemark dr witness {table} --at {}", witness.url))
+                        .action(format!("tidemark dr witness {table} --at {}", quote(&witness.url)))
                 })
             }
             _ => Ok(()),

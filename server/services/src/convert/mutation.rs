@@ -4,6 +4,7 @@ use super::time::checked_range;
 use super::value::with_put_value;
 use super::{at_most, row_key};
 use tidemark_base::batch::SERVER_TIMESTAMP;
+use tidemark_base::shell::quote;
 use tidemark_base::{
     BatchBuilder, CellsHash, Error, FamilyId, PackedBatch, Reason, Result, RowRange, RowRef, Scope, TableSchema,
     TimestampRange, limits,
@@ -210,7 +211,10 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
 
 /// Unlike a read, a write may be the first to use a new family.
 fn family_not_found(schema: &TableSchema, table: &str, name: &str) -> Error {
-    let action = format!("check the name; if the family is new: tidemark table alter {table} --add-family {name}");
+    let action = format!(
+        "check the name; if the family is new: tidemark table alter {table} --add-family {}",
+        quote(name)
+    );
     super::family_not_found(schema, table, name).action(action)
 }
 

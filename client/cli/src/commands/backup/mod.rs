@@ -21,6 +21,7 @@ use tidemark_backup::{
     Backup, BackupError, BackupId, CHAIN_DEFAULT, CreateOptions, Manifest, PARALLEL_DEFAULT, Progress, RestoreOptions,
     Retention, State, Store,
 };
+use tidemark_base::shell::quote;
 use tidemark_client::Timestamp;
 
 /// The default for `--timeout`, which applies to each page or batch. It outlasts the loss of a node.
@@ -441,7 +442,7 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
     if chosen.is_empty() {
         counted.report_lost(context, &store, &all, &[]).await;
         let message = format!("found no complete backup in {}", store.url());
-        let hint = format!("tidemark backup list --from {}", store.url());
+        let hint = format!("tidemark backup list --from {}", quote(store.url()));
         return Err(Failure::new(ExitStatus::Rejected, message).hint(hint));
     }
     let progress = show_progress("verified");

@@ -111,7 +111,9 @@ mod tests {
             write_new(out).await
         };
         let error = write_file(&path, false, obstruct).await.unwrap_err().with_next_step();
-        let mut entries = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        let mut entries = std::fs::read_dir(dir.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
         let kept = entries.find(|entry| entry.is_file()).unwrap();
         assert!(error.contains(kept.to_str().unwrap()), "{error}");
         assert_eq!(std::fs::read(kept).unwrap(), b"new");

@@ -11,12 +11,12 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
 use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_exported_row};
+use crate::signals::unless_stopped;
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
 use crate::wide::WideScan;
 use clap::{Args, ValueEnum};
-use crate::signals::unless_stopped;
 use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
 use tidemark_client::{Cell, Family, Table};
@@ -213,7 +213,10 @@ async fn wide<W: Write>(
 
 /// The error for a cell that a wide export has no field for. Without the cell, the export would not be complete.
 fn new_column(key: &[u8]) -> Failure {
-    let message = format!("row {} has a column that appeared after the export had chosen its fields", escape(key));
+    let message = format!(
+        "row {} has a column that appeared after the export had chosen its fields",
+        escape(key)
+    );
     Failure::new(ExitStatus::Unavailable, message)
         .hint("repeat the export; if new columns keep arriving, add --until or --column, or omit --wide")
 }

@@ -130,7 +130,9 @@ async fn starting_point(pair: &Pair, options: &Options) -> Result<Progress> {
     );
     if !options.offline {
         let findings = findings::replication(&pair.schema, &pair.clusters.peers().await);
-        findings.iter().for_each(|finding| tidemark_serving::say(format_args!("copy {name}: {finding}")));
+        findings
+            .iter()
+            .for_each(|finding| tidemark_serving::say(format_args!("copy {name}: {finding}")));
         ensure!(
             !findings.iter().any(|finding| matches!(finding, Finding::Pending(_))),
             "HBase would not keep the writes that {name} gets during the copy\n\

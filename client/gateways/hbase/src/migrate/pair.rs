@@ -58,7 +58,9 @@ impl Clusters {
             match quorum.read::<pb::ClusterId>("hbaseid").await {
                 Ok(id) if id.cluster_id == gateway::CLUSTER_ID => peers.push(peer),
                 Ok(_) => {}
-                Err(error) => tidemark_serving::say(format_args!("peer {} does not count as a gateway: {error:#}", peer.id)),
+                Err(error) => {
+                    tidemark_serving::say(format_args!("peer {} does not count as a gateway: {error:#}", peer.id))
+                }
             }
         }
         Ok(peers)

@@ -8,6 +8,7 @@ use crate::{Ownership, ProcedureError, Reason, TableChange, TableInfo};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidemark_base::shell::quote;
 use tokio::time::{Instant, sleep};
 
 const POLL: Duration = Duration::from_millis(500);
@@ -323,7 +324,7 @@ impl<'a> Job<'a> {
                 "if {region} has new addresses, run in the other regions: tidemark peer add {region} --region-id {} \
                  --addresses {}",
                 now.region_id,
-                now.addresses.join(",")
+                quote(&now.addresses.join(","))
             ))
         } else {
             failure

@@ -28,6 +28,7 @@ pub(crate) mod start;
 
 use crate::call::malformed;
 use tidemark_base::Result;
+use tidemark_base::shell::quote;
 use tidemark_catalog::{CatalogView, LinkRecord, PeerRecord, SharedRecord, TableRecord};
 use tidemark_proto::replication as wire;
 
@@ -143,7 +144,7 @@ impl MemberState {
         let addresses = if self.addresses.is_empty() {
             "HOST:PORT".to_owned()
         } else {
-            self.addresses.join(",")
+            quote(&self.addresses.join(","))
         };
         let (name, id) = (&self.name, self.region);
         format!("tidemark peer add {name} --region-id {id} --addresses {addresses}")

@@ -10,6 +10,7 @@ use crate::peer_check::known_peer;
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
+use tidemark_base::shell::quote;
 use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, MergeMode, PeerRecord, RoundPlan, SigningKey, Stamp, TableFamilies, TableRecord,
@@ -287,9 +288,10 @@ fn misregistered(peer: &PeerRecord, found: &RegionIdentity) -> Error {
     Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message)
         .object(format!("peer {name}"))
         .action(format!(
-            "correct the peer: tidemark peer remove {name}, then tidemark peer add {} --region-id {} --addresses \
-             {addresses}",
-            found.name, found.region.0
+            "correct the peer: tidemark peer remove {name}, then tidemark peer add {} --region-id {} --addresses {}",
+            found.name,
+            found.region.0,
+            quote(&addresses)
         ))
 }
 

@@ -28,7 +28,8 @@ impl Fixture {
 
     /// Gives each row two columns at two times.
     async fn fill(&self, rows: &[&str]) -> Result<()> {
-        self.ok("table create t --family m:type=float64 --split-at pump-12").await?;
+        self.ok("table create t --family m:type=float64 --split-at pump-12")
+            .await?;
         self.ok("table alter t --history 24h").await?;
         for row in rows {
             for time in [NOON, ONE] {
@@ -75,19 +76,29 @@ async fn single_rows_can_be_named() {
         ensure!(f.ok(&format!("count t {rows}")).await? == "{\"rows\":2,\"cells\":8}\n");
         for (command, records) in [("export t", 8), ("export t --wide", 4), ("aggregate t --by-row", 4)] {
             let output = f.ok(&format!("{command} {rows} --output jsonl")).await?;
-            ensure!(output.lines().count() == records && !output.contains("pump-15"), "{output}");
+            ensure!(
+                output.lines().count() == records && !output.contains("pump-15"),
+                "{output}"
+            );
         }
         let lake = f.cluster.world.root().join("lake");
-        let report = f.ok(&format!("export t {rows} --partition-by day --to {}", lake.display())).await?;
+        let report = f
+            .ok(&format!("export t {rows} --partition-by day --to {}", lake.display()))
+            .await?;
         ensure!(report.contains(r#""cells":8,"#), "{report}");
 
         let deleted = f.cli.run(&["delete", "t", "--all-rows", "--yes"]).await?.stderr;
-        let undo = deleted.trim().strip_prefix("to undo it: tidemark ").context("no undo")?;
+        let undo = deleted
+            .trim()
+            .strip_prefix("to undo it: tidemark ")
+            .context("no undo")?;
         let (undo, _) = undo.split_once(" --address").context("no address")?;
         f.ok(&format!("{undo} {rows}")).await?;
         let left = f.ok("export t").await?;
         ensure!(left.lines().count() == 9 && !left.contains("pump-15"), "{left}");
-        f.cli.rejected(&["count", "t", "--row", ""], 2, &["--row is empty"]).await
+        f.cli
+            .rejected(&["count", "t", "--row", ""], 2, &["--row is empty"])
+            .await
     })
     .await;
 }
@@ -113,24 +124,41 @@ async fn a_devices_text_stays_text() {
     run_test(async {
         let f = Fixture::start().await?;
         for name in ["t", "copy"] {
-            f.ok(&format!("table create {name} --family m:type=float64,type.note=string")).await?;
+            f.ok(&format!("table create {name} --family m:type=float64,type.note=string"))
+                .await?;
         }
         let note = "m:note==1+1\u{1b}[31m\u{9b}\u{7f}";
         f.cli.ok(&["put", "t", "@x\u{7}", note, "m:+a=-3.5"]).await?;
-        for command in ["scan t", "state t", "export t", "export t --wide", "aggregate t --by-row"] {
+        for command in [
+            "scan t",
+            "state t",
+            "export t",
+            "export t --wide",
+            "aggregate t --by-row",
+        ] {
             for format in ["table", "jsonl", "csv"] {
                 let output = f.ok(&format!("{command} --output {format}")).await?;
                 ensure!(!output.replace('\n', "").contains(char::is_control), "{output:?}");
-                let has_formula = output.split([',', '\n']).any(|field| field.starts_with(['=', '+', '@']));
+                let has_formula = output
+                    .split([',', '\n'])
+                    .any(|field| field.starts_with(['=', '+', '@']));
                 ensure!(output.contains("-3.5") && !(format == "csv" && has_formula), "{output}");
             }
         }
         let export = f.ok("export t").await?;
-        f.ok(&format!("import {} --table copy", f.file("t.csv", &export)?)).await?;
+        f.ok(&format!("import {} --table copy", f.file("t.csv", &export)?))
+            .await?;
         ensure!(f.ok("export copy").await? == export);
-        for refused in [["get", "t", "a\u{1b}[2J"], ["get", "t", "--a\u{9b}2J"], ["count", "t", "--family=\u{1b}"]] {
+        for refused in [
+            ["get", "t", "a\u{1b}[2J"],
+            ["get", "t", "--a\u{9b}2J"],
+            ["count", "t", "--family=\u{1b}"],
+        ] {
             let error = f.cli.run(&refused).await?.stderr;
-            ensure!(error.contains("\\") && !error.replace('\n', "").contains(char::is_control), "{error:?}");
+            ensure!(
+                error.contains("\\") && !error.replace('\n', "").contains(char::is_control),
+                "{error:?}"
+            );
         }
         Ok(())
     })

@@ -9,6 +9,7 @@ use crate::syntax::time::format_time;
 use serde::Serialize;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
+use tidemark_base::terminal::printable_json;
 use tidemark_client::Timestamp;
 
 /// Serialized as the JSON report; docs/operations/disaster-recovery.md#run-a-drill lists the fields.
@@ -139,7 +140,7 @@ impl Report {
 
     pub(super) fn write_json(&self, mut out: impl Write) -> Result<()> {
         let json = serde_json::to_string(self).map_err(io::Error::other)?;
-        Ok(writeln!(out, "{json}")?)
+        Ok(writeln!(out, "{}", printable_json(&json))?)
     }
 
     pub(super) fn verdict(&self) -> Result<()> {
