@@ -7,7 +7,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`tables`] | `Tables`, with `existing_columns`, `split`, `scrub` and `erase` |
+//! | [`tables`] | `Tables`, with `new_table`, `existing_columns`, `split`, `scrub` and `erase` |
 //! | `replication` | `Replication`, with `probe` and `verify` |
 //! | `dr` | `DisasterRecovery` |
 //! | `review` | `Review`: late writes, salvaged cells and the quarantine |
@@ -24,6 +24,7 @@ mod erase;
 mod existing_columns;
 mod health;
 mod mode;
+mod new_table;
 mod nodes;
 mod probe;
 mod recover;

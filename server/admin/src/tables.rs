@@ -6,6 +6,7 @@
 
 use crate::dr::run_to_end;
 use crate::existing_columns::keep_types;
+use crate::new_table::{self, micros};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use std::collections::BTreeSet;
@@ -91,37 +92,18 @@ impl TablesService {
         }
         request.split_at.iter().try_for_each(|row| convert::row_key(row))?;
         let families = convert::family_specs(&request.families)?;
+        self.context.refresh_catalog(0).await?;
+        let view = self.context.catalog.view();
         if let Some(change) = convert::rollup::change(request.rollup.clone(), false)?
             && let Some(rollup) = change.definition
         {
-            self.context.refresh_catalog(0).await?;
-            self.context
-                .catalog
-                .view()
-                .check_new_rollup(&request.name, &families, rollup)?;
+            view.check_new_rollup(&request.name, &families, rollup)?;
         }
-        let has_readings = families
-            .iter()
-            .any(|family| family.resolved_layout().block_micros().is_some());
-        // With `if_not_exists`, a default must not count as a difference from the existing table.
-        let is_new = self.context.catalog.view().table(&request.name).is_none();
-        let max_future = match request.max_future_ms {
-            // The catalog's own default cannot change, because replicas of 0.2.0 apply the same command.
-            0 if has_readings && is_new => Some(limits::MAX_FUTURE_MICROS_OF_READINGS),
-            0 => None,
-            ms => Some(convert::max_future_micros(ms)?),
-        };
-        let command = Command::CreateTable {
-            request_id: RequestId::random(&self.context.rng_source),
-            name: request.name.clone(),
-            families,
-            split_at: request.split_at,
-            max_future_micros: max_future,
-            precision: request.precision.map(convert::precision).transpose()?,
-            if_not_exists: request.if_not_exists,
-            is_restore: request.is_restore,
-        };
-        let table = self.execute(command).await?;
+        let request_id = RequestId::random(&self.context.rng_source);
+        let table = self
+            .execute(new_table::command(&view, request_id, &request, families)?)
+            .await?;
+        new_table::check_named_settings(&request, &self.describe(table)?)?;
         if request.rollup.is_some() {
             let definition = v1::AlterTableRequest {
                 name: request.name,
@@ -152,7 +134,11 @@ impl TablesService {
             let table = view.table_or_error(&request.name)?;
             view.check_shared_version(table, ClusterVersion::FORGOTTEN_TYPES, "removing a type")?;
         }
-        let micros = |ms: u64| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
+        if request.is_local.is_some() {
+            self.context.refresh_catalog(0).await?;
+            let view = self.context.catalog.view();
+            view.check_local_version(ClusterVersion::SAFE_DEFAULTS, "marking a table as local")?;
+        }
         let restore_change = |loaded_from_micros| tidemark_catalog::RestoreChange {
             table_id: request.restored_table_id,
             loaded_from_micros,
@@ -167,6 +153,7 @@ impl TablesService {
             precision: request.precision.map(convert::precision).transpose()?,
             history_micros: request.history_ms.map(micros),
             changes_micros: request.changes_ms.map(micros),
+            is_local: request.is_local,
             restore: match (request.end_restore, request.loaded_from_micros) {
                 (true, _) => Some(restore_change(None)),
                 (false, from) => from.map(Some).map(restore_change),

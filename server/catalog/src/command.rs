@@ -182,6 +182,9 @@ pub enum Command {
         /// A restore will load it.
         #[serde(default, skip_serializing_if = "serde_adapter::is_default")]
         is_restore: bool,
+        /// Further settings. They are not compared with those of an existing table.
+        #[serde(default, skip_serializing_if = "serde_adapter::is_default")]
+        settings: crate::InitialSettings,
     },
     /// Atomically changes a table's families: drops, then sets, then adds. Returns [`CommandOutput::Table`].
     AlterTable {
@@ -211,6 +214,9 @@ pub enum Command {
         /// 0 ends the change log, and `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         changes_micros: Option<i64>,
+        /// See [`crate::TableRecord::is_local`]. `None` leaves it unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        is_local: Option<bool>,
         /// `None` leaves the restore unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restore: Option<crate::RestoreChange>,

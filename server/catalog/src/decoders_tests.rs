@@ -57,6 +57,7 @@ fn commands() {
                 precision: None,
                 if_not_exists: true,
                 is_restore: false,
+                settings: Default::default(),
             },
         ),
         proposed(

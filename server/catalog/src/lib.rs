@@ -13,7 +13,7 @@
 //! | `executor`, `forward` | sending a command to the leader, with retries |
 //! | `bootstrap` | the initial voters; one catalog per region |
 //! | `record`, `round`, `topology`, `view` | the records, and the immutable snapshot that readers use |
-//! | `command`, `request_id`, `recovery` | commands, their arguments and their results |
+//! | `command`, `initial_settings`, `request_id`, `recovery` | commands, their arguments and their results |
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the settings of families, and the merge of two regions' families |
 //! | `copy` | what this region's copy of a table lacks, and its state |
@@ -47,6 +47,7 @@ mod failback;
 mod families;
 mod forward;
 mod impairment;
+mod initial_settings;
 mod leader_cache;
 pub mod limits;
 mod link_state;
@@ -82,6 +83,7 @@ pub use families::stamp::{Stamp, Stamps};
 pub use families::{MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, TableFamilies};
 pub use forward::CatalogForward;
 pub use impairment::{Impairment, WriteStop};
+pub use initial_settings::InitialSettings;
 pub use leader_cache::LeaderCache;
 pub use link_state::LinkState;
 pub use operation::change_node::check_may_leave;

@@ -112,6 +112,7 @@ fn command() -> impl Strategy<Value = Command> {
         precision: None,
         if_not_exists,
         is_restore: false,
+        settings: Default::default(),
     });
     let alter = (
         table(),
@@ -130,6 +131,7 @@ fn command() -> impl Strategy<Value = Command> {
         max_rpo: Default::default(),
         history_micros: None,
         changes_micros: None,
+        is_local: None,
         rollup: None,
         restore: None,
     });

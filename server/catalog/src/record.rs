@@ -265,6 +265,12 @@ pub struct TableRecord {
     /// When `rollup` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rollup_stamp: Stamp,
+    /// The table is meant to stay in this region. Its first link clears the mark, and peers never see it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_local: bool,
+    /// A benchmark has created the table, and may drop it. Peers never see the mark.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_benchmark: bool,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,

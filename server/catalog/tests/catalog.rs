@@ -242,6 +242,7 @@ fn create(name: &str, request: u8) -> Command {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     }
 }
 

@@ -126,6 +126,10 @@ pub(crate) fn parse(action: &Action) -> Result<Parsed> {
                 split_at: new.split_at.into_iter().map(|key| key.0).collect(),
                 max_future_ms: 0,
                 is_restore: false,
+                history_ms: None,
+                changes_ms: None,
+                is_local: false,
+                is_benchmark: false,
                 precision: None,
                 if_not_exists: new.if_not_exists,
             })))

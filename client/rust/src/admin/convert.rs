@@ -3,11 +3,16 @@
 use super::{Compression, Family, FamilyChange, Layout, Peer, TableChange, TableInfo, TableSpec, TtlChange};
 use crate::model::value::{column_types, wire_column, wire_types};
 use std::time::Duration;
-use tidemark_base::Precision;
+use tidemark_base::{ClusterVersion, Precision};
 use tidemark_proto::v1;
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A length that can be removed. On the wire, 0 removes it, so a length below a millisecond must not become 0.
+fn wire_length(length: Option<Duration>) -> u64 {
+    length.map_or(0, |length| millis(length).max(1))
 }
 
 fn wire_compression(compression: Compression) -> i32 {
@@ -99,6 +104,10 @@ impl From<TableSpec> for v1::CreateTableRequest {
             max_future_ms: spec.max_future.map_or(0, millis),
             if_not_exists: spec.if_not_exists,
             is_restore: spec.is_restore,
+            history_ms: spec.history.map(wire_length),
+            changes_ms: spec.changes.map(wire_length),
+            is_local: spec.is_local,
+            is_benchmark: spec.is_benchmark,
             rollup: spec.rollup.map(super::rollup::to_wire),
             precision: spec.precision.map(wire_precision),
         }
@@ -112,22 +121,16 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
         set_families: change.set_families.into_iter().map(Into::into).collect(),
         drop_families: change.drop_families,
         max_future_ms: change.max_future.map(millis),
-        // 0 would remove the limit.
-        max_rpo_ms: change
-            .max_rpo
-            .map(|limit| limit.map_or(0, |limit| millis(limit).max(1))),
+        max_rpo_ms: change.max_rpo.map(wire_length),
         rpo_throttle: change.rpo_throttle,
         loaded_from_micros: change.loaded_from.map(crate::Timestamp::as_micros),
         end_restore: change.end_restore,
         end_rollup: change.rollup == Some(None),
         rollup: change.rollup.flatten().map(super::rollup::to_wire),
         restored_table_id: change.restored_table_id,
-        history_ms: change
-            .history
-            .map(|length| length.map_or(0, |length| millis(length).max(1))),
-        changes_ms: change
-            .changes
-            .map(|length| length.map_or(0, |length| millis(length).max(1))),
+        history_ms: change.history.map(wire_length),
+        changes_ms: change.changes.map(wire_length),
+        is_local: change.is_local,
         precision: change.precision.map(wire_precision),
     }
 }
@@ -146,6 +149,9 @@ impl From<v1::Table> for TableInfo {
             changes_window: (table.changes_ms > 0).then(|| Duration::from_millis(table.changes_ms)),
             ttl_changes: table.ttl_changes.into_iter().map(ttl_change).collect(),
             rollups: table.rollups,
+            is_local: table.is_local,
+            is_benchmark: table.is_benchmark,
+            cluster_version: ClusterVersion(table.cluster_version),
             // A state of a later release allows as little as possible.
             state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),
             families: table.families.into_iter().map(Family::from).collect(),

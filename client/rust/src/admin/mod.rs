@@ -93,6 +93,13 @@ pub struct TableInfo {
     pub revision: u64,
     /// Names of the peer regions that the table is replicated with.
     pub peers: Vec<String>,
+    /// The table is meant to stay in its region, so the region's health does not report that it has no peer. Enabling
+    /// replication clears the mark.
+    pub is_local: bool,
+    /// A benchmark has created the table, and may drop it.
+    pub is_benchmark: bool,
+    /// The cluster version of the responding region. It is 0 if the node runs a release before 0.4.0.
+    pub cluster_version: tidemark_base::ClusterVersion,
     /// The owner. `None` if every write is allowed because the table is not replicated.
     pub ownership: Option<Ownership>,
     /// The restore that is loading the table, if any. A read of timestamps that the table still lacks fails with
@@ -229,7 +236,7 @@ impl Admin {
             .map(TableInfo::from)
     }
 
-    /// Drops a table and all its cells.
+    /// Drops a table and all its cells. Its history window cannot undo that.
     pub async fn drop_table(&self, name: &str) -> Result<DroppedGrants> {
         let request = v1::DropTableRequest { name: name.to_owned() };
         let drop = |t: Target, r| async move { Ok(t.tables().drop_table(t.request(r)).await?.into_inner()) };
@@ -240,8 +247,8 @@ impl Admin {
         })
     }
 
-    /// Renames the table with this [ID](TableInfo::id), which must have no replication links. Grants stay with the
-    /// names. IDs belong to one region, so an unpinned handle uses the first.
+    /// Renames the table with this [ID](TableInfo::id), which must have no replication links. The grants on its old
+    /// name are revoked. IDs belong to one region, so an unpinned handle uses the first.
     pub async fn rename_table(&self, id: u64, name: &str) -> Result<TableInfo> {
         let name = name.to_owned();
         let rename = |t: Target, r| async move { Ok(t.tables().rename_table(t.request(r)).await?.into_inner()) };

@@ -126,11 +126,20 @@ pub struct TableSpec {
     pub families: Vec<Family>,
     /// Split points: the start keys of the second and later tablets, in ascending order.
     pub split_at: Vec<Vec<u8>>,
-    /// How far a cell's timestamp may be ahead of the server's clock. `None` means one day.
+    /// How far a cell's timestamp may be ahead of the server's clock. `None` means ten minutes.
     pub max_future: Option<Duration>,
     /// The precision of the timestamps that the server assigns. `None` means microseconds.
     pub precision: Option<Precision>,
-    /// Succeed if the table already exists with the same families.
+    /// The history window, from 1 second to 30 days. `Some(None)` means that the table has none. With `None`, a table
+    /// with a series family gets 24 hours, unless it is a rollup or a benchmark.
+    pub history: Option<Option<Duration>>,
+    /// How long the change log keeps a change, from 1 second to 7 days. By default there is no log.
+    pub changes: Option<Option<Duration>>,
+    /// See [`TableInfo::is_local`](crate::TableInfo::is_local). An existing table keeps its mark.
+    pub is_local: bool,
+    /// See [`TableInfo::is_benchmark`](crate::TableInfo::is_benchmark). An existing table keeps its mark.
+    pub is_benchmark: bool,
+    /// Succeed if the table already exists with the same families, and with the settings that are not `None`.
     pub if_not_exists: bool,
     /// A restore will load the table; see [`TableInfo::restore`](crate::TableInfo::restore).
     pub is_restore: bool,
@@ -163,6 +172,30 @@ impl TableSpec {
     /// Sets [`precision`](field@Self::precision).
     pub fn precision(mut self, precision: impl Into<Option<Precision>>) -> TableSpec {
         self.precision = precision.into();
+        self
+    }
+
+    /// Sets [`history`](field@Self::history). `None` gives the table no window.
+    pub fn history(mut self, history: impl Into<Option<Duration>>) -> TableSpec {
+        self.history = Some(history.into());
+        self
+    }
+
+    /// Sets [`changes`](field@Self::changes). `None` gives the table no change log.
+    pub fn changes(mut self, changes: impl Into<Option<Duration>>) -> TableSpec {
+        self.changes = Some(changes.into());
+        self
+    }
+
+    /// Sets [`is_local`](field@Self::is_local).
+    pub fn local(mut self, is_local: bool) -> TableSpec {
+        self.is_local = is_local;
+        self
+    }
+
+    /// Sets [`is_benchmark`](field@Self::is_benchmark).
+    pub fn benchmark(mut self, is_benchmark: bool) -> TableSpec {
+        self.is_benchmark = is_benchmark;
         self
     }
 
@@ -267,6 +300,8 @@ pub struct TableChange {
     pub history: Option<Option<Duration>>,
     /// How long the change log keeps a change, from 1 second to 7 days. `Some(None)` ends the log.
     pub changes: Option<Option<Duration>>,
+    /// A new [`TableInfo::is_local`](crate::TableInfo::is_local). A replicated table cannot be marked.
+    pub is_local: Option<bool>,
     /// The table's restore has loaded everything from this timestamp on.
     pub loaded_from: Option<crate::Timestamp>,
     /// Ends the table's restore, whatever it has loaded.
@@ -323,6 +358,12 @@ impl TableChange {
     /// Changes [`changes`](field@Self::changes). `None` ends the log.
     pub fn changes(mut self, changes: impl Into<Option<Duration>>) -> TableChange {
         self.changes = Some(changes.into());
+        self
+    }
+
+    /// Changes [`is_local`](field@Self::is_local).
+    pub fn local(mut self, is_local: bool) -> TableChange {
+        self.is_local = Some(is_local);
         self
     }
 

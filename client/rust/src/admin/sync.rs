@@ -78,6 +78,7 @@ impl Admin {
             table: table.to_owned(),
             peer: peer.to_owned(),
             options: Some(options.into()),
+            dry_run: false,
         };
         let enable =
             |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
@@ -215,6 +216,7 @@ impl From<LinkOptions> for v1::LinkOptions {
             backlog_budget: options.backlog_budget,
             mode: super::dr::wire_mode(options.mode),
             force: options.force,
+            confirmed: false,
         }
     }
 }

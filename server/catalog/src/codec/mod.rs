@@ -268,8 +268,18 @@ impl SharedRecord for Ownership {}
 impl SharedRecord for PeerRecord {}
 impl SharedRecord for crate::Protection {}
 impl SharedRecord for RoundPlan {}
-impl SharedRecord for TableRecord {}
 impl SharedRecord for crate::WitnessRecord {}
+
+impl SharedRecord for TableRecord {
+    /// Leaves out the marks that concern only this region, which a peer with release 0.3.0 would refuse (INV-118).
+    fn to_json(&self) -> Bytes {
+        to_bytes(&TableRecord {
+            is_local: false,
+            is_benchmark: false,
+            ..self.clone()
+        })
+    }
+}
 
 /// Checks `v` before the other fields, so that a newer format is reported as such and not as malformed.
 fn from_versioned<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {

@@ -42,6 +42,7 @@ fn create() -> Command {
         precision: None,
         if_not_exists: true,
         is_restore: false,
+        settings: Default::default(),
     }
 }
 
@@ -66,6 +67,7 @@ fn alter() -> Command {
         max_rpo: Default::default(),
         history_micros: None,
         changes_micros: None,
+        is_local: None,
         rollup: None,
         restore: None,
     }

@@ -28,6 +28,31 @@ impl CatalogView {
         if table.versions.shared >= needed {
             return Ok(());
         }
+        Err(self.unsupported(needed, feature))
+    }
+
+    /// Fails with `VERSION_UNSUPPORTED` unless this region has the version that `feature` needs.
+    pub fn check_local_version(&self, needed: ClusterVersion, feature: &str) -> Result<()> {
+        if self.version >= needed {
+            return Ok(());
+        }
+        let message = format!(
+            "{feature} needs {needed}, and {} has {}",
+            self.region_name, self.version
+        );
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message);
+        Err(error.action("finish the upgrade first: tidemark cluster finalize"))
+    }
+
+    /// Like [`CatalogView::check_shared_version`], for a table that is yet to be created.
+    pub(crate) fn check_version_everywhere(&self, needed: ClusterVersion, feature: &str) -> Result<()> {
+        if self.version >= needed && self.peers_below(needed).next().is_none() {
+            return Ok(());
+        }
+        Err(self.unsupported(needed, feature))
+    }
+
+    fn unsupported(&self, needed: ClusterVersion, feature: &str) -> Error {
         let here = (self.version < needed).then_some(&self.region_name);
         let behind = Vec::from_iter(here.into_iter().chain(self.peers_below(needed)).map(String::as_str));
         let message = format!(
@@ -37,6 +62,6 @@ impl CatalogView {
         let error = Error::new(ErrorKind::FailedPrecondition, Reason::VersionUnsupported, message);
         let action = "upgrade those regions, and run there: tidemark cluster finalize; if that is done, try again in \
                       a minute";
-        Err(error.action(action))
+        error.action(action)
     }
 }

@@ -1,9 +1,9 @@
-//! The length of a table's history, the holds that extend it, and the changes that it rules out (R26).
+//! The length of a table's history, the holds that extend it, and the changes that it ruled out in release 0.3.0 (R26).
 
 use crate::families::spec::FamilyChange;
 use crate::record::TableRecord;
 use std::ops::RangeInclusive;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result};
 
 /// The allowed lengths of a table's history: from 1 second to 30 days.
 const LENGTH_MICROS: RangeInclusive<i64> = 1_000_000..=30 * 24 * 3_600_000_000;
@@ -54,8 +54,8 @@ impl TableRecord {
         }
     }
 
-    /// Fails with `IN_USE` if the table keeps history, and an `AlterTable` with these fields would delete cells that
-    /// the history cannot bring back.
+    /// Until the region is finalized, fails with `IN_USE` if the table keeps history, and an `AlterTable` with these
+    /// fields would delete cells that the history cannot bring back.
     pub fn check_keeps_history(&self, set: &[FamilyChange], drop: &[String]) -> Result<()> {
         let lowers_ttl = |change: &&FamilyChange| {
             let both = change.ttl_micros.flatten().zip(self.family(&change.name));
@@ -71,8 +71,8 @@ impl TableRecord {
         }
     }
 
-    /// Fails with `IN_USE` if the table keeps history, and `set` would lower a version limit. Call it before the
-    /// command is proposed, because a replica of release 0.2.0 applies such a command.
+    /// The same for a lower version limit. Call it before the command is proposed, because a replica of release 0.2.0
+    /// applies such a command.
     pub fn check_keeps_versions(&self, set: &[FamilyChange]) -> Result<()> {
         for change in set {
             if let (Some(Some(limit)), Some(family)) = (change.max_versions, self.family(&change.name))
@@ -84,8 +84,10 @@ impl TableRecord {
         Ok(())
     }
 
+    /// Most tables have a window since [`ClusterVersion::SAFE_DEFAULTS`], so it no longer says that a drop is a mistake.
+    /// Before that version, every replica must refuse what one of release 0.3.0 refuses.
     pub(crate) fn check_no_history(&self, operation: &str) -> Result<()> {
-        if self.history_micros == 0 {
+        if self.history_micros == 0 || self.versions.local >= ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
         let name = &self.name;

@@ -41,6 +41,7 @@ fn alter(families: &TableFamilies, step: Step, now: Stamp) -> Result<TableFamili
         now,
         history_micros: None,
         changes_micros: None,
+        is_local: None,
         rollup: None,
         restore: None,
     };

@@ -6,6 +6,7 @@ use crate::families::record::FamilyRecord;
 use crate::families::spec::{FamilyChange, FamilySpec};
 use crate::families::stamp::Stamp;
 use crate::families::{MaxRpoChange, TableFamilies};
+use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
 use tidemark_base::column_types::default_family;
@@ -22,6 +23,7 @@ pub(crate) struct Request<'a> {
     pub(crate) precision: Option<Precision>,
     pub(crate) history_micros: Option<i64>,
     pub(crate) changes_micros: Option<i64>,
+    pub(crate) is_local: Option<bool>,
     pub(crate) restore: Option<crate::RestoreChange>,
     pub(crate) rollup: Option<&'a crate::RollupChange>,
     pub(crate) now: Stamp,
@@ -39,6 +41,7 @@ pub(super) fn run(state: &mut CatalogState, command: &Command, now: Stamp) -> Re
         max_rpo,
         history_micros,
         changes_micros,
+        is_local,
         restore,
         rollup,
         ..
@@ -56,6 +59,7 @@ pub(super) fn run(state: &mut CatalogState, command: &Command, now: Stamp) -> Re
         max_rpo: *max_rpo,
         history_micros: *history_micros,
         changes_micros: *changes_micros,
+        is_local: *is_local,
         restore: *restore,
         rollup: rollup.as_deref(),
         now,
@@ -87,6 +91,9 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     if !request.drop.is_empty() {
         table.check_not_restoring()?;
     }
+    if request.is_local == Some(true) {
+        check_unlinked(table)?;
+    }
     let restore = table.restore_after(request.restore)?;
     let mut families = altered(TableFamilies::of(table), request)?;
     request.assign(rollup, &mut families.rollup, &mut families.rollup_stamp);
@@ -96,11 +103,28 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         table.revision += 1;
         changed = true;
     }
+    if let Some(is_local) = request.is_local {
+        changed |= table.is_local != is_local;
+        table.is_local = is_local;
+    }
     if request.max_rpo != MaxRpoChange::default() {
         crate::failback::forget_throttle(table);
     }
     let output = CommandOutput::Table(table.id);
     Ok(Outcome { changed, output })
+}
+
+fn check_unlinked(table: &TableRecord) -> Result<()> {
+    let Some(peer) = table.links.keys().next() else {
+        return Ok(());
+    };
+    let name = &table.name;
+    let message = format!("table {name} is replicated with {peer}, so it cannot be marked as local");
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message)
+        .object(format!("table {name}"))
+        .action(format!(
+            "disable replication first: tidemark replication disable {name} --peer {peer}"
+        )))
 }
 
 /// The families after the request.
@@ -199,6 +223,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.precision.is_none()
         && request.history_micros.is_none()
         && request.changes_micros.is_none()
+        && request.is_local.is_none()
         && request.restore.is_none()
         && request.rollup.is_none()
         && request.max_rpo == MaxRpoChange::default()

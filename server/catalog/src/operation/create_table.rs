@@ -5,6 +5,7 @@ use crate::command::CommandOutput;
 use crate::families::TableFamilies;
 use crate::families::spec::FamilySpec;
 use crate::families::stamp::Stamp;
+use crate::initial_settings::InitialSettings;
 use crate::limits::REPLICAS;
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
 use crate::placement::{Candidate, place};
@@ -29,6 +30,8 @@ pub(crate) struct Request<'a> {
     pub(crate) precision: Option<Precision>,
     pub(crate) if_not_exists: bool,
     pub(crate) is_restore: bool,
+    pub(crate) settings: InitialSettings,
+    pub(crate) now: Stamp,
 }
 
 /// The ID of a new history. The request ID is random; the checksum separates the tables of a caller that repeats one.
@@ -44,12 +47,32 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         return existing(table, request);
     }
     check_capacity(state, request)?;
+    let table = new_record(TableId(state.next_table), request)?;
+    // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
+    let plan = place(&candidates(state), request.split_at.len() + 1);
+    state.view.check_room(plan.iter().flatten().copied())?;
+    let id = table.id;
+    for (range, mut replicas) in ranges(request.split_at).zip(plan) {
+        let tablet = TabletId(state.view.next_tablet);
+        state.view.next_tablet += 1;
+        replicas.sort_by_key(|node| !state.view.nodes.get(node).is_some_and(NodeRecord::is_available));
+        state
+            .view
+            .tablets
+            .insert(tablet, TabletRecord::new(tablet, id, range, replicas));
+    }
+    state.next_table += 1;
+    state.view.tables.insert(id, table);
+    Ok(Outcome::changed(CommandOutput::Table(id)))
+}
+
+fn new_record(id: TableId, request: &Request<'_>) -> Result<TableRecord> {
     let mut families = TableFamilies::default();
     for spec in request.families {
         family::add(&mut families, request.name, spec)?;
     }
-    let table = TableRecord {
-        id: TableId(state.next_table),
+    let mut table = TableRecord {
+        id,
         name: request.name.to_owned(),
         history: request.history.clone(),
         renamed: false,
@@ -72,6 +95,8 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         history_holds: BTreeMap::new(),
         rollup: None,
         rollup_stamp: Stamp::default(),
+        is_local: false,
+        is_benchmark: false,
         links: BTreeMap::new(),
         regions: BTreeMap::new(),
         gaps: BTreeMap::new(),
@@ -85,22 +110,8 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
             loaded_from_micros: None,
         }),
     };
-    // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
-    let plan = place(&candidates(state), request.split_at.len() + 1);
-    state.view.check_room(plan.iter().flatten().copied())?;
-    let id = table.id;
-    for (range, mut replicas) in ranges(request.split_at).zip(plan) {
-        let tablet = TabletId(state.view.next_tablet);
-        state.view.next_tablet += 1;
-        replicas.sort_by_key(|node| !state.view.nodes.get(node).is_some_and(NodeRecord::is_available));
-        state
-            .view
-            .tablets
-            .insert(tablet, TabletRecord::new(tablet, id, range, replicas));
-    }
-    state.next_table += 1;
-    state.view.tables.insert(id, table);
-    Ok(Outcome::changed(CommandOutput::Table(id)))
+    request.settings.store(&mut table, request.now);
+    Ok(table)
 }
 
 fn check(request: &Request<'_>) -> Result<()> {
@@ -114,6 +125,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         .action("use fewer families and more qualifiers"));
     }
     family::check_specs(request.families)?;
+    request.settings.check()?;
     request.max_future_micros.map_or(Ok(()), family::check_max_future)?;
     check_splits(request.split_at).map_err(|error| error.object(format!("table {}", request.name)))
 }

@@ -88,6 +88,7 @@ impl CatalogState {
                 precision,
                 if_not_exists,
                 is_restore,
+                settings,
                 ..
             } => {
                 let request = create_table::Request {
@@ -99,6 +100,8 @@ impl CatalogState {
                     precision: *precision,
                     if_not_exists: *if_not_exists,
                     is_restore: *is_restore,
+                    settings: *settings,
+                    now,
                 };
                 create_table::apply(self, &request)
             }

@@ -103,6 +103,8 @@ fn create(state: &mut CatalogState, name: &str, new: &NewTable) -> Result<()> {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
+        now: Default::default(),
     };
     create_table::apply(state, &request)?;
     state.view.index();
@@ -182,6 +184,7 @@ fn outdated(join: &Join<'_>, why: &str) -> Error {
 fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
     table.revision += 1;
     table.unchecked_writes = false;
+    table.is_local = false;
     let completed = table.sync.as_ref().map_or(0, |round| round.completed);
     let is_new = |member: &&RoundMember| member.name != here.name && !here.kept.contains_key(&member.name);
     for member in join.plan.members.iter().filter(is_new) {

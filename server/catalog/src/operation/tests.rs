@@ -158,6 +158,7 @@ impl Create {
             precision: None,
             if_not_exists: self.if_not_exists,
             is_restore: false,
+            settings: Default::default(),
         }
     }
 }
@@ -183,6 +184,7 @@ impl Alter {
             max_rpo: Default::default(),
             history_micros: None,
             changes_micros: None,
+            is_local: None,
             rollup: None,
             restore: None,
         }

@@ -81,6 +81,8 @@ kinds! {
     LinkDegraded = "LINK_DEGRADED",
     /// A table has a witness, but would not fail over by itself now.
     LinkUnprotected = "LINK_UNPROTECTED",
+    /// The region has a peer, and a table is neither replicated nor marked as local.
+    TableUnreplicated = "TABLE_UNREPLICATED",
     /// This region should compute a rollup, and its tables do not allow that.
     RollupBlocked = "ROLLUP_BLOCKED",
     /// Some buckets of a rollup lack readings, and the nodes cannot repair those buckets by themselves.

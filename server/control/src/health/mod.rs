@@ -9,6 +9,7 @@
 //! | `groups` | the leader and the healthy replicas of each Raft group |
 //! | `nodes`, `certificates`, `credentials`, `replicas`, `operations`, `links`, `budgets` | the checks |
 //! | `protection` | the tables that would not fail over by themselves, and those that should now |
+//! | `unreplicated` | the tables that are neither replicated nor marked as local |
 //! | `serving` | whether a node reaches enough of the region to be ready |
 //! | `monitor`, `gauges`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
 
@@ -28,6 +29,7 @@ mod replicas;
 mod serving;
 #[cfg(test)]
 mod tests;
+mod unreplicated;
 
 pub use credentials::EXPIRING_CREDENTIALS_MAX;
 pub use finding::{Finding, Kind};
@@ -93,6 +95,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(protection::check(inputs.view));
     findings.extend(protection::check_writes(inputs.observed));
     findings.extend(check_restores(inputs.view));
+    findings.extend(unreplicated::check(inputs.view));
     findings.extend(check_rollups(inputs.view));
     findings.extend(check_column_types(inputs.view));
     findings.extend(check_rollup_holes(inputs.observed));

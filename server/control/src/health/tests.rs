@@ -56,6 +56,7 @@ impl Region {
             precision: None,
             if_not_exists: false,
             is_restore: false,
+            settings: Default::default(),
         };
         catalog.execute(create).unwrap();
         let mut view = catalog.view().clone();

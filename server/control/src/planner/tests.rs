@@ -75,6 +75,7 @@ impl Region {
             precision: None,
             if_not_exists: false,
             is_restore: false,
+            settings: Default::default(),
         };
         self.catalog.execute(create).unwrap();
     }

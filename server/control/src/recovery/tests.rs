@@ -19,6 +19,7 @@ fn create(model: &mut CatalogModel, name: &str) {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     };
     model.execute(create).unwrap();
 }

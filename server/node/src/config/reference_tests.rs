@@ -122,6 +122,7 @@ async fn metrics_reference_page_is_current() {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     };
     node.catalog().execute(create).await.unwrap();
     let started = async {

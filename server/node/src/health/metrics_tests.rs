@@ -41,6 +41,7 @@ async fn node_with_a_table(dir: &Path) -> Node {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     };
     node.catalog().execute(create).await.unwrap();
     scrape_until(&node, |text| text.contains("tidemark_replicas{role=\"leader\"} 1")).await;

@@ -103,6 +103,7 @@ impl Region {
             precision: None,
             if_not_exists: true,
             is_restore: false,
+            settings: Default::default(),
         };
         until("three nodes", async || (catalog.view().nodes.len() == 3).then_some(())).await;
         until("the table is created", async || {

@@ -244,6 +244,7 @@ mod tests {
             precision: None,
             if_not_exists: false,
             is_restore: false,
+            settings: Default::default(),
         };
         node.catalog().execute(create).await.unwrap();
         let tablet = || node.tablets().all().pop();

@@ -129,6 +129,7 @@ async fn node_with_two(dir: &Path) -> (Node, PairedStorage) {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     };
     node.catalog().execute(create).await.unwrap();
     (node, storage)

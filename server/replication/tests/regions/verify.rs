@@ -45,6 +45,7 @@ async fn create(region: &Region, layout: Layout, splits: &[&str]) {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     };
     region.catalog.execute(create).await.unwrap();
     region.table_ready(TABLE).await;

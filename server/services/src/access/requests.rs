@@ -111,6 +111,9 @@ inspect! { m;
     v1::CreateTableRequest => table(&m.name).action(json!({
         "families": families(&m.families),
         "split_keys": m.split_at.len(),
+        "history_ms": m.history_ms,
+        "changes_ms": m.changes_ms,
+        "is_local": m.is_local,
         "rollup_of": m.rollup.as_ref().map(|rollup| format!("{:.64}", rollup.source)),
     })),
     v1::AlterTableRequest => table(&m.name).action(json!({
@@ -122,6 +125,7 @@ inspect! { m;
         "rpo_throttle": m.rpo_throttle,
         "history_ms": m.history_ms,
         "changes_ms": m.changes_ms,
+        "is_local": m.is_local,
         "loaded_from_micros": m.loaded_from_micros,
         "end_restore": m.end_restore,
         "rollup_of": m.rollup.as_ref().map(|rollup| format!("{:.64}", rollup.source)),

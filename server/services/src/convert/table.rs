@@ -29,6 +29,9 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         id: record.id.0,
         history_ms: record.history_micros.unsigned_abs() / 1_000,
         changes_ms: record.changes_micros.unsigned_abs() / 1_000,
+        is_local: record.is_local,
+        is_benchmark: record.is_benchmark,
+        cluster_version: view.version.0,
         ttl_changes: record.families.iter().filter_map(ttl_change).collect(),
         history: record.history.clone(),
         restore: record.restore.as_ref().map(|restore| v1::Restore {

@@ -81,6 +81,9 @@ pub async fn check_and_mutate(
                 .pace(&context.clock, Admission::write_cost(bytes, expanded))
                 .await?;
             tablet.throttle(WriteKind::Conditional).await?;
+            for branch in [&operation.on_match, &operation.on_mismatch].into_iter().flatten() {
+                tablet.wait_for_timestamps(branch).await;
+            }
             let admitted = context.replicator.admit_conditional(&tablet).await?;
             let matched = tablet.check_and_mutate(operation).await?;
             count_write(context, &tablet, started_at);
@@ -153,6 +156,9 @@ async fn mutate_if_unchanged(
             let cost = Admission::write_cost(bytes, expanded);
             context.admission.pace(&context.clock, cost).await?;
             tablet.throttle(WriteKind::Conditional).await?;
+            if let Some(mutation) = &operation.mutation {
+                tablet.wait_for_timestamps(mutation).await;
+            }
             let admitted = context.replicator.admit_conditional(&tablet).await?;
             let outcome = tablet.mutate_if_unchanged(operation).await?;
             count_write(context, &tablet, started_at);

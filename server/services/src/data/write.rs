@@ -405,6 +405,7 @@ impl TabletWrite<'_> {
                 let started_at = self.context.clock.monotonic();
                 self.context.admission.check_disk()?;
                 tablet.throttle(WriteKind::Plain).await?;
+                tablet.wait_for_timestamps(&batch).await;
                 let cost = Admission::write_cost(batch.bytes().len(), batch.expanded_bytes());
                 let _share = self
                     .context

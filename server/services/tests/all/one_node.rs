@@ -671,6 +671,7 @@ async fn peers_are_registered_and_cluster_status_is_reported() {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     let unreachable = node.replication().enable_replication(enable).await.unwrap_err();
     assert_eq!(

@@ -36,6 +36,7 @@ async fn enable(east: &World) {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     east.nodes[0].replication().enable_replication(request).await.unwrap();
     let is_linked = |node: &Node| {

@@ -48,6 +48,7 @@ async fn a_table_is_replicated_both_ways() {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     let unknown = east.replication().enable_replication(enable.clone()).await.unwrap_err();
     assert!(
@@ -159,6 +160,7 @@ async fn a_node_with_a_wrong_clock_cannot_enable_replication() {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     for (wrong, region) in [(east, "region east"), (west, "region west")] {
         wrong.context.clock_verdict.distrust("a day ahead of the other nodes");
@@ -188,6 +190,7 @@ async fn a_node_with_a_full_disk_still_forwards_shipped_batches() {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     east.replication().enable_replication(enable).await.unwrap();
     let tablet = {
@@ -299,6 +302,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
         table: table.into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     east.replication().enable_replication(link("t")).await.unwrap();
     eventually("the copy has ended", || is_complete(west)).await;
@@ -387,6 +391,7 @@ async fn a_discarded_write_is_not_confirmed_until_a_resync_has_restored_it() {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     east.replication().enable_replication(enable).await.unwrap();
     eventually("the copy has ended", || is_complete(east) && is_complete(west)).await;
@@ -485,6 +490,7 @@ async fn a_batch_sent_to_the_wrong_region_is_not_counted_as_delivered() {
             table: "t".into(),
             peer: name.into(),
             options: None,
+            dry_run: false,
         };
         east.replication().enable_replication(enable).await.unwrap();
     }

@@ -4,6 +4,7 @@ mod batcher;
 mod close_schedule;
 mod deadline;
 pub(crate) mod expiry;
+pub(crate) mod future;
 pub(crate) mod proposal;
 pub(crate) mod proposer;
 mod timestamps;

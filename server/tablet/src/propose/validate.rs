@@ -9,7 +9,7 @@ use crate::descriptor::TabletDescriptor;
 use crate::error::family_not_found;
 use crate::peer::quarantine::family_not_live;
 use crate::propose::expiry::ExpiryCheck;
-use crate::propose::value_types;
+use crate::propose::{future, value_types};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
@@ -52,13 +52,17 @@ impl Validator<'_> {
                 .iter()
                 .all(|family| self.schema.family(*family).is_some());
         let none_expired = self.expiry.passes(&self.schema, batch);
+        let none_ahead = future::summary_passes(&self.schema, batch, self.now_micros);
         let values_pass = value_types::summary_passes(&self.schema, batch);
         for (index, row) in batch.rows().enumerate() {
             if !values_pass && let Err(error) = value_types::check_row(&self.schema, &row) {
                 failures.push((index as u32, error));
                 continue;
             }
-            let checked = self.check_row(&row, &mut ranges, mutations_pass);
+            let mut checked = self.check_row(&row, &mut ranges, mutations_pass);
+            if checked.is_ok() && !none_ahead {
+                checked = future::check_row(&self.schema, &self.descriptor.table_name, &row, self.now_micros);
+            }
             if let Err(error) = checked.and_then(|()| if none_expired { Ok(()) } else { self.check_expiry(&row) }) {
                 failures.push((index as u32, error));
             }

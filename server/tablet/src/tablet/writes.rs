@@ -7,11 +7,13 @@ use crate::command::response::{self, OwnedCell, Unchanged};
 use crate::conditional::read_modify_write::{RmwChange, RmwRule};
 use crate::conditional::{Attempt, Operation};
 use crate::propose::expiry::ExpiryCheck;
+use crate::propose::future;
 use crate::propose::proposal::{Proposal, QueuedConditional, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
 use crate::{error, fence};
 use bytes::Bytes;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::{CellsHash, CommitTs, Error, PackedBatch, ReadFilter, Reason, Result, WriteKind};
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
@@ -103,6 +105,20 @@ pub struct ReadModifyWrite {
 }
 
 impl Tablet {
+    /// Waits up to a second for the clock to reach the timestamps that the batch has in families with a version limit.
+    /// A write refuses those that are still ahead (INV-176).
+    ///
+    /// It is not a step of the write, because callers order their writes by polling each of them once.
+    pub async fn wait_for_timestamps(&self, batch: &PackedBatch) {
+        let shared = &self.inner.shared;
+        let Some(schema) = shared.schema() else { return };
+        let delay = future::delay(&schema, batch, shared.clock.now_micros());
+        if !delay.is_zero() {
+            // The timer and the wall clock may run at slightly different rates.
+            tokio::time::sleep(delay + Duration::from_millis(1)).await;
+        }
+    }
+
     /// Writes a batch like [`Tablet::write_with`], without a request ID or a commit deadline.
     pub async fn write(&self, batch: PackedBatch, epoch: u32) -> Result<WriteOutcome> {
         let options = WriteOptions {

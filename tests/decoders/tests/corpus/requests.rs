@@ -237,6 +237,10 @@ fn administration() {
         split_at: vec!["k".into()],
         max_future_ms: 60_000,
         is_restore: false,
+        history_ms: None,
+        changes_ms: None,
+        is_local: false,
+        is_benchmark: false,
         precision: None,
         if_not_exists: true,
     };
@@ -260,6 +264,7 @@ fn administration() {
         changes_ms: None,
         loaded_from_micros: None,
         end_restore: false,
+        is_local: None,
         restored_table_id: 0,
     };
     let peer = v1::Peer {

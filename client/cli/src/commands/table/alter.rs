@@ -1,6 +1,6 @@
 //! `tidemark table alter`: changes a table's families, after confirming a change that deletes cells.
 
-use super::{FAMILY, families, precision_arg};
+use super::{FAMILY, Limit, families, limit_arg, precision_arg};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -26,6 +26,7 @@ Examples:
   tidemark table alter telemetry --drop-family events --yes
   tidemark table alter telemetry --history 24h
   tidemark table alter telemetry --changes 6h
+  tidemark table alter scratch --local
   tidemark table alter telemetry --max-rpo 30s --on-max-rpo throttle",
     after_help = "\
 Run it in one region: the change also reaches the regions that the table is replicated with. Dropping a family, and \
@@ -45,14 +46,14 @@ pub(crate) struct Alter {
     /// Drop a family and all its cells; repeatable
     #[arg(long, value_name = "NAME")]
     drop_family: Vec<String>,
-    /// How far a cell's timestamp may be ahead of the server's clock
+    /// How far a cell's timestamp may be ahead of the server's clock. Below 1d, a family with max-versions takes at most
+    /// 1s, because such a cell would evict later writes
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
     /// Precision of the timestamps that the server assigns: us or ms
     #[arg(long, value_name = "UNIT", value_parser = precision_arg)]
     precision: Option<Precision>,
-    /// Keep deleted and overwritten cells for this long, for --as-of and undo: 1s to 30d, or none. Meanwhile the table
-    /// and its families cannot be dropped, and no ttl or max-versions can be lowered
+    /// Keep deleted and overwritten cells for this long, for --as-of and undo: 1s to 30d, or none
     #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
     history: Option<Limit>,
     /// Keep a log of puts and deletes for this long, for tidemark changes and other readers: 1s to 7d, or none
@@ -64,23 +65,16 @@ pub(crate) struct Alter {
     /// What happens beyond max-rpo; a new limit alerts
     #[arg(long, value_name = "ACTION")]
     on_max_rpo: Option<RpoAction>,
+    /// Mark the table as meant for this region only, so that cluster health does not ask you to replicate it;
+    /// --local=false removes the mark
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    local: Option<bool>,
     /// Give up an unfinished restore: reads of the times that it has not loaded then return what there is
     #[arg(long)]
     end_restore: bool,
     /// Confirm a change that deletes cells
     #[arg(long)]
     yes: bool,
-}
-
-/// A duration, or `none`.
-#[derive(Clone, Copy, Debug)]
-struct Limit(Option<Duration>);
-
-fn limit_arg(text: &str) -> std::result::Result<Limit, String> {
-    match text {
-        "none" => Ok(Limit(None)),
-        _ => duration_arg(text).map(|limit| Limit(Some(limit))),
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -103,6 +97,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
     change.history = alter.history.map(|length| length.0);
     change.changes = alter.changes.map(|length| length.0);
     change.end_restore = alter.end_restore;
+    change.is_local = alter.local;
     let mut named = Vec::new();
     for text in &alter.set_family {
         named.push(family::name_of_change(text)?);
@@ -122,9 +117,13 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         change.set_families.push(set);
     }
     let mut losses = losses(&before, &change)?;
-    // A table with a history window refuses the change anyway.
-    if !losses.is_empty() && !alter.yes && before.history_window.is_none() {
-        losses.extend(estimate(&context.table(&alter.table).await?, &before, &change).await);
+    if !losses.is_empty() {
+        if !alter.yes {
+            losses.extend(estimate(&context.table(&alter.table).await?, &before, &change).await);
+        }
+        if before.history_window.is_some() {
+            losses.push("this cannot be undone, although the table has a history window".to_owned());
+        }
     }
     if let Some(length) = change.history.filter(|length| *length < before.history_window) {
         let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
@@ -290,6 +289,9 @@ mod tests {
             ownership: None,
             history_window: None,
             changes_window: None,
+            is_local: false,
+            is_benchmark: false,
+            cluster_version: Default::default(),
             ttl_changes: Vec::new(),
             rollups: Vec::new(),
             restore: None,

@@ -57,6 +57,7 @@ pub(crate) enum Command {
 Examples:
   tidemark table create telemetry --family m:type=float64,ttl=90d --family meta:type=string
   tidemark table create telemetry --family m:type=float64,type.status=string,type.starts=int64
+  tidemark table create telemetry --family m:type=float64 --history 3d --changes 6h
   tidemark table create telemetry --family m --splits 8 --split-prefix device- --split-format decimal
   tidemark table create telemetry --family m --split-at device-5 --split-at sensor-",
     after_help = "\
@@ -85,14 +86,25 @@ pub(crate) struct Create {
     /// Characters that keys use after the prefix; required with --splits
     #[arg(long, value_enum, requires = "splits")]
     split_format: Option<SplitFormat>,
-    /// How far a cell's timestamp may be ahead of the server's clock [default: 10m with a series family, otherwise
-    /// 1d]
+    /// How far a cell's timestamp may be ahead of the server's clock. Below 1d, a family with max-versions takes at most
+    /// 1s, because such a cell would evict later writes [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
     /// Precision of the timestamps that the server assigns: us or ms [default: us]
     #[arg(long, value_name = "UNIT", value_parser = precision_arg)]
     precision: Option<Precision>,
-    /// Succeed if the table already exists with the same families
+    /// Keep deleted and overwritten cells for this long, for --as-of and undo: 1s to 30d, or none [default: 24h with a
+    /// series family, otherwise none]
+    #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
+    history: Option<Limit>,
+    /// Keep a log of puts and deletes for this long, for tidemark changes and other readers: 1s to 7d, or none
+    /// [default: none]
+    #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
+    changes: Option<Limit>,
+    /// Mark the table as meant for this region only, so that cluster health does not ask you to replicate it
+    #[arg(long)]
+    local: bool,
+    /// Succeed if the table already exists with the same families, and with the settings that you name
     #[arg(long)]
     if_not_exists: bool,
 }
@@ -161,26 +173,37 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             eprintln!("renamed {table} to {new}; grants stay with the names, see: tidemark access list");
             describe(context, &info)
         }
-        Command::Drop(Drop { table, yes }) => {
-            if !yes {
-                return Err(Failure::usage(format!("dropping {table} deletes all its cells"))
-                    .hint(format!("tidemark table drop {table} --yes")));
-            }
-            let grants = context.admin().await?.drop_table(&table).await?;
-            eprintln!("dropped {table}");
-            if grants.revoked > 0 {
-                eprintln!("revoked the grants on it: {}", grants.revoked);
-            }
-            if grants.kept > 0 {
-                eprintln!(
-                    "warning: grants that remain, and apply to the next table named {table}: {}; if no region has \
-                     the table any more and you will not restore it, revoke them: tidemark access list",
-                    grants.kept
-                );
-            }
-            Ok(())
-        }
+        Command::Drop(drop) => drop_table(drop, context).await,
     }
+}
+
+async fn drop_table(drop: Drop, context: &Context) -> Result<()> {
+    let table = &drop.table;
+    if !drop.yes {
+        let message = format!("dropping {table} deletes all its cells, and no history window can undo that");
+        return Err(Failure::usage(message).hint(format!("tidemark table drop {table} --yes")));
+    }
+    let admin = context.admin().await?;
+    let info = admin.get_table(table).await?;
+    if let Some(window) = info.history_window.filter(|_| info.peers.is_empty()) {
+        eprintln!(
+            "dropping {table} cannot be undone, and neither can the deletes and overwrites of the last {}",
+            format_duration(window)
+        );
+    }
+    let grants = admin.drop_table(table).await?;
+    eprintln!("dropped {table}");
+    if grants.revoked > 0 {
+        eprintln!("revoked the grants on it: {}", grants.revoked);
+    }
+    if grants.kept > 0 {
+        eprintln!(
+            "warning: grants that remain, and apply to the next table named {table}: {}; if no region has the table \
+             any more and you will not restore it, revoke them: tidemark access list",
+            grants.kept
+        );
+    }
+    Ok(())
 }
 
 fn spec(create: Create) -> Result<TableSpec> {
@@ -205,11 +228,26 @@ fn spec(create: Create) -> Result<TableSpec> {
             "--split-at keys must be distinct and in ascending order",
         ));
     }
-    Ok(TableSpec::new(create.table, families(&create.families)?)
+    let mut spec = TableSpec::new(create.table, families(&create.families)?)
         .split_at(split_at)
         .max_future(create.max_future)
         .precision(create.precision)
-        .if_not_exists(create.if_not_exists))
+        .local(create.local)
+        .if_not_exists(create.if_not_exists);
+    spec.history = create.history.map(|length| length.0);
+    spec.changes = create.changes.map(|length| length.0);
+    Ok(spec)
+}
+
+/// A duration, or `none`.
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<Duration>);
+
+fn limit_arg(text: &str) -> std::result::Result<Limit, String> {
+    match text {
+        "none" => Ok(Limit(None)),
+        _ => duration_arg(text).map(|limit| Limit(Some(limit))),
+    }
 }
 
 fn precision_arg(text: &str) -> std::result::Result<Precision, String> {
@@ -257,6 +295,7 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("on_max_rpo", on_max_rpo.into()),
         ("revision", table.revision.into()),
         ("peers", table.peers.clone().into()),
+        ("local", table.is_local.into()),
         ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
         ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
         ("state", state.into()),

@@ -88,6 +88,7 @@ fn the_fence_and_schema_changes_follow_the_state() {
             max_rpo: Default::default(),
             history_micros: None,
             changes_micros: None,
+            is_local: None,
             rollup: None,
             restore: None,
         };

@@ -19,6 +19,7 @@ fn linked() -> Fixture {
         precision: None,
         if_not_exists: false,
         is_restore: false,
+        settings: Default::default(),
     };
     fixture.run(create).unwrap();
     fixture.link_west();

@@ -226,6 +226,7 @@ impl Fixture {
             },
             history_micros: None,
             changes_micros: None,
+            is_local: None,
             rollup: None,
             restore: None,
         };

@@ -531,6 +531,7 @@ impl Region {
             precision: None,
             if_not_exists: false,
             is_restore: false,
+            settings: Default::default(),
         };
         self.catalog.execute(create).await.unwrap();
         self.table_ready(table).await;
@@ -580,6 +581,7 @@ impl Region {
             max_rpo: Default::default(),
             history_micros: None,
             changes_micros: None,
+            is_local: None,
             rollup: None,
             restore: None,
         }

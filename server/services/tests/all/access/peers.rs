@@ -33,6 +33,7 @@ async fn enable(east: &Node) -> Result<()> {
         table: "t".into(),
         peer: "west".into(),
         options: None,
+        dry_run: false,
     };
     let enabling = || async {
         east.replication()

@@ -21,6 +21,10 @@ pub fn create(name: &str, split_at: &[&str]) -> v1::CreateTableRequest {
         split_at: split_at.iter().map(|row| (*row).to_owned().into()).collect(),
         max_future_ms: 0,
         is_restore: false,
+        history_ms: None,
+        changes_ms: None,
+        is_local: false,
+        is_benchmark: false,
         precision: None,
         if_not_exists: false,
     }
