@@ -10,6 +10,7 @@ use crate::lease::{Holder, LEASE, Lease, PartRows, RENEWAL};
 use crate::manifest::{Manifest, Part, Source, Span, StoredFamily, StoredManifest, encode_checked};
 use crate::page::{PageWriter, Replaced};
 use crate::part::{Interrupted, OBJECT_BYTES, PartWriter, unencodable};
+use crate::settings::StoredSettings;
 use crate::store::Store;
 use crate::{Meter, Progress, now_ms};
 use bytes::Bytes;
@@ -298,8 +299,9 @@ impl Job<'_> {
                 cells: totals.cells,
                 bytes: totals.bytes,
                 files: totals.files,
-                max_future_ms: self.info.max_future.as_millis() as u64,
+                max_future_ms: info.max_future.as_millis() as u64,
                 millisecond_precision: info.precision == tidemark_client::Precision::Milliseconds,
+                settings: StoredSettings::of(&info),
                 families: (totals.families.iter().flatten())
                     .filter_map(|stored| {
                         let latest = info.families.iter().find(|family| family.name == stored.name)?;

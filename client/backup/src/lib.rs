@@ -8,7 +8,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `store` | the location: checksummed reads and writes |
-//! | `id`, `manifest`, `index`, `page` | the names and formats of the files |
+//! | `id`, `manifest`, `settings`, `index`, `page` | the names and formats of the files |
 //! | `lease` | the files that protect a running backup or restore from `prune` |
 //! | `inventory` | which backups a location holds, their order and their state |
 //! | `coverage` | whether the region's copy of the table is complete |
@@ -39,6 +39,7 @@ mod part;
 mod prune;
 mod report;
 mod restore;
+mod settings;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,7 @@
 use crate::error::{BackupError, Result};
 use crate::id::BackupId;
 use crate::index::Index;
+use crate::settings::StoredSettings;
 use crate::store::{Store, checksum};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -60,6 +61,9 @@ pub struct Manifest {
     pub(crate) max_future_ms: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) millisecond_precision: bool,
+    /// `None` if the backup was taken before the region had cluster version 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) settings: Option<StoredSettings>,
     /// The table's families, sorted by name.
     pub(crate) families: Vec<StoredFamily>,
     /// The tablets at the start, in order.

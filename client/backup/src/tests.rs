@@ -93,6 +93,7 @@ fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
         files: 0,
         max_future_ms: 0,
         millisecond_precision: false,
+        settings: None,
         families: families.map(|(id, family)| StoredFamily::new(*id, family)).collect(),
         parts: Vec::new(),
         as_of_micros: None,
@@ -513,7 +514,7 @@ async fn an_interrupted_prune_leaves_no_running_backup() {
 fn restore_options() -> RestoreOptions {
     RestoreOptions {
         table: "new".into(),
-        rows: RowRange::all(),
+        rows: vec![RowRange::all()],
         timestamps: tidemark_client::TimestampRange::ALL,
         without_ttl: false,
         newest_first: false,
@@ -539,9 +540,12 @@ async fn a_restore_can_thin_out_the_splits_and_lift_the_ttl() {
         let spec = table_spec(&store, &manifest, &options, "new".into()).unwrap();
         (spec.split_at.concat(), spec.families[EXPIRING].ttl.is_some())
     };
-    assert_eq!(spec(None, false, RowRange::all()), (vec![1, 2, 3, 4, 5], true));
-    assert_eq!(spec(Some(3), true, RowRange::all()), (vec![2, 4], false));
-    assert_eq!(spec(None, false, ranges(&[2, 5].into()).remove(1)), (vec![3, 4], true));
+    assert_eq!(spec(None, false, vec![RowRange::all()]), (vec![1, 2, 3, 4, 5], true));
+    assert_eq!(spec(Some(3), true, vec![RowRange::all()]), (vec![2, 4], false));
+    let middle = ranges(&[2, 5].into()).remove(1);
+    assert_eq!(spec(None, false, vec![middle]), (vec![3, 4], true));
+    let named = [&[1][..], &[1, 7], &[4], &[4, 7]].map(RowRange::row);
+    assert_eq!(spec(None, false, named.to_vec()), (vec![4], true));
 }
 
 #[test]

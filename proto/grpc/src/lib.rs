@@ -52,6 +52,9 @@ pub const ALLOW_STALE_HEADER: &str = "tidemark-allow-stale";
 /// The response header of a read from a copy that may lack writes: `behind` or `incomplete`.
 pub const STALE_HEADER: &str = "tidemark-stale";
 
+/// The default of [`v1::CreateTableRequest::history_ms`] for a table with a series family: 24 hours.
+pub const HISTORY_MS_DEFAULT: u64 = 24 * 3_600_000;
+
 /// The public API: `tidemark.v1`.
 pub mod v1 {
     #[cfg(not(feature = "server"))]

@@ -80,7 +80,7 @@ impl Finding {
     pub fn blocks_maintenance(&self) -> bool {
         !matches!(
             self.kind.as_str(),
-            "CREDENTIAL_EXPIRING" | "BUDGET_SHORT" | "ROLLUP_INCOMPLETE" | "COLUMN_TYPES_SCARCE"
+            "CREDENTIAL_EXPIRING" | "BUDGET_SHORT" | "ROLLUP_INCOMPLETE" | "COLUMN_TYPES_SCARCE" | "TABLE_UNREPLICATED"
         )
     }
 }

@@ -6,11 +6,9 @@
 use tidemark_base::rollup::STATUS_FAMILY;
 use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result, limits};
 use tidemark_catalog::{CatalogView, Command, FamilySpec, InitialSettings, RequestId};
-use tidemark_proto::v1;
+use tidemark_proto::{HISTORY_MS_DEFAULT, v1};
 use tidemark_services::convert;
 
-/// The history window of a new table with readings: 24 hours.
-const HISTORY_MICROS_DEFAULT: i64 = 24 * 3_600_000_000;
 /// The family in which a drill writes its probes. The drills of release 0.3.0 did not remove it.
 const DRILL_FAMILY: &str = "_drill";
 
@@ -85,7 +83,7 @@ fn initial_settings(
     let is_finalized = version >= ClusterVersion::SAFE_DEFAULTS;
     let history_micros = match request.history_ms {
         Some(ms) => micros(ms),
-        None if is_finalized && has_original_readings(request, families) => HISTORY_MICROS_DEFAULT,
+        None if is_finalized && has_original_readings(request, families) => micros(HISTORY_MS_DEFAULT),
         None => 0,
     };
     InitialSettings {

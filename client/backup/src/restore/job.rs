@@ -9,13 +9,14 @@ use crate::error::{BackupError, Result};
 use crate::id::random_suffix;
 use crate::layers::{Layers, Wanted};
 use crate::manifest::Manifest;
+use crate::settings::StoredSettings;
 use crate::store::Store;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{ErrorKind, FamilyId, RowRange};
+use tidemark_base::{ClusterVersion, ErrorKind, FamilyId, RowRange};
 use tidemark_client::{
-    Admin, BackupPageOptions, Client, ClientError, Family, FamilyChange, Filter, LoadBatch, ScanRequest, Table,
+    Admin, BackupPageOptions, Client, ClientError, Family, FamilyChange, Filter, LoadBatch, Rollup, ScanRequest, Table,
     TableChange, TableInfo, TableSpec, Timestamp, TimestampRange,
 };
 
@@ -156,7 +157,11 @@ impl Job<'_> {
             .unwrap_or(self.manifest.id.started_ms() * 1_000);
         let has_last_day = (i64::MIN + 1..=read_at - DAY_MICROS).contains(&from);
         let opens = self.options.newest_first && has_last_day && !self.is_open(info);
-        let mut change = if opens { self.settings() } else { TableChange::default() };
+        let mut change = if opens {
+            self.settings(info)
+        } else {
+            TableChange::default()
+        };
         change.loaded_from = Some(Timestamp::from_micros(from));
         self.alter(info, change).await?;
         if opens {
@@ -173,8 +178,7 @@ impl Job<'_> {
     pub(super) async fn publish(&self, info: &TableInfo, mismatch: Option<String>) -> Result<()> {
         let name = &self.options.table;
         if self.is_open(info) {
-            let ended = self.end_restore(info, TableChange::default()).await;
-            return ended.map_err(|error| self.unfinished(info, error));
+            return self.end_open_restore(info).await;
         }
         let kept = |problem: String, table: &str, advice: &str| {
             let message = format!("{problem}; the cells are in table {table}");
@@ -184,19 +188,62 @@ impl Job<'_> {
             // Under its temporary name, the next run would take a table with its final settings as checked.
             let aside = format!("{name:.41}.mismatched-{:06x}", random_suffix());
             let renamed = self.admin.rename_table(info.id, &aside).await?;
-            self.end_restore(&renamed, self.settings()).await?;
+            self.end_restore(&renamed, self.settings(info)).await?;
             let advice = "drop that table and restore another backup, or accept it as it is";
             return Err(kept(format!("backup {} {mismatch}", self.manifest.id), &aside, advice));
         }
-        let settled = self.end_restore(info, self.settings()).await;
+        // The nodes may link a rollup as soon as it is defined, and a linked table cannot be renamed. So the restore of
+        // a rollup ends under the final name.
+        let is_rollup = self.rollup(info).is_some();
+        let mut settings = self.settings(info);
+        settings.end_restore = !is_rollup;
+        let settled = self.alter(info, settings).await;
         settled.map_err(|error| self.unfinished(info, error))?;
         let deleted = self.delete_later_cells(&self.table(info)?).await;
         deleted.map_err(|error| self.unfinished(info, error))?;
         let advice = "check tidemark table list, free the name, and run";
         let renamed = self.admin.rename_table(info.id, name).await;
-        renamed
-            .map(drop)
-            .map_err(|error| kept(error.to_string(), &info.name, advice))
+        let renamed = match renamed {
+            Err(error) if is_rollup => return Err(self.unfinished(info, error.into())),
+            renamed => renamed.map_err(|error| kept(error.to_string(), &info.name, advice))?,
+        };
+        if is_rollup {
+            self.end_open_restore(&renamed).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the restore of a table that has its name and its settings already.
+    async fn end_open_restore(&self, info: &TableInfo) -> Result<()> {
+        let mut change = TableChange::default();
+        change.rollup = self.rollup(info).map(Some);
+        let ended = self.end_restore(info, change).await;
+        ended.map_err(|error| self.unfinished(info, error))
+    }
+
+    /// The definition that the table gets. The nodes would fill a part of a rollup with the other rows and times.
+    fn rollup(&self, info: &TableInfo) -> Option<Rollup> {
+        let is_whole = self.options.rows == [RowRange::all()] && self.options.timestamps == TimestampRange::ALL;
+        let rollup = self.manifest.settings.as_ref()?.rollup()?;
+        (is_whole && info.cluster_version >= ClusterVersion::SAFE_DEFAULTS).then_some(rollup)
+    }
+
+    /// Says which of the backup's settings the table lacks.
+    pub(super) fn notes(&self, info: &TableInfo) -> Vec<String> {
+        let name = &self.options.table;
+        let Some(settings) = &self.manifest.settings else {
+            return vec![format!(
+                "the backup is from before release 0.4.0 was finalized, and has no history window, change log, \
+                 max-rpo or rollup definition; check them: tidemark table describe {name}"
+            )];
+        };
+        match settings.rollup() {
+            Some(rollup) if self.rollup(info).is_none() => vec![format!(
+                "{name} is not updated, because only a whole rollup in a finalized region keeps its definition; to \
+                 update it: tidemark rollup create {name} {rollup}"
+            )],
+            _ => Vec::new(),
+        }
     }
 
     /// Deletes the cells after the time range, which were loaded only to evict versions. No load may follow.
@@ -216,11 +263,17 @@ impl Job<'_> {
     }
 
     /// The change that gives the table its final settings.
-    fn settings(&self) -> TableChange {
+    fn settings(&self, info: &TableInfo) -> TableChange {
+        let max_future = Duration::from_millis(self.manifest.max_future_ms);
+        let stored = match &self.manifest.settings {
+            Some(stored) => stored,
+            None => &StoredSettings::assumed(&self.spec.families, max_future, info.cluster_version),
+        };
         let with_ttl = |family: &Family| Some(FamilyChange::new(&family.name).ttl(family.ttl?));
-        TableChange::default()
+        stored
+            .change(info.cluster_version)
             .set_families(self.spec.families.iter().filter_map(with_ttl))
-            .max_future(Duration::from_millis(self.manifest.max_future_ms))
+            .max_future(max_future)
     }
 
     async fn end_restore(&self, table: &TableInfo, mut change: TableChange) -> Result<()> {

@@ -9,7 +9,7 @@ mod job;
 
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, RENEWAL};
-use crate::manifest::{MANIFEST, Manifest};
+use crate::manifest::{MANIFEST, Manifest, Part};
 use crate::store::Store;
 use crate::{Meter, Progress};
 use job::Job;
@@ -30,8 +30,8 @@ const MAX_FUTURE_WHILE_LOADING: Duration = Duration::from_secs(99 * 365 * 86_400
 pub struct RestoreOptions {
     /// The name of the new table.
     pub table: String,
-    /// The rows to restore. The restore rejects an empty range.
-    pub rows: RowRange,
+    /// The rows to restore, as ascending ranges that do not overlap. The restore rejects an empty range.
+    pub rows: Vec<RowRange>,
     /// The timestamps to restore.
     pub timestamps: TimestampRange,
     /// Create the families without TTLs, which also restores the cells that have expired since the backup.
@@ -60,6 +60,8 @@ pub struct Restored {
     pub resumed: bool,
     /// Temporary tables of other restores to this name, which have stopped or are still running.
     pub leftovers: Vec<String>,
+    /// What the operator should know about the table's settings.
+    pub notes: Vec<String>,
 }
 
 /// Restores a backup as a new, unreplicated table in the client's first region. If it fails, or `cancel` completes
@@ -147,6 +149,7 @@ async fn restore_leased(
     };
     job.publish(&info, mismatch).await?;
     Ok(Restored {
+        notes: job.notes(&info),
         resumed: earlier.is_some(),
         leftovers,
         ..restored
@@ -182,7 +185,7 @@ fn check_request(tables: &[TableInfo], options: &RestoreOptions, temporary: &str
         let action = format!("drop it, or run: tidemark table rename {other} {temporary}; then repeat this command");
         return Err(BackupError::rejected(message, action));
     }
-    if options.rows.is_empty() {
+    if options.rows.is_empty() || options.rows.iter().any(RowRange::is_empty) {
         return Err(BackupError::rejected(
             "the key range is empty",
             "give an end after the start",
@@ -198,11 +201,13 @@ fn check_request(tables: &[TableInfo], options: &RestoreOptions, temporary: &str
 
 /// The prefix of the temporary tables for the requested name, and the name for this backup and these options.
 pub(crate) fn temporary_name(manifest: &Manifest, options: &RestoreOptions) -> (String, String) {
-    let (rows, (start, end)) = (&options.rows, micros(options.timestamps));
+    let (start, end) = micros(options.timestamps);
     let (name, without_ttl) = (&options.table, options.without_ttl);
     let mut key = format!("{} {name} {start:?} {end:?} {without_ttl}", manifest.id).into_bytes();
-    put_slice(&mut key, &rows.start);
-    put_slice(&mut key, rows.end.as_deref().unwrap_or_default());
+    for rows in &options.rows {
+        put_slice(&mut key, &rows.start);
+        put_slice(&mut key, rows.end.as_deref().unwrap_or_default());
+    }
     let prefix = format!("{name:.41}.restoring-");
     let name = format!("{prefix}{:012x}", xxh3_64(&key) >> 16);
     (prefix, name)
@@ -212,10 +217,15 @@ fn micros(TimestampRange { start, end }: TimestampRange) -> (Option<i64>, Option
     (start.map(Timestamp::as_micros), end.map(Timestamp::as_micros))
 }
 
-/// The requested rows of each part that has some.
+/// The requested ranges, divided where the parts of the backup end.
 fn selected_parts(manifest: &Manifest, options: &RestoreOptions) -> Vec<RowRange> {
-    let parts = manifest.parts.iter().filter(|part| part.rows.overlaps(&options.rows));
-    parts.map(|part| part.rows.intersect(&options.rows)).collect()
+    let parts = manifest.parts.iter();
+    parts.flat_map(|part| selected_in(part, options)).collect()
+}
+
+fn selected_in(part: &Part, options: &RestoreOptions) -> Vec<RowRange> {
+    let ranges = options.rows.iter().filter(|rows| part.rows.overlaps(rows));
+    ranges.map(|rows| part.rows.intersect(rows)).collect()
 }
 
 /// The server would advise a grant on the temporary table, whose name changes with each backup.
@@ -240,7 +250,9 @@ pub(crate) fn table_spec(
     for family in &mut families {
         family.ttl = family.ttl.filter(|_| !options.without_ttl);
     }
-    let parts = selected_parts(manifest, options);
+    // Rows that shared a tablet share one again.
+    let first_selected = |part| selected_in(part, options).into_iter().next();
+    let parts: Vec<RowRange> = manifest.parts.iter().filter_map(first_selected).collect();
     let wanted = options.tablets_max.unwrap_or(parts.len());
     let tablets = wanted.min(parts.len()).min(TABLETS_AT_CREATE_MAX);
     let start_of = |tablet: usize| parts[tablet * parts.len() / tablets].start.to_vec();

@@ -68,8 +68,8 @@ fn a_restore_continues_only_with_the_same_content() {
     let names = BTreeSet::from([
         name(|_| {}),
         name(|options| options.without_ttl = true),
-        name(|options| options.rows.start = "a".into()),
-        name(|options| options.rows.end = Some("a".into())),
+        name(|options| options.rows[0].start = "a".into()),
+        name(|options| options.rows[0].end = Some("a".into())),
         name(|options| options.timestamps.start = Some(tidemark_client::Timestamp::from_micros(1))),
         name(|options| options.timestamps.end = Some(tidemark_client::Timestamp::from_micros(1))),
         name(|options| options.table = "n".repeat(64)),

@@ -23,7 +23,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Health {
-    /// Keep checking for up to this long, until the region is healthy apart from short budgets and expiring credentials
+    /// Keep checking for up to this long, until the region has no problem that makes a restart riskier
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     wait: Option<Duration>,
 }

@@ -114,7 +114,13 @@ impl From<TableSpec> for v1::CreateTableRequest {
     }
 }
 
-pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
+pub(super) fn alter(name: &str, mut change: TableChange) -> v1::AlterTableRequest {
+    // The definition may come from a `TableInfo`, and a node of release 0.3.0 would refuse the field.
+    if let Some(Some(rollup)) = &mut change.rollup
+        && !change.end_restore
+    {
+        rollup.source_id = None;
+    }
     v1::AlterTableRequest {
         name: name.to_owned(),
         add_families: families(change.add_families),

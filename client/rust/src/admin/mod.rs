@@ -248,7 +248,7 @@ impl Admin {
     }
 
     /// Renames the table with this [ID](TableInfo::id), which must have no replication links. The grants on its old
-    /// name are revoked. IDs belong to one region, so an unpinned handle uses the first.
+    /// name stop applying in this region. IDs belong to one region, so an unpinned handle uses the first.
     pub async fn rename_table(&self, id: u64, name: &str) -> Result<TableInfo> {
         let name = name.to_owned();
         let rename = |t: Target, r| async move { Ok(t.tables().rename_table(t.request(r)).await?.into_inner()) };

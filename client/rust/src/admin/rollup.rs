@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 use tidemark_base::aggregate::Interval;
 use tidemark_base::rollup::{Grouping, Refresh, Rollup, STATUS_FAMILY, STATUS_ROW, Status};
-use tidemark_base::{ErrorKind, Reason, ValueType};
+use tidemark_base::{ErrorKind, FamilyId, Reason, ValueType};
 use tidemark_proto::v1::{self, rollup::Grouping as WireGrouping, rollup::Interval as WireInterval};
 
 /// The buckets of one time block of a rollup.
@@ -105,6 +105,10 @@ pub(super) fn to_wire(rollup: Rollup) -> v1::Rollup {
             Grouping::Column { family, qualifier } => Some(WireGrouping::ByColumn(v1::Column { family, qualifier })),
         },
         window_ms: rollup.window_micros.unsigned_abs().div_ceil(1_000),
+        source_id: rollup.source_id.map(|source| v1::RollupSource {
+            history: source.0,
+            family_id: source.1.0,
+        }),
     }
 }
 
@@ -129,6 +133,8 @@ pub(super) fn from_wire(wire: v1::Rollup) -> Option<Rollup> {
             Some(WireGrouping::ByColumn(v1::Column { family, qualifier })) => Grouping::Column { family, qualifier },
         },
         window_micros: i64::try_from(wire.window_ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
-        source_id: None,
+        source_id: wire
+            .source_id
+            .map(|source| (source.history, FamilyId(source.family_id))),
     })
 }

@@ -148,6 +148,9 @@ pub struct TableSpec {
 }
 
 impl TableSpec {
+    /// The history window that a table with a series family gets by default: 24 hours.
+    pub const HISTORY_DEFAULT: Duration = Duration::from_millis(tidemark_proto::HISTORY_MS_DEFAULT);
+
     /// A table with a single tablet and default settings.
     pub fn new(name: impl Into<String>, families: impl IntoIterator<Item = Family>) -> TableSpec {
         TableSpec {

@@ -8,9 +8,10 @@ use crate::families::stamp::Stamp;
 use crate::families::{MaxRpoChange, TableFamilies};
 use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
-use crate::view::truncate_name;
+use crate::view::{CatalogView, truncate_name};
 use tidemark_base::column_types::default_family;
-use tidemark_base::{CopyUse, Error, ErrorKind, Precision, Reason, Result};
+use tidemark_base::rollup::Rollup;
+use tidemark_base::{ClusterVersion, CopyUse, Error, ErrorKind, Precision, Reason, Result};
 
 /// The fields of `Command::AlterTable`.
 pub(crate) struct Request<'a> {
@@ -78,15 +79,10 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     if request.changes_micros.is_some() {
         state.view.check_supports_changes(request.name)?;
     }
-    let define = |rollup| {
-        state
-            .view
-            .define_rollup(state.view.table_or_error(request.name)?, rollup)
+    let rollup = match request.rollup.map(|change| change.definition.clone()) {
+        Some(Some(definition)) => Some(Some(complete_rollup(&state.view, request, definition)?)),
+        unchanged_or_ended => unchanged_or_ended,
     };
-    let rollup = request
-        .rollup
-        .map(|change| change.definition.clone().map(define).transpose())
-        .transpose()?;
     let table = table_mut(state, request.name)?;
     if !request.drop.is_empty() {
         table.check_not_restoring()?;
@@ -112,6 +108,20 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     }
     let output = CommandOutput::Table(table.id);
     Ok(Outcome { changed, output })
+}
+
+/// A restored rollup keeps the source that it had. If that table is gone, the rollup is blocked until an operator
+/// accepts another one, as it would be without the restore.
+fn complete_rollup(view: &CatalogView, request: &Request<'_>, rollup: Rollup) -> Result<Rollup> {
+    let table = view.table_or_error(request.name)?;
+    let ends_restore = request
+        .restore
+        .is_some_and(|change| change.loaded_from_micros.is_none());
+    if ends_restore && rollup.source_id.is_some() && view.version >= ClusterVersion::SAFE_DEFAULTS {
+        rollup.check()?;
+        return Ok(rollup);
+    }
+    view.define_rollup(table, rollup)
 }
 
 fn check_unlinked(table: &TableRecord) -> Result<()> {

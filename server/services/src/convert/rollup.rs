@@ -3,9 +3,12 @@
 use bytes::Bytes;
 use tidemark_base::aggregate::Interval;
 use tidemark_base::rollup::{Grouping, Rollup};
-use tidemark_base::{Error, Reason, Result};
+use tidemark_base::{Error, FamilyId, Reason, Result};
 use tidemark_catalog::RollupChange;
 use tidemark_proto::v1::{self, rollup::Grouping as WireGrouping, rollup::Interval as WireInterval};
+
+/// A history ID has 32 hexadecimal digits.
+const HISTORY_BYTES_MAX: usize = 32;
 
 /// The change that the fields of an `AlterTableRequest` ask for.
 pub fn change(rollup: Option<v1::Rollup>, end: bool) -> Result<Option<RollupChange>> {
@@ -42,7 +45,7 @@ fn definition(wire: v1::Rollup) -> Result<Rollup> {
             Some(WireGrouping::ByColumn(v1::Column { family, qualifier })) => Grouping::Column { family, qualifier },
         },
         window_micros: i64::try_from(wire.window_ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
-        source_id: None,
+        source_id: wire.source_id.map(source_id).transpose()?,
     };
     // The catalog chooses the default window. Nothing oversized may reach its log.
     let window_micros = match rollup.window_micros {
@@ -55,6 +58,13 @@ fn definition(wire: v1::Rollup) -> Result<Rollup> {
     }
     .check()?;
     Ok(rollup)
+}
+
+fn source_id(wire: v1::RollupSource) -> Result<(String, FamilyId)> {
+    if wire.history.len() > HISTORY_BYTES_MAX {
+        return Err(invalid("`source_id` has no history ID of a table"));
+    }
+    Ok((wire.history, FamilyId(wire.family_id)))
 }
 
 /// Encodes a definition.
@@ -79,6 +89,10 @@ pub fn wire_rollup(rollup: &Rollup) -> v1::Rollup {
             Grouping::Column { family, qualifier } => Some(WireGrouping::ByColumn(v1::Column { family, qualifier })),
         },
         window_ms: rollup.window_micros.unsigned_abs() / 1_000,
+        source_id: rollup.source_id.clone().map(|source| v1::RollupSource {
+            history: source.0,
+            family_id: source.1.0,
+        }),
     }
 }
 

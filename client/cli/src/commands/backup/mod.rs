@@ -62,7 +62,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", default_value_t = CHAIN_DEFAULT as u16)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
     max_chain: u16,
-    /// Take a full backup of the table as it was at this time; it needs `table alter --history`
+    /// Take a full backup of the table as it was at this time; it needs a history window
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::syntax::time::time_arg)]
     #[arg(conflicts_with = "allow_incomplete")]
     as_of: Option<tidemark_client::Timestamp>,
@@ -178,8 +178,9 @@ Examples:
   tidemark backup restore --from /mnt/backups --table pumps --prefix pump- --since 2026-03-01T00:00:00Z",
     after_help = "\
 The table is loaded under a temporary name and renamed once its counts agree with the backup. After an interruption, \
-the same command continues, unless --since or --until is a relative time. The table is a new history, and is not \
-replicated. The cluster may have any size. --timeout applies to each batch and defaults to 2m."
+the same command continues, unless --since or --until is a relative time. The table has the settings of the \
+original. It is a new history, and is not replicated. The cluster may have any size. --timeout applies to each batch and \
+defaults to 2m."
 )]
 pub(crate) struct Restore {
     #[command(flatten)]
@@ -237,7 +238,7 @@ impl Restore {
         };
         Ok(RestoreOptions {
             table: self.table.clone(),
-            rows: selection.range()?,
+            rows: vec![selection.range()?],
             timestamps: selection.cells.timestamps()?,
             without_ttl: self.no_ttl,
             newest_first: self.newest_first,
@@ -613,6 +614,9 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
     }
     if let Some(cells) = restored.expired_cells.filter(|cells| *cells > 0 && !restore.no_ttl) {
         eprintln!("warning: {cells} of the cells have expired since the backup; to see them, restore with --no-ttl");
+    }
+    for note in &restored.notes {
+        eprintln!("note: {note}");
     }
     for table in &restored.leftovers {
         eprintln!("note: unless another restore is running, drop its temporary table: tidemark table drop {table}");

@@ -117,8 +117,8 @@ Examples:
   tidemark table rename telemetry telemetry_old
   tidemark table rename telemetry_restored telemetry",
     after_help = "\
-The table keeps its cells and its backups. Grants and tokens stay with the names: whoever may use the new name may use \
-this table. It needs admin on the cluster, and acts in one region. Disable the table's replication first."
+The table keeps its cells and its backups. The grants on the old name stop applying, and whoever may use the new name \
+may use this table. It needs admin on the cluster, and acts in one region. Disable the table's replication first."
 )]
 pub(crate) struct Rename {
     /// Table name
@@ -170,7 +170,10 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             }
             let admin = context.admin().await?;
             let info = admin.rename_table(admin.get_table(&table).await?.id, &new).await?;
-            eprintln!("renamed {table} to {new}; grants stay with the names, see: tidemark access list");
+            eprintln!(
+                "renamed {table} to {new}; grants neither follow the table nor pass to the next {table}, see: \
+                 tidemark access list"
+            );
             describe(context, &info)
         }
         Command::Drop(drop) => drop_table(drop, context).await,
@@ -194,12 +197,11 @@ async fn drop_table(drop: Drop, context: &Context) -> Result<()> {
     let grants = admin.drop_table(table).await?;
     eprintln!("dropped {table}");
     if grants.revoked > 0 {
-        eprintln!("revoked the grants on it: {}", grants.revoked);
+        eprintln!("grants on it that have ended in this region: {}", grants.revoked);
     }
     if grants.kept > 0 {
         eprintln!(
-            "warning: grants that remain, and apply to the next table named {table}: {}; if no region has the table \
-             any more and you will not restore it, revoke them: tidemark access list",
+            "warning: until the upgrade is finalized, {} grants on {table} remain; revoke them: tidemark access list",
             grants.kept
         );
     }

@@ -91,7 +91,7 @@ async fn restore_until_open(cluster: &TestCluster, location: &Location) -> Resul
     let backups = tidemark_backup::list(&store, None).await?;
     let options = RestoreOptions {
         table: "copy".into(),
-        rows: RowRange::all(),
+        rows: vec![RowRange::all()],
         timestamps: TimestampRange::ALL,
         without_ttl: false,
         newest_first: true,

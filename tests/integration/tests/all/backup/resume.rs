@@ -105,7 +105,7 @@ async fn an_interrupted_restore_continues_with_the_same_command() {
         let backups = tidemark_backup::list(&store, None).await?;
         let options = RestoreOptions {
             table: "copy".into(),
-            rows: RowRange::all(),
+            rows: vec![RowRange::all()],
             timestamps: TimestampRange::ALL,
             without_ttl: false,
             newest_first: false,
