@@ -261,6 +261,7 @@ pub(crate) mod tests {
             changes_window: None,
             is_local: false,
             is_benchmark: false,
+            created_at: None,
             cluster_version: Default::default(),
             ttl_changes: Vec::new(),
             rollups: Vec::new(),

@@ -86,4 +86,5 @@ def test_a_reading_from_the_future_is_refused_and_counted(node):
     metrics = urllib.request.urlopen(f"http://{node.admin_address}/metrics", timeout=LIMIT).read().decode()
     assert 'tidemark_tablet_future_rejections_total{table="clocks"} 1\n' in metrics
     cli(node, "table", "create", "plain", "--family", "d")
-    cli(node, "put", "plain", "pump", "d:t=2", "--timestamp", "+15m")
+    cli(node, "put", "plain", "pump", "d:t=2", "--timestamp", "+15m", check=False)
+    assert cli(node, "get", "plain", "pump", check=False) == ""

@@ -48,6 +48,7 @@ impl InitialSettings {
     /// The window gets no stamp, so that it loses against any that an operator has set in another region.
     pub(crate) fn store(&self, table: &mut TableRecord, now: Stamp) {
         table.history_micros = self.history_micros;
+        table.created_ms = (self.history_micros != 0).then_some(now.ms);
         table.is_local = self.is_local;
         table.is_benchmark = self.is_benchmark;
         if self.changes_micros != 0 {

@@ -271,6 +271,10 @@ pub struct TableRecord {
     /// A benchmark has created the table, and may drop it. Peers never see the mark.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_benchmark: bool,
+    /// When the table was created, if that was with a history window; milliseconds since the Unix epoch. The window has
+    /// no earlier delete. Peers never see the time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_ms: Option<u64>,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,

@@ -85,7 +85,9 @@ groups:
       - alert: TidemarkHealthProblem
         expr: |
           max by (cluster, region, kind) (tidemark_cluster_problems{
-            kind=~"VIEW_STALE|NODE_(FULL|PARTITIONED|TLS_FAILED)|CATALOG_UNDER_REPLICATED|ZONE_SHARED|.*_(STUCK|SHORT)"
+            kind=~"VIEW_STALE|NODE_(FULL|PARTITIONED|TLS_FAILED)|(CATALOG_UNDER_|TABLE_UN)REPLICATED|ZONE_SHARED"
+          } or tidemark_cluster_problems{
+            kind=~".*_(STUCK|SHORT)"
           }) > 0
         for: 15m
         labels: {severity: warning}

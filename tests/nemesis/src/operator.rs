@@ -75,6 +75,7 @@ impl Operator {
             .split_at(splits)
             // Makes the request safe to retry.
             .if_not_exists(true)
+            .local(name == PROBES)
             .max_future(2 * LASTING);
         let created = self.clients[region].admin().create_table(spec).await;
         created.with_context(|| format!("table create {name} in {}", REGIONS[region]))?;

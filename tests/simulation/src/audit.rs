@@ -65,7 +65,8 @@ fn table_specs(region: usize) -> [TableSpec; 2] {
         [Family::new(FAMILY)].into_iter().chain(retention::first_families()),
     )
     .split_at(SPLITS[region]);
-    [TableSpec::new(own_table(region), [counter_family(), versions]), shared]
+    let own = TableSpec::new(own_table(region), [counter_family(), versions]).local(true);
+    [own, shared]
 }
 
 /// Creates the tables and links, and waits until their sync rounds have ended.

@@ -107,6 +107,8 @@ pub(crate) const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const OTHER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the preferred Tidemark region is not asked again after that.
 pub(crate) const OTHER_LOOKUP_BACKOFF: Duration = Duration::from_secs(5);
+/// How long the creation of a table waits for its link with one other Tidemark region. HBase's client waits a minute.
+pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long loads leave the state table alone after access was denied. Each denial is slow, and is audited.
 pub(crate) const STATE_DENIED_BACKOFF: Duration = Duration::from_secs(30);
 /// How long the sizes of regions are waited for. They are only estimates for planning jobs.

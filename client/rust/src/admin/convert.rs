@@ -157,6 +157,7 @@ impl From<v1::Table> for TableInfo {
             rollups: table.rollups,
             is_local: table.is_local,
             is_benchmark: table.is_benchmark,
+            created_at: table.created_micros.map(crate::Timestamp::from_micros),
             cluster_version: ClusterVersion(table.cluster_version),
             // A state of a later release allows as little as possible.
             state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),

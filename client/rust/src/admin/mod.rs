@@ -98,6 +98,8 @@ pub struct TableInfo {
     pub is_local: bool,
     /// A benchmark has created the table, and may drop it.
     pub is_benchmark: bool,
+    /// When the table was created, if that was with a history window.
+    pub created_at: Option<crate::Timestamp>,
     /// The cluster version of the responding region. It is 0 if the node runs a release before 0.4.0.
     pub cluster_version: tidemark_base::ClusterVersion,
     /// The owner. `None` if every write is allowed because the table is not replicated.

@@ -271,11 +271,12 @@ impl SharedRecord for RoundPlan {}
 impl SharedRecord for crate::WitnessRecord {}
 
 impl SharedRecord for TableRecord {
-    /// Leaves out the marks that concern only this region, which a peer with release 0.3.0 would refuse (INV-118).
+    /// Leaves out the fields that concern only this region, which a peer with release 0.3.0 would refuse (INV-118).
     fn to_json(&self) -> Bytes {
         to_bytes(&TableRecord {
             is_local: false,
             is_benchmark: false,
+            created_ms: None,
             ..self.clone()
         })
     }

@@ -84,8 +84,8 @@ impl TableRecord {
         Ok(())
     }
 
-    /// Most tables have a window since [`ClusterVersion::SAFE_DEFAULTS`], so it no longer says that a drop is a mistake.
-    /// Before that version, every replica must refuse what one of release 0.3.0 refuses.
+    /// Most tables have a window since [`ClusterVersion::SAFE_DEFAULTS`], so it no longer says that a drop is a
+    /// mistake. Before that version, every replica must refuse what one of release 0.3.0 refuses.
     pub(crate) fn check_no_history(&self, operation: &str) -> Result<()> {
         if self.history_micros == 0 || self.versions.local >= ClusterVersion::SAFE_DEFAULTS {
             return Ok(());

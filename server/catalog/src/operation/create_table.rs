@@ -97,6 +97,7 @@ fn new_record(id: TableId, request: &Request<'_>) -> Result<TableRecord> {
         rollup_stamp: Stamp::default(),
         is_local: false,
         is_benchmark: false,
+        created_ms: None,
         links: BTreeMap::new(),
         regions: BTreeMap::new(),
         gaps: BTreeMap::new(),

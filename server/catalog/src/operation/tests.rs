@@ -6,6 +6,7 @@ mod identity;
 mod joining;
 mod ownership;
 mod rounds;
+mod settings;
 mod types;
 mod versions;
 

@@ -32,6 +32,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         is_local: record.is_local,
         is_benchmark: record.is_benchmark,
         cluster_version: view.version.0,
+        created_micros: record.created_ms.map(micros),
         ttl_changes: record.families.iter().filter_map(ttl_change).collect(),
         history: record.history.clone(),
         restore: record.restore.as_ref().map(|restore| v1::Restore {
@@ -53,8 +54,11 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
     }
 }
 
+fn micros(ms: u64) -> i64 {
+    i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)
+}
+
 fn ttl_change(family: &FamilyRecord) -> Option<v1::TtlChange> {
-    let micros = |ms: u64| i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
     let stamps = &family.stamps;
     // The removal of a version limit sets the same field, to the time of that removal.
     let is_of_ttl = stamps.expired_until_ms != stamps.max_versions.ms;

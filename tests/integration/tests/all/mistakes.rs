@@ -39,10 +39,11 @@ async fn invented_names_fail_no_write_and_give_their_place_back_in_both_regions(
     run_test(async {
         let mut cluster = TestCluster::start(WorldOptions::two(1)).await?;
         cluster.add_peers().await?;
+        // A name keeps its type for as long as an undo could bring its cells back.
         run(
             &cluster,
             0,
-            "table create fleet --family m:type=float64,auto-types=true",
+            "table create fleet --family m:type=float64,auto-types=true --history 1s",
         )
         .await?;
         run(&cluster, 0, "replication enable fleet --peer west").await?;
@@ -178,9 +179,8 @@ async fn a_change_that_deletes_cells_is_estimated_or_refused() {
             asked.contains("6 minutes") && asked.contains("2 of its 3 cells"),
             "{asked}"
         );
-        run(&cluster, 0, "table alter fleet --history 1h").await?;
-        let refused = refusal(&cluster, "table alter fleet --set-family m:max-versions=1 --yes").await?;
-        ensure!(refused.contains("could not be undone"), "{refused}");
+        let asked = refusal(&cluster, "table alter fleet --set-family m:max-versions=1").await?;
+        ensure!(asked.contains("cannot be undone"), "{asked}");
 
         refusal(
             &cluster,

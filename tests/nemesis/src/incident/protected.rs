@@ -55,7 +55,7 @@ impl Run<'_> {
     /// The ledger is not told, so the next audit expects every reading.
     pub(super) async fn delete_and_undo(&mut self, region: usize) -> Result<Output> {
         let enabled = self
-            .expect(region, &format!("table alter {TABLE} --history 1h"))
+            .expect(region, &format!("table alter {TABLE} --history 1h --yes"))
             .await?;
         if !self.is_calm() {
             return Ok(enabled);

@@ -30,7 +30,9 @@ const READ_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn create_tables(rig: &Rig<'_>) -> Result<()> {
     let create = async |region| -> Result<()> {
         let client = rig.operator.client(region);
-        let spec = TableSpec::new(TABLE, [Family::new(FAMILY)]).if_not_exists(true);
+        let spec = TableSpec::new(TABLE, [Family::new(FAMILY)])
+            .local(true)
+            .if_not_exists(true);
         client.admin().create_table(spec).await?;
         let now = Timestamp::now();
         for first in (0..ROWS).step_by(ROWS_PER_REQUEST) {

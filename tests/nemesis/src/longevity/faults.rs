@@ -124,7 +124,7 @@ async fn expire_link(rig: &Rig<'_>) -> Result<Injected> {
 
 /// Writes to a table until the disks cut its change log, which health must have announced. Then drops the table.
 async fn overflow_changes(rig: &Rig<'_>) -> Result<Injected> {
-    let create = format!("table create {BURSTS} --family {FAMILY}:max-versions=1");
+    let create = format!("table create {BURSTS} --family {FAMILY}:max-versions=1 --local");
     rig.require(WEST, &create).await?;
     rig.require(WEST, &format!("table alter {BURSTS} --changes 1h")).await?;
     let checkpoint = rig.shell.dir.join("checkpoint");
@@ -172,7 +172,7 @@ async fn overflow_changes(rig: &Rig<'_>) -> Result<Injected> {
 /// Writes to a table until a node that is down needs a snapshot. The amount differs from one time to the next, so the
 /// table is dropped afterwards. It would otherwise look like a leak, or hide one.
 async fn overflow_log(rig: &Rig<'_>, context: &FaultContext<'_>, at: NodeRef) -> Result<Injected> {
-    let create = format!("table create {BALLAST} --family {FAMILY}:max-versions=1");
+    let create = format!("table create {BALLAST} --family {FAMILY}:max-versions=1 --local");
     rig.require(at.region, &create).await?;
     rig.require(at.region, "cluster health --wait 1m").await?;
     let injected = fall_behind(context, Target::Node(at), BALLAST).await?;

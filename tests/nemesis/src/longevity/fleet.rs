@@ -75,9 +75,11 @@ pub(super) fn site_prefix(site: usize) -> String {
 pub(super) async fn create_table(rig: &Rig<'_>) -> Result<()> {
     let ttl = rig.schedule.ttl().as_secs();
     let block = rig.schedule.block.as_secs();
+    // The run compresses time, so the history window shrinks with the TTL and the blocks.
     let create = format!(
         "table create {TABLE} --family {FAMILY}:type=float64,type.message=bytes,auto-types=true,ttl={ttl}s,\
-         block={block}s --family {META}:type=string,max-versions=1,ttl={ttl}s --split-at site-2 --split-at site-4"
+         block={block}s --family {META}:type=string,max-versions=1,ttl={ttl}s --split-at site-2 --split-at site-4 \
+         --history {block}s"
     );
     rig.require(EAST, &create).await?;
     rig.require(EAST, &format!("table alter {TABLE} --changes {CHANGES}"))

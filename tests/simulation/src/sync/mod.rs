@@ -49,7 +49,9 @@ pub(crate) fn table_spec(seed: u64, story: &Story, region: usize) -> Option<Tabl
     let plain = Family::new(FAMILY).layout(layout);
     let versions = Family::new(VERSIONS).max_versions(FIRST_LIMIT);
     let splits = SPLITS.iter().filter(|_| rng.random_ratio(1, 4));
-    (story.absent != Some(region)).then(|| TableSpec::new(TABLE, [plain, versions, expiring(2)]).split_at(splits))
+    // The stories are about deletes that have been purged, which a window would keep for longer than a run lasts.
+    let spec = TableSpec::new(TABLE, [plain, versions, expiring(2)]).history(None);
+    (story.absent != Some(region)).then(|| spec.split_at(splits))
 }
 
 /// Plays the story, and checks the table once its links are healthy.

@@ -46,8 +46,8 @@ pub(crate) struct Alter {
     /// Drop a family and all its cells; repeatable
     #[arg(long, value_name = "NAME")]
     drop_family: Vec<String>,
-    /// How far a cell's timestamp may be ahead of the server's clock. Below 1d, a family with max-versions takes at most
-    /// 1s, because such a cell would evict later writes
+    /// How far a cell's timestamp may be ahead of the server's clock. Below 1d, a family with max-versions takes at
+    /// most 1s, because such a cell would evict later writes
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
     /// Precision of the timestamps that the server assigns: us or ms
@@ -125,7 +125,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
             losses.push("this cannot be undone, although the table has a history window".to_owned());
         }
     }
-    if let Some(length) = change.history.filter(|length| *length < before.history_window) {
+    if let Some(length) = change.history.filter(|length| loses_history(&before, *length)) {
         let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
         losses.push(format!("deletes{} can no longer be undone", age.unwrap_or_default()));
     }
@@ -149,6 +149,16 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         eprintln!("the change also goes to {peers}; to wait until it has arrived: tidemark replication wait {table}");
     }
     Ok(after)
+}
+
+/// True if a window of this length could lack deletes that the table's present window has.
+fn loses_history(table: &TableInfo, length: Option<Duration>) -> bool {
+    // A script that sets up a table may shorten the default window right away.
+    let is_younger = match (table.created_at, length) {
+        (Some(created_at), Some(length)) => Timestamp::now() - length < created_at,
+        _ => false,
+    };
+    length < table.history_window && !is_younger
 }
 
 fn find<'a>(table: &'a TableInfo, name: &str) -> Result<&'a Family> {
@@ -291,6 +301,7 @@ mod tests {
             changes_window: None,
             is_local: false,
             is_benchmark: false,
+            created_at: None,
             cluster_version: Default::default(),
             ttl_changes: Vec::new(),
             rollups: Vec::new(),

@@ -86,8 +86,8 @@ pub(crate) struct Create {
     /// Characters that keys use after the prefix; required with --splits
     #[arg(long, value_enum, requires = "splits")]
     split_format: Option<SplitFormat>,
-    /// How far a cell's timestamp may be ahead of the server's clock. Below 1d, a family with max-versions takes at most
-    /// 1s, because such a cell would evict later writes [default: 10m]
+    /// How far a cell's timestamp may be ahead of the server's clock. Below 1d, a family with max-versions takes at
+    /// most 1s, because such a cell would evict later writes [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
     /// Precision of the timestamps that the server assigns: us or ms [default: us]

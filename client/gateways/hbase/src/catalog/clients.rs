@@ -1,8 +1,8 @@
 //! Decides through which client a table is used, and in which Tidemark region it is looked up.
 //!
 //! A client fails over only to a Tidemark region that has every table that it has used. All applications of an identity
-//! share a gateway, and their tables start unreplicated. Those therefore have a client of their own, so that they
-//! cannot hold back the replicated ones.
+//! share a gateway, and some of their tables may be unreplicated. Those therefore have a client of their own, so that
+//! they cannot hold back the replicated ones.
 
 use crate::exception::{Class, Exception, Result};
 use crate::limits::{OTHER_LOOKUP_BACKOFF, OTHER_LOOKUP_TIMEOUT};
@@ -104,7 +104,7 @@ impl Clients {
         Err(Exception::new(Class::NotServingRegion, message))
     }
 
-    fn other_regions(&self) -> std::ops::Range<usize> {
+    pub(super) fn other_regions(&self) -> std::ops::Range<usize> {
         PREFERRED + 1..self.main.options().regions().len()
     }
 }

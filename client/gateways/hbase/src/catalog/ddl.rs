@@ -1,7 +1,8 @@
-//! Lists, creates, changes and deletes tables. Nothing here reads the cache, and each operation stays in one Tidemark
-//! region.
+//! Lists, creates, changes and deletes tables. Nothing here reads the cache, and each operation is decided in one
+//! Tidemark region.
 
 use super::clients::PREFERRED;
+use super::replication::{drop_copies, link_new_table, own_copies};
 use super::schema::{Definition, MAX_FUTURE, descriptor};
 use super::state::{Store, TableState};
 use super::table::{MappedTable, identity};
@@ -85,13 +86,17 @@ impl Catalog {
         let spec = TableSpec::new(stored_name, families)
             .split_at(split_keys)
             .max_future(MAX_FUTURE)
-            .precision(Precision::Milliseconds);
+            .precision(Precision::Milliseconds)
+            .history(None);
         let info = match store.admin.create_table(spec).await {
             Err(error) if error.reason() == Reason::TableExists => {
                 return Err(Exception::new(Class::TableExists, name.to_string()));
             }
             info => info?,
         };
+        link_new_table(&self.clients, &store.admin, &info.name).await;
+        // The table's peers decide which client serves it.
+        let info = store.admin.get_table(&info.name).await.unwrap_or(info);
         self.remember(&store, &name, &info, false);
         if has_attributes && let Err(error) = store.set_attributes(&identity(&info), &attributes).await {
             // A retry would only find that the table exists.
@@ -155,9 +160,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// Tidemark refuses this for a replicated table.
+    /// Tidemark refuses this for a replicated table, unless all of its copies are the gateway's own.
     pub(crate) async fn delete_table(&self, name: &TableName) -> Result<()> {
         let (store, info) = self.administer_disabled(name).await?;
+        if let Some(copies) = own_copies(&self.clients, &info).await? {
+            drop_copies(&store.admin, &info, &copies).await?;
+        }
         store.admin.drop_table(&info.name).await?;
         self.cache.set(name, None);
         if let Err(error) = store.forget(&identity(&info)).await {
@@ -170,7 +178,7 @@ impl Catalog {
     pub(crate) async fn truncate_table(&self, name: &TableName) -> Result<()> {
         let (store, info) = self.administer_disabled(name).await?;
         // HBase does not replicate a truncation, so its users do not expect their other copies to be emptied.
-        if !info.peers.is_empty() {
+        if own_copies(&self.clients, &info).await?.is_none() {
             return Err(Exception::unsupported(format!(
                 "truncating {name}, which is replicated with {}; to delete its rows in all Tidemark regions, run: \
                  tidemark delete {} --all-rows",

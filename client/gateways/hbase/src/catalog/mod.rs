@@ -12,6 +12,7 @@
 //! | `schema` | Table descriptors |
 //! | `state` | The table that holds disabled flags, attributes, namespaces and records |
 //! | `ddl`, `namespaces` | Listing, creating, changing and deleting |
+//! | `replication` | The copies of a table in the other Tidemark regions |
 
 mod bounds;
 mod cache;
@@ -19,6 +20,7 @@ mod clients;
 mod ddl;
 mod meta;
 mod namespaces;
+mod replication;
 mod schema;
 mod state;
 mod table;

@@ -9,10 +9,11 @@
 //! namespace/NAME       state:descriptor     a NamespaceDescriptor
 //! probe                state:name           empty; written to test for a grant
 //! ```
-//! Each Tidemark region has its own, unless an operator replicates it. Every request is pinned to a Tidemark region:
+//! The gateway replicates it between its Tidemark regions, but that can fail. So every request is pinned to a region:
 //! otherwise the client would count the table as in use, and never fail over to a region that lacks it.
 
 use super::clients::{Clients, PREFERRED};
+use super::replication::link_new_table;
 use crate::exception::{Class, Exception, Result};
 use crate::limits::{NAMESPACES_MAX, RECORDS_MAX};
 use crate::names::TableName;
@@ -49,6 +50,7 @@ pub(super) struct Store {
     /// The index among the client's Tidemark regions.
     pub(super) region: usize,
     table: Table,
+    clients: Clients,
 }
 
 impl Store {
@@ -61,6 +63,7 @@ impl Store {
             admin: clients.main.admin().in_region_at(region)?,
             table: clients.main.table(STATE_TABLE).in_region_at(region)?,
             region,
+            clients: clients.clone(),
         })
     }
 
@@ -194,6 +197,7 @@ impl Store {
             let families = [STATE, RECORD].map(|name| Family::new(name).max_versions(1));
             let spec = TableSpec::new(STATE_TABLE, families).if_not_exists(true);
             self.admin.create_table(spec).await.map_err(explained)?;
+            link_new_table(&self.clients, &self.admin, STATE_TABLE).await;
             self.table.mutate_row(mutation).await.map_err(explained)?;
         }
         Ok(())

@@ -15,7 +15,8 @@ const SAMPLE_BYTES: u64 = (FLEET * DAYS * 24 * 60 * 8) as u64;
 async fn write_history(cluster: &TestCluster) -> Result<i64> {
     let samples = Family::typed(FAMILY, ValueType::Float64).layout(Layout::Series { block: None });
     let spec = TableSpec::new(TABLE, [samples, Family::new("state").max_versions(1)]);
-    let spec = spec.split_at(["d16"]).if_not_exists(true);
+    // Without a window, only the restore keeps GC from purging a tombstone.
+    let spec = spec.split_at(["d16"]).history(None).if_not_exists(true);
     cluster.clients[0].admin().create_table(spec).await?;
     let end = Timestamp::now().as_micros();
     for device in 0..FLEET {

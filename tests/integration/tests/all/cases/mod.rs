@@ -5,6 +5,7 @@ mod import;
 mod parquet;
 mod reads;
 mod retention;
+mod tables;
 mod text;
 mod types;
 mod writes;

@@ -157,7 +157,8 @@ async fn healing_a_gap_spares_what_expired_under_an_earlier_ttl() {
     run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         let (cli, table) = (cluster.cli(EAST)?, cluster.clients[EAST].table("t"));
-        let create = "table create t --family m:type=float64,ttl=30d --family last:type=float64,max-versions=1";
+        let create = "table create t --history none --family m:type=float64,ttl=30d \
+                      --family last:type=float64,max-versions=1";
         run(&cli, &[create]).await?;
         let deleted = Timestamp::now();
         let expired = Timestamp::from_micros(deleted.as_micros() - 10 * 86_400_000_000);
@@ -226,7 +227,7 @@ async fn a_resync_or_a_new_link_gives_no_gap_in_a_region_that_has_not_changed() 
         let east = cluster.cli(EAST)?;
         let enable = "replication enable t --peer west --mode active-passive";
         let wait = "replication wait t --max-lag 0ms";
-        let create = "table create t --family m:type=float64 --family meta:max-versions=1";
+        let create = "table create t --family m:type=float64 --family meta:max-versions=1 --history none";
         run(&east, &[create, enable, "table alter t --changes 1h"]).await?;
         let checkpoint = format!("--checkpoint {}", cluster.world.root().join("checkpoint").display());
         ensure!(read(&east, &checkpoint).await?.is_empty());

@@ -110,7 +110,16 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         cluster.world.regions[EAST].kill_all()?;
         cluster.world.regions[EAST].node(1)?.wipe()?;
         run(&cluster, "dr failover --all --yes", 0).await?;
-        let alert = ["table", "alter", TABLE, "--on-max-rpo", "alert", "--history", "1h"];
+        let alert = [
+            "table",
+            "alter",
+            TABLE,
+            "--on-max-rpo",
+            "alert",
+            "--history",
+            "1h",
+            "--yes",
+        ];
         cluster.cli(WEST)?.ok(&alert).await?;
         put_rows(&cluster.table(WEST), "during-", 4).await?;
         let as_of = tidemark_client::Timestamp::now();

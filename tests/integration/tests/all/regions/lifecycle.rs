@@ -238,6 +238,8 @@ async fn a_rolled_back_region_is_resynced_without_reviving_deleted_rows() {
     run_test(async {
         let mut cluster = purging_regions().await?;
         cluster.replicate(&[]).await?;
+        run(&cluster, EAST, "table alter T --history none --yes").await?;
+        cluster.wait_caught_up().await?;
         put_rows(&cluster.table(EAST), "kept-", 10).await?;
         put_rows(&cluster.table(EAST), "deleted-", 10).await?;
         cluster.wait_equal().await?;
@@ -289,7 +291,8 @@ async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
     run_test(async {
         let cluster = purging_regions().await?;
         cluster.add_peers().await?;
-        run(&cluster, EAST, "table create T --family m --family n:type=float64").await?;
+        let create = "table create T --family m --family n:type=float64 --history none";
+        run(&cluster, EAST, create).await?;
         sync(&cluster, EAST, "replication enable T").await?;
         put_rows(&cluster.table(EAST), "deleted-", 10).await?;
         cluster.wait_equal().await?;

@@ -99,14 +99,9 @@ async fn the_printed_undo_is_exact_after_a_switchover_a_split_and_gc() {
             .context("no undo command")?
             .1;
         let as_of = undo.split(' ').nth(3).context("no time")?;
-        for change in [["--drop-family", META], ["--set-family", "m:ttl=1m"]] {
-            cli.rejected(
-                &["table", "alter", TABLE, change[0], change[1], "--yes"],
-                1,
-                &["keeps history"],
-            )
-            .await?;
-        }
+        // Dropping one family leaves the history of the others.
+        run(&cluster, EAST, "table alter telemetry --add-family spare").await?;
+        run(&cluster, EAST, "table alter telemetry --drop-family spare --yes").await?;
 
         run(&cluster, EAST, "dr switchover telemetry --to west --yes").await?;
         run(&cluster, WEST, "table split telemetry --at device-19").await?;

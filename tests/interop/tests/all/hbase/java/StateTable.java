@@ -1,5 +1,5 @@
 // Uses the gateway's state table and an unreplicated table, and then goes on in a Tidemark region that lacks both.
-// Arguments: the endpoint, and a replicated table with the family d.
+// Arguments: the endpoint, and a replicated table with the family d. The unreplicated table is "scratch".
 
 import static org.apache.hadoop.hbase.util.Bytes.toBytes;
 
@@ -25,7 +25,7 @@ final class StateTable {
             Check.fails(DoNotRetryIOException.class, "deleting", () -> admin.deleteTable(name));
             admin.enableTable(name);
             Check.that(connection.getTable(name).exists(new Get(D)), "the row has survived");
-            Check.create(connection, "scratch", 1, "d").put(new Put(D).addColumn(D, D, D));
+            connection.getTable(TableName.valueOf("scratch")).put(new Put(D).addColumn(D, D, D));
             Check.say("ready");
             Check.hear();
 
