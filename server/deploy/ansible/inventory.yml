@@ -1,4 +1,5 @@
-# Two regions of three nodes. Copy this file, and replace the names. docs/operations/deploy.md lists all variables.
+# Two regions of three nodes, as in docs/operations/production.md. Copy this file, and replace the names.
+# docs/operations/deploy.md lists all variables.
 all:
   vars:
     # Any user who may use sudo.
@@ -8,7 +9,7 @@ all:
     tidemark_regions: {east: 1, west: 2}
     # The flags of `tidemark table create`. The tables are replicated between all regions.
     tidemark_tables:
-      telemetry: --family m:type=float64,ttl=90d
+      telemetry: --family m:type=float64,ttl=30d,default=true --family meta:type=string
     # The grants of each application. Its token is written to credentials/tokens/NAME.token.
     tidemark_tokens:
       ingest: [read:telemetry, write:telemetry]

@@ -1,14 +1,14 @@
 //! Determines which node of which region this process is: from its data directory, its settings, or a `Join` request.
 //!
 //! ```text
-//! empty directory, a seed      -> the ID and region of the settings; the catalog then bootstraps
+//! empty directory, a seed      -> only with --init: the ID and region of the settings; the catalog then bootstraps
 //! empty directory, not a seed  -> store a new incarnation -> Join at any contact -> store the ID and region
 //! otherwise                    -> the directory's; a setting that is given must agree with it
 //! ```
 
 use crate::identity::{DataDir, FORMAT, IDENTITY_FILE, Identity};
 use crate::settings::{Purpose, RawSettings, Settings};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, RegionId};
 use tidemark_proto::Dialer;
@@ -24,15 +24,49 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Rounds between two warnings.
 const WARN_ROUNDS: usize = 20;
 
-/// INV-171: a forgotten `--join` must not found a second region. A directory that exists needs neither setting.
-pub(crate) fn check_may_start(settings: &Settings) -> Result<()> {
-    let node = &settings.raw.node;
-    let is_told = settings.purpose != Purpose::Production || !settings.seeds.is_empty() || !node.join.is_empty();
+/// INV-171: neither a forgotten `--join` nor a missing disk may found a region. `has_init` is the flag `--init`.
+///
+/// The check writes nothing, so a node whose disk is mounted late finds no other directory in its place.
+pub(crate) fn check_may_start(settings: &Settings, has_init: bool) -> Result<()> {
+    let data_dir = &settings.raw.node.data_dir;
+    let dir = data_dir.display();
+    let identity_file = data_dir.join(IDENTITY_FILE);
+    if identity_file
+        .try_exists()
+        .with_context(|| format!("cannot read {dir}"))?
+    {
+        // A flag that was tolerated here would stay in the unit, and found a region on the day that the disks are
+        // missing. A first start that has failed before it began the log may be repeated as it was.
+        let has_run = Identity::peek(data_dir).is_some_and(|identity| identity.log_begun);
+        ensure!(
+            !(has_init && has_run),
+            "--init is only for the first start, and the data directory {dir} is initialized already; start without \
+             --init, and remove the flag from whatever starts this node"
+        );
+        return Ok(());
+    }
+    if !settings.is_seed() {
+        ensure!(
+            !has_init,
+            "--init founds a region, but this node would join one, because it has node.join or is not listed in \
+             [[seeds]]; start without --init to join, or correct the settings"
+        );
+        return Ok(());
+    }
+    if settings.purpose != Purpose::Production {
+        return Ok(());
+    }
     ensure!(
-        is_told || node.data_dir.join(IDENTITY_FILE).exists(),
-        "the data directory {} belongs to no region yet; to add this node to a region, pass --join with the address of \
-         one of its nodes; to found a new region, list its first nodes as [[seeds]] in the settings",
-        node.data_dir.display()
+        !settings.seeds.is_empty(),
+        "the data directory {dir} belongs to no region yet; to add this node to a region, pass --join with the address \
+         of one of its nodes; to found a new region, list its first nodes as [[seeds]] in the settings, and pass --init"
+    );
+    ensure!(
+        has_init,
+        "the data directory {dir} has no data, and a seed founds a region only with --init\n  \
+         If this node has run before: mount its disk, or correct --data-dir.\n  \
+         If its disk is lost and the region runs: remove node.id, and start with --join ADDRESS_OF_A_RUNNING_NODE.\n  \
+         If the region is new, or all of its disks are lost: start each seed once with --init."
     );
     Ok(())
 }
@@ -160,7 +194,7 @@ async fn join_region(settings: &Settings, identity: &Identity, dialer: &Dialer) 
     ensure!(
         !contacts.is_empty(),
         "this node has not joined a region yet: give --join the address of another node; to start a new region \
-         instead, list its first nodes as [[seeds]], and use an empty data directory"
+         instead, list its first nodes as [[seeds]], and start them with --init on empty data directories"
     );
     // A forgotten zone would count as one of its own, and let two replicas share a real one.
     ensure!(
@@ -245,6 +279,36 @@ mod tests {
             let error = adopt(&mut settings(change), &stored()).unwrap_err();
             assert!(error.to_string().contains("belongs to node 4"), "{error}");
         }
+    }
+
+    /// INV-171
+    #[test]
+    fn init_is_needed_once_and_accepted_only_from_a_seed() {
+        let root = tempfile::tempdir().unwrap();
+        let seed = crate::config::validate::single_node(root.path());
+        let refusal = |settings: &Settings, has_init| check_may_start(settings, has_init).unwrap_err().to_string();
+        assert!(refusal(&seed, false).contains("mount its disk"));
+        check_may_start(&seed, true).unwrap();
+
+        let mut development = seed.clone();
+        development.purpose = Purpose::Development;
+        check_may_start(&development, false).unwrap();
+
+        let mut joining = seed.clone();
+        joining.raw.node.join = vec!["h:1".into()];
+        check_may_start(&joining, false).unwrap();
+        assert!(refusal(&joining, true).contains("would join one"));
+
+        let mut alone = seed.clone();
+        alone.seeds.clear();
+        assert!(refusal(&alone, true).contains("[[seeds]]"));
+
+        let identity = new_identity(&seed, &RngSource::from_seed(1));
+        let data = DataDir::open(&seed.raw.node.data_dir, &identity, &tidemark_consensus::SystemDisk).unwrap();
+        check_may_start(&seed, true).unwrap();
+        data.mark_log_begun().unwrap();
+        assert!(refusal(&seed, true).contains("start without --init"));
+        check_may_start(&seed, false).unwrap();
     }
 
     #[test]

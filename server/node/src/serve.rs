@@ -53,6 +53,7 @@ pub fn run(options: &Options, exit_now: fn() -> !) -> Result<()> {
     // Set before anything is created, so that files are 0600 and directories 0700.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let settings = options.settings()?;
+    join::check_may_start(&settings, options.init)?;
     logging::start(&settings)?;
     open_files::raise_limit(settings.purpose);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -173,7 +174,6 @@ impl Node {
             storage,
             layer_settings,
         } = env;
-        join::check_may_start(&settings)?;
         let log_disk = storage.log_disk();
         let data = DataDir::open(
             &settings.raw.node.data_dir,

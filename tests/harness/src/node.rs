@@ -175,8 +175,18 @@ impl NodeProcess {
         self.launch.environment.extend(variables);
     }
 
-    /// Starts the process. It exits when its standard input closes, so it cannot outlive the harness.
+    /// Starts the process, with `--init` if it is a seed without data.
     pub fn start(&mut self) -> Result<()> {
+        let is_seed = self.spec.join.is_empty() && self.spec.seeds.iter().any(|seed| seed.0 == self.spec.id);
+        if is_seed && needs_init(&self.binary, &self.data_dir())? {
+            self.start_with(&["--init"])
+        } else {
+            self.start_with(&[])
+        }
+    }
+
+    /// Starts the process with these flags. It exits when its standard input closes, so it cannot outlive the harness.
+    pub fn start_with(&mut self, flags: &[&str]) -> Result<()> {
         ensure!(
             self.child.is_none(),
             "node {} of {} is already running",
@@ -197,6 +207,7 @@ impl NodeProcess {
             .arg("--config")
             .arg(self.config_path())
             .arg("--until-stdin-closes")
+            .args(flags)
             .stdin(Stdio::piped())
             .stdout(Stdio::from(log.try_clone()?))
             .stderr(Stdio::from(log))
@@ -319,6 +330,16 @@ impl NodeProcess {
         let all: Vec<&str> = text.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
+}
+
+/// True if a seed needs `--init` to start on this directory. Releases before 0.4.0 do not have the flag.
+pub fn needs_init(tidemarkd: &Path, data_dir: &Path) -> Result<bool> {
+    if !matches!(data_dir.join("identity.json").try_exists(), Ok(false)) {
+        return Ok(false);
+    }
+    let help = Command::new(tidemarkd).arg("--help").output();
+    let help = help.with_context(|| format!("cannot start {}", tidemarkd.display()))?;
+    Ok(String::from_utf8_lossy(&help.stdout).contains(" --init"))
 }
 
 fn copy_directory(source: &Path, target: &Path) -> Result<()> {

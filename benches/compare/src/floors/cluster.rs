@@ -173,7 +173,10 @@ impl Cluster {
     fn start_nodes(&mut self) -> Result<()> {
         for index in 0..self.hosts.len() {
             let path = node_path(self.dir.path(), index);
-            let arguments = ["--config".to_owned(), path.with_extension("toml").display().to_string()];
+            let mut arguments = vec!["--config".to_owned(), path.with_extension("toml").display().to_string()];
+            if tidemark_harness::node::needs_init(&self.tidemarkd, &path)? {
+                arguments.push("--init".to_owned());
+            }
             let log = path.with_extension("log");
             self.nodes.push(Process::start(&self.tidemarkd, &arguments, &[], &log)?);
         }

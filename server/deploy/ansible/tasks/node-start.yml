@@ -23,6 +23,13 @@
     mode: "600"
   diff: false
 
+# The unit removes the file once the node has started.
+- name: Let the seed of a new region found it
+  copy: {content: "INIT=--init\n", dest: /run/tidemarkd.init, mode: "644"}
+  when:
+    - verb == 'start' and tm_plan.regions[tm_region].is_new and not tm_host.identity
+    - inventory_hostname ~ ':7311' in tm_plan.regions[tm_region].seeds | map(attribute='address') | list
+
 - name: "{{ verb | capitalize }} the node"
   shell: >-
     systemctl enable --quiet tidemarkd && systemctl daemon-reload && systemctl {{ verb }} tidemarkd ||

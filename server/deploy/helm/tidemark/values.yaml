@@ -10,7 +10,8 @@ region:
 # The number of nodes. Install with 3 and grow in steps of 3, so that every step has one pod per zone.
 replicas: 3
 
-# Whether the first three pods may start a new region on empty volumes. Turn it off once the region runs.
+# Whether the first three pods found a new region at their first start. They never do so again in this release, even
+# on empty volumes. With false, they only join.
 bootstrap: true
 
 image:

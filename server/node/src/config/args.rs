@@ -30,6 +30,7 @@ Examples:
   tidemarkd --dev                              run a single-node region, with data in ./tidemark-dev
   tidemarkd --dev --sample                     the same, with a small fleet of devices that keep reporting
   tidemarkd --config /etc/tidemark.toml        run a node from a configuration file
+  tidemarkd --config FILE --init               the first start of each seed of a new region
   tidemarkd --zone b --join 10.0.0.1:7311      add a node to the region of the node at that address
   tidemarkd config check --config FILE         validate the file and show where each value comes from
   TIDEMARK_NODE__ID=2 tidemarkd --config FILE  the environment overrides the file; flags override both";
@@ -69,6 +70,10 @@ pub struct Options {
     /// Directory of this node's data.
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
+    /// Found a new region. Each seed needs this flag at its first start, and refuses it afterwards, so that a region
+    /// whose disks are missing does not come back empty.
+    #[arg(long)]
+    pub init: bool,
     /// Join the region of the nodes at these comma-separated addresses, if the data directory is empty.
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub join: Vec<String>,

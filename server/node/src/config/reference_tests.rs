@@ -33,8 +33,8 @@ const SEEDS: &str = r#"
 
 `seeds` (`TIDEMARK_SEEDS`) lists the nodes that bootstrap the region, each with its `node.id` and advertised address.
 They are the catalog's first voters, so use the same list on each of them. A node with an empty directory needs
-this list, `node.join` or `--dev`. For a region of one node, list that node alone. Later, the
-list only supplies addresses: a node that is not in it joins through them, and entries of removed nodes are ignored.
+this list, `node.join` or `--dev`, and a seed needs `--init` too. For a region of one node, list that node alone. Later,
+the list only supplies addresses: a node that is not in it joins through them, and entries of removed nodes are ignored.
 
 ```toml
 [[seeds]]

@@ -43,6 +43,34 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
     .await;
 }
 
+/// INV-171
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn seeds_whose_disks_are_not_mounted_found_no_region() {
+    run_test(async {
+        let mut cluster = TestCluster::one(3, "").await?;
+        cluster.create(&[]).await?;
+        let table = cluster.table(0);
+        table.put("row", FAMILY, "q", Timestamp::now(), "kept").await?;
+        let east = &mut cluster.world.regions[0];
+        east.kill_all()?;
+        for node in &mut east.nodes {
+            let unmounted = node.dir().join("unmounted");
+            std::fs::rename(node.data_dir(), &unmounted)?;
+            node.start_with(&[])?;
+            ensure_exits(node, "mount its disk")?;
+            ensure!(!node.data_dir().exists(), "the node has written to the mount point");
+            std::fs::rename(&unmounted, node.data_dir())?;
+            node.start_with(&["--init"])?;
+            ensure_exits(node, "start without --init")?;
+        }
+        east.start_all()?;
+        east.wait_ready(TIMEOUT).await?;
+        ensure!(table.get("row").await?.is_some());
+        Ok(())
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_log_or_catalog_says_how_to_rejoin() {
     run_test(async {

@@ -227,7 +227,8 @@ async fn pods_join_drain_and_recover_as_the_statefulset_changes() -> Result<()> 
         restart(&mut cluster).await.context("restart")?;
         scale(&mut cluster).await.context("scale")?;
         lose_a_seed(&mut cluster).await.context("lost volume")?;
-        shrink_too_far(&mut cluster).await.context("too few replicas")
+        shrink_too_far(&mut cluster).await.context("too few replicas")?;
+        lose_all_volumes(&mut cluster).await.context("lost volumes")
     };
     let outcome = outcome.await;
     outcome.with_context(|| cluster.logs())
@@ -338,6 +339,22 @@ async fn shrink_too_far(cluster: &mut Kubernetes) -> Result<()> {
     for ordinal in [2, 3] {
         cluster.wait_for_exit(ordinal).await?;
         ensure!(cluster.volume(ordinal).join("data/identity.json").exists());
+    }
+    Ok(())
+}
+
+/// INV-171: the release still has `bootstrap=true`.
+async fn lose_all_volumes(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.set_replicas(3)?;
+    for ordinal in 0..3 {
+        cluster.kill_pod(ordinal);
+        fs::remove_dir_all(cluster.volume(ordinal))?;
+    }
+    for ordinal in 0..3 {
+        cluster.start_pod(ordinal).await?;
+    }
+    for ordinal in 0..3 {
+        cluster.wait_for_log(ordinal, "cannot join yet").await?;
     }
     Ok(())
 }

@@ -218,7 +218,7 @@ fn the_server_notifies_systemd_and_stays_within_the_filters() -> Result<()> {
         .args(["--follow-forks", "--output=trace"])
         .arg(&server)
         .args(["--config", "single.toml", "--data-dir", "data", "--until-stdin-closes"])
-        .args(["--listen", &grpc, "--admin-listen", &admin])
+        .args(["--init", "--listen", &grpc, "--admin-listen", &admin])
         .env("TIDEMARK_LISTEN__ADVERTISE", &grpc)
         .env("TIDEMARK_NODE__ID", "1")
         .env("TIDEMARK_SEEDS", format!("[{{id=1,address=\"{grpc}\"}}]"))

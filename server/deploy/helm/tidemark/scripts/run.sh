@@ -31,8 +31,20 @@ is_ready() {
     curl --silent --fail --max-time 10 --noproxy '*' --insecure --output /dev/null https://localhost:7312/readyz
 }
 
+is_seed() {
+    ((ORDINAL < REPLICAS_MIN)) && [[ $(<"$CONFIG/bootstrap") == true ]] && ! compgen -G "$VOLUME/excluded-*" >/dev/null
+}
+
+# The record is outside the volume, because it must outlive it.
+record_start_once_initialized() {
+    while is_running; do
+        if [[ -e $DATA/identity.json ]] && record_start; then return; fi
+        sleep "$POLL_SECONDS"
+    done
+}
+
 start() {
-    local arguments=() zone bootstrap
+    local arguments=() zone has_started
     if zone="$(pod_zone)"; then
         arguments+=(--zone "$zone")
     elif [[ -e $DATA/identity.json ]]; then
@@ -41,12 +53,23 @@ start() {
         say "cannot read the label $ZONE_LABEL of node $NODE_NAME; check it, or set zones.label"
         exit 1
     fi
-    bootstrap="$(<"$CONFIG/bootstrap")"
-    if ((ORDINAL >= REPLICAS_MIN)) || [[ $bootstrap != true ]] || compgen -G "$VOLUME/excluded-*" >/dev/null; then
+    if ! is_seed; then
         arguments+=(--join "$JOIN_ADDRESS")
+    elif [[ -e $DATA/identity.json ]]; then
+        # A pod that has lost its volume once has another ID than its entry among the seeds.
+        [[ $(jq .node "$DATA/identity.json") == $((ORDINAL + 1)) ]] || arguments+=(--join "$JOIN_ADDRESS")
+    elif ! has_started="$(has_started_before)"; then
+        say "the volume is empty, and the ConfigMap ${POD_NAME%-*}-seeds cannot be read; check the chart's Role"
+        exit 1
+    elif [[ $has_started == true ]]; then
+        say "the volume is empty, but this pod has run before; it joins as a new node, and founds no region"
+        arguments+=(--join "$JOIN_ADDRESS")
+    else
+        arguments+=(--init)
     fi
     tidemarkd "${arguments[@]}" &
     server=$!
+    if ((ORDINAL < REPLICAS_MIN)); then record_start_once_initialized & fi
 }
 
 # Returns when the node has exited, or when the StatefulSet no longer asks for its removal. Sets `replicas`.

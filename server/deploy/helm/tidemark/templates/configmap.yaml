@@ -37,3 +37,9 @@ data:
   tidemark.toml: |
     {{- include "tidemark.settings" . | trim | nindent 4 }}
   {{- (.Files.Glob "scripts/*").AsConfig | nindent 2 }}
+---
+# Each of the first three pods adds its name here once it has a data directory, and then never founds a region again.
+# The chart sets no data, so an upgrade keeps the names.
+apiVersion: v1
+kind: ConfigMap
+{{ include "tidemark.metadata" (list . (printf "%s-seeds" (include "tidemark.name" .))) }}

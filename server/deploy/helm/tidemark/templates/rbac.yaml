@@ -1,11 +1,12 @@
 {{- $name := include "tidemark.name" . }}
 {{- $account := include "tidemark.serviceAccountName" (dict "root" . "name" $name "values" .Values.nodes) -}}
-# A stopping node reads the number of replicas, to tell a restart from a scale-down.
+# A stopping node reads the number of replicas, to tell a restart from a scale-down. A seed records its first start.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 {{ include "tidemark.metadata" (list . $name) }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-seeds], verbs: [get, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

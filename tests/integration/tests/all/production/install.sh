@@ -14,6 +14,7 @@ install_node() {
     ssh "$host" install -D /dev/stdin /etc/systemd/system/tidemarkd.service <server/deploy/systemd/tidemarkd.service
     sed -E "/^(zone|advertise)/s/east-1/$node/; s/east-/$region-/; /^\[region\]/{n;s/1/$2/}" \
         server/deploy/systemd/tidemark.toml | ssh "$host" install /dev/stdin /etc/tidemark.toml
+    echo INIT=--init | ssh "$host" install -m 644 /dev/stdin /run/tidemarkd.init
     ssh "$host" systemctl enable --now tidemarkd
 }
 for node in east-{1,2,3}; do install_node "$node" 1; done

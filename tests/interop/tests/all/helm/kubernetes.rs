@@ -1,5 +1,5 @@
 //! A stand-in for Kubernetes. It runs the rendered StatefulSet's command with its environment and volumes, each pod on
-//! a new host with a new address. The API is a directory of responses that OpenSSL serves; it checks no token.
+//! a new host with a new address. The API is a directory of objects that `api.py` serves.
 
 use super::object;
 use anyhow::{Context, Result, bail, ensure};
@@ -15,6 +15,7 @@ use tidemark_harness::world::binary;
 /// Detects hangs, and must not assert speed.
 const TIMEOUT: Duration = Duration::from_secs(240);
 const API_IP: &str = "10.0.0.1";
+const API_SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/all/helm/api.py");
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];
 /// The pod that runs the test's commands, and to which the client Service leads. It is never stopped.
 const STABLE_POD: usize = 1;
@@ -48,8 +49,8 @@ impl Kubernetes {
             {cli:?} cert ca --cluster tidemark --dir certs
             {cli:?} cert node --region east --name tls --dir certs
             install -m 440 certs/ca.crt certs/tls.crt certs/tls.key tls
-            {launcher} env -C {dir:?}/api openssl s_server -HTTP -accept 443 \
-                -cert ../account/node-api.crt -key ../account/node-api.key >api.log 2>&1 &
+            {launcher} env -C {dir:?}/api python3 {API_SERVER:?} ../account/node-api.crt ../account/node-api.key \
+                >api.log 2>&1 &
             until (: </dev/tcp/{API_IP}/443) 2>/dev/null; do sleep 0.1; done"
         );
         api.run(&setup).await?;
@@ -64,17 +65,18 @@ impl Kubernetes {
             let node = json!({"metadata": {"labels": {"topology.kubernetes.io/zone": zone}}});
             cluster.publish(&format!("api/v1/nodes/host-in-{zone}"), &node)?;
         }
+        for map in objects.iter().filter(|object| object["kind"] == "ConfigMap") {
+            let name = text(&map["metadata"]["name"]);
+            cluster.publish(&format!("api/v1/namespaces/db/configmaps/{name}"), map)?;
+        }
         Ok(cluster)
     }
 
     fn publish(&self, path: &str, object: &Value) -> Result<()> {
         let (path, body) = (self.lan.dir().join("api").join(path), object.to_string());
         fs::create_dir_all(path.parent().context("no parent")?)?;
-        let (draft, length) = (path.with_extension("new"), body.len());
-        fs::write(
-            &draft,
-            format!("HTTP/1.0 200 OK\r\nContent-Length: {length}\r\n\r\n{body}"),
-        )?;
+        let draft = path.with_extension("new");
+        fs::write(&draft, body)?;
         Ok(fs::rename(draft, path)?)
     }
 
