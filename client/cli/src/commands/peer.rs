@@ -13,7 +13,7 @@ pub(crate) enum Command {
     /// List all peer regions
     #[command(before_help = "Examples:\n  tidemark peer list")]
     List,
-    /// Remove a peer region that no table is replicated with
+    /// Remove a peer region that no table is replicated with, and that holds no grant
     #[command(before_help = "Examples:\n  tidemark peer remove west")]
     Remove {
         /// Peer region name

@@ -103,7 +103,7 @@ impl AccessPolicy {
         let own = self
             .records
             .live_grants()
-            .filter(|(_, provenance)| provenance.is_local());
+            .filter(|(_, provenance)| provenance.is_own_and_present());
         own.filter(|(grant, _)| grant.privilege.table.as_deref() == Some(table))
             .count()
     }
@@ -112,7 +112,7 @@ impl AccessPolicy {
     pub(crate) fn without_table(&self, table: &str) -> AccessPolicy {
         let mut records = self.records.clone();
         for (grant, provenance) in &mut records.grants {
-            if provenance.is_local() && grant.privilege.table.as_deref() == Some(table) {
+            if provenance.is_own_and_present() && grant.privilege.table.as_deref() == Some(table) {
                 provenance.revoke();
             }
         }
@@ -127,9 +127,14 @@ impl AccessPolicy {
         imported: ImportedGrants,
     ) -> Result<AccessPolicy> {
         let (mut is_known, mut ended) = (false, BTreeSet::new());
+        // INV-104: what is kept of an absent table would apply to the next table of its name.
+        let mut ended_here = BTreeSet::new();
         for (grant, provenance) in &mut records.grants {
             if grant.principal == *principal && privileges.contains(&grant.privilege) {
                 is_known = true;
+                if !provenance.revoked && !provenance.is_for_absent_table() {
+                    ended_here.insert(grant.privilege.clone());
+                }
                 ended.extend((!provenance.revoked).then(|| grant.privilege.clone()));
                 provenance.revoke();
             }
@@ -149,7 +154,7 @@ impl AccessPolicy {
         }
         for provenance in records.grants.values_mut().filter(|state| state.via.contains(peer)) {
             match imported {
-                ImportedGrants::Keep => provenance.kept.extend(ended.iter().cloned()),
+                ImportedGrants::Keep => provenance.kept.extend(ended_here.iter().cloned()),
                 ImportedGrants::Drop => provenance.kept.retain(|kept| !privileges.contains(kept)),
                 ImportedGrants::Refuse => {}
             }
@@ -248,6 +253,10 @@ impl AccessPolicy {
 }
 
 impl Provenance {
+    fn is_own_and_present(&self) -> bool {
+        self.is_local() && !self.is_for_absent_table()
+    }
+
     /// An imported entry is shared as this region's own from now on, so that relayed entries cannot crowd it out.
     fn revoke(&mut self) {
         if !self.revoked && !self.is_local() {
@@ -263,7 +272,9 @@ impl Records {
             return Err(no_token());
         }
         let used = count_local(self.grants.values());
-        let own = self.live_grants().filter(|(_, provenance)| provenance.is_local());
+        let own = self
+            .live_grants()
+            .filter(|(_, provenance)| provenance.is_own_and_present());
         let own = own.filter(|(grant, _)| grant.principal == *principal);
         let mut held: BTreeSet<Privilege> = own.map(|(grant, _)| grant.privilege.clone()).collect();
         let new = privileges.iter().filter(|privilege| held.insert((*privilege).clone()));

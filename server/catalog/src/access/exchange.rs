@@ -102,7 +102,10 @@ impl AccessPolicy {
             Quota::Peer(_) | Quota::Relayed(_) | Quota::Dropped => shared.relayed.push(entry),
         };
         let mut tokens = BTreeSet::new();
-        for (grant, provenance) in self.records.grants.iter().filter(|(grant, _)| scopes.concerns(grant)) {
+        for (grant, provenance) in &self.records.grants {
+            if !scopes.concerns(grant) && !scopes.concerns_absent(grant, provenance) {
+                continue;
+            }
             if let Principal::Token(id) = &grant.principal {
                 tokens.insert(id);
             }
@@ -112,7 +115,7 @@ impl AccessPolicy {
                 || withdrawal.is_some_and(|withdrawal| withdrawal.covers(&grant.privilege))
             {
                 add(SharedEntry::RevokedGrant(grant.clone()), provenance);
-            } else if provenance.via.contains(peer)
+            } else if (provenance.via.contains(peer) && !provenance.is_for_absent_table())
                 // The peer may trust this region with more than this region entrusted to the grant's source.
                 || Rights::of(grant, provenance, &self.delegations).covers(&grant.privilege)
             {
@@ -211,6 +214,11 @@ impl<'a> Import<'a> {
     }
 
     fn grant(&mut self, grant: &Grant, revoked: bool) -> Merged {
+        if let Some(provenance) = self.records.grants.get_mut(grant)
+            && self.scopes.concerns_absent(grant, provenance)
+        {
+            return observe(provenance, self.peer, Revoked::new(revoked, true), false);
+        }
         if !self.scopes.concerns(grant) || grant.check().is_err() {
             return Merged::Unchanged;
         }

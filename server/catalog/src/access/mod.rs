@@ -10,8 +10,10 @@
 //! | `grant` | principals, permissions and grants |
 //! | `rights` | the index that answers [`AccessPolicy::allows`] |
 //! | `change` | the changes that an administrator makes |
+//! | `absent` | the grants of a table that was dropped or renamed |
 //! | `exchange` | what a peer region may see, and what is accepted from it |
 
+mod absent;
 mod change;
 mod exchange;
 pub(crate) mod grant;
@@ -121,6 +123,9 @@ pub struct Provenance {
     /// Privileges that those peers have lost since. Their revocations keep applying to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     revoked_on: BTreeSet<Privilege>,
+    /// The history ID of the grant's table, while this region has no such table under that name (INV-104).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    absent_table: Option<String>,
     /// The peers' revocations leave nothing of the grant or token. This flag is derived anew after each change: storing
     /// it would let a peer revoke a token entirely before the token's grants on other tables have arrived.
     #[serde(skip)]

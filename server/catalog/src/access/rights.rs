@@ -36,6 +36,8 @@ fn implied(privilege: &Privilege) -> Mask {
 pub(super) struct Scopes {
     cluster: Mask,
     tables: BTreeMap<String, Mask>,
+    /// In a delegation: the names of the absent tables that the region holds. It may pass nothing on for them.
+    absent: BTreeSet<String>,
 }
 
 impl Scopes {
@@ -65,6 +67,12 @@ impl Scopes {
     pub(super) fn concerns(&self, grant: &Grant) -> bool {
         let table = grant.privilege.table.as_deref();
         !matches!(grant.principal, Principal::Region(_)) && (table.is_none() || self.on(table) & !MONITOR != 0)
+    }
+
+    /// True if the grant is for an absent table that a peer with this delegation holds, and may still have.
+    pub(super) fn concerns_absent(&self, grant: &Grant, provenance: &Provenance) -> bool {
+        let is_held = (grant.privilege.table.as_ref()).is_some_and(|table| self.absent.contains(table));
+        is_held && provenance.is_for_absent_table() && !matches!(grant.principal, Principal::Region(_))
     }
 
     /// What a revocation by a peer with this delegation takes away. Every peer may pass on `monitor`, but one that
@@ -192,6 +200,9 @@ impl Rights {
         delegations: &Delegations,
         counts: impl Fn(&str) -> bool,
     ) {
+        if provenance.is_for_absent_table() {
+            return;
+        }
         let (table, mask) = (grant.privilege.table.as_deref(), implied(&grant.privilege));
         if provenance.is_local() {
             return self.scopes.add(table, mask);
@@ -279,9 +290,15 @@ pub(super) fn index(records: &mut Records) -> (Delegations, BTreeMap<Principal, 
         .provenances_mut()
         .for_each(|provenance| provenance.is_void = false);
     let mut delegations = Delegations::new();
-    for (grant, _) in records.live_grants() {
-        if let Principal::Region(peer) = &grant.principal {
-            Arc::make_mut(delegations.entry(peer.clone()).or_default()).delegate(&grant.privilege);
+    for (grant, provenance) in records.live_grants() {
+        let Principal::Region(peer) = &grant.principal else {
+            continue;
+        };
+        let scopes = Arc::make_mut(delegations.entry(peer.clone()).or_default());
+        if provenance.is_for_absent_table() {
+            scopes.absent.extend(grant.privilege.table.clone());
+        } else {
+            scopes.delegate(&grant.privilege);
         }
     }
     let mut rights: BTreeMap<Principal, Rights> = BTreeMap::new();

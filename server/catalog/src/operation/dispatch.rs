@@ -45,6 +45,7 @@ impl CatalogState {
             self.view.revision += 1;
             super::version::update_tables(&mut self.view);
             self.view.index();
+            change_access::follow_returned_tables(&mut self.view);
         }
         let response = Response {
             revision: self.view.revision,

@@ -19,11 +19,13 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
             )));
     }
     let id = table.id;
-    // INV-104. The grants of a replicated table also apply to the peers' copies, and a restore that failed is repeated.
+    let history = table.history.clone();
+    // INV-104. A revocation would reach the peers, whose copies of a replicated table need its grants.
     let lives_on = !table.gaps.is_empty() || !table.regions.is_empty();
     if !lives_on && state.view.access.grants_on(name) > 0 {
         state.view.access = std::sync::Arc::new(state.view.access.without_table(name));
     }
+    super::change_access::vacate_name(&mut state.view, name, &history);
     state.view.tables.remove(&id);
     state.view.tablets.retain(|_, tablet| tablet.table != id);
     state.view.retired.retain(|_, tablet| tablet.table != id);

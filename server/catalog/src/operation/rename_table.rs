@@ -39,7 +39,8 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: 
             .object(format!("table {old}"))
             .action(action));
     }
-    name.clone_into(&mut table.name);
+    let former_name = std::mem::replace(&mut table.name, name.to_owned());
+    let former_history = table.history.clone();
     table.renamed = true;
     // No region owns a table with the new name, and no standby could take it over.
     if let Some(ours) = &mut table.ownership {
@@ -52,5 +53,6 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: 
     if !std::mem::take(&mut table.gaps).is_empty() {
         table.history = history;
     }
+    super::change_access::vacate_name(&mut state.view, &former_name, &former_history);
     Ok(Outcome::changed(CommandOutput::Table(id)))
 }

@@ -1,5 +1,6 @@
 //! Tests of each command: its effect, its rejections, and that a rejection changes nothing.
 
+mod access;
 mod copy;
 mod families;
 mod identity;

@@ -124,3 +124,30 @@ async fn credentials_survive_a_failover_and_revocations_follow() {
     })
     .await;
 }
+
+/// INV-104
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grants_return_with_a_refilled_copy_and_pass_to_no_other_table() {
+    run_test(async {
+        let (cluster, [token, _]) = start().await?;
+        let (east, west) = (cluster.clients[EAST].admin(), cluster.clients[WEST].admin());
+        let denied = Some(Reason::AccessDenied);
+        east.disable_replication(TABLE, "west", false).await?;
+        east.drop_table(TABLE).await?;
+        token.expect(&cluster, WEST, TABLE, None).await?;
+
+        east.grant("region:west", &[Replicate], Some(TABLE)).await?;
+        let enable = ["replication", "enable", TABLE, "--peer", "east"];
+        super::eventually(&cluster.cli(WEST)?, &enable).await?;
+        token.expect(&cluster, EAST, TABLE, None).await?;
+
+        east.disable_replication(TABLE, "west", false).await?;
+        for (region, admin) in [(EAST, &east), (WEST, &west)] {
+            admin.drop_table(TABLE).await?;
+            admin.create_table(TableSpec::new(TABLE, [Family::new(FAMILY)])).await?;
+            token.expect(&cluster, region, TABLE, denied).await?;
+        }
+        Ok(())
+    })
+    .await;
+}
