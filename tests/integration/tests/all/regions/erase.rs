@@ -149,17 +149,25 @@ async fn an_erased_row_is_in_no_file_of_either_region() {
         cli.rejected(&ERASE, 1, &["has cells", ROW]).await?;
         delete(&cluster).await?;
         cluster.wait_caught_up().await?;
-        cli.rejected(&ERASE, 1, &["history", "another 60 min"]).await?;
+        cli.rejected(&ERASE[..4], 2, &["can be undone any more", "window of 1h"])
+            .await?;
+        // The other row is not deleted, so the history must not be given up.
+        let both = [&ERASE[..], &["device-9"]].concat();
+        cli.rejected(&both, 1, &["device-9 has cells"]).await?;
         // The right child shares the files that have the row.
         run(&cluster, "table split telemetry --at device-7").await?;
         ensure_stored(&cluster, &[".seg"])?;
-        run(&cluster, "table alter telemetry --history none --yes").await?;
-        wait_for("the history to end in both regions", TIMEOUT, || async {
+        wait_for("the check to pass", TIMEOUT, || async {
             Ok((cli.run(&ERASE[..4]).await?.code == 2).then_some(()))
         })
         .await?;
         erase_and_search(&cluster).await?;
         cluster.wait_equal().await?;
+        // INV-182
+        for client in &cluster.clients {
+            let window = client.admin().get_table(TABLE).await?.history_window;
+            ensure!(window == Some(Duration::from_secs(3_600)), "{window:?}");
+        }
 
         let output = cluster
             .cli(WEST)?
@@ -236,6 +244,51 @@ async fn a_change_log_delays_an_erasure_until_it_is_trimmed() {
         })
         .await?;
         erase_and_search(&cluster).await
+    })
+    .await;
+}
+
+/// INV-182
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erasure_is_confirmed_only_if_no_rollup_has_the_key() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        let cli = cluster.cli(EAST)?;
+        let dir = tempfile::tempdir()?;
+        let file = dir.path().join("meters.csv");
+        // The buckets of these readings are final, so they outlive a delete.
+        let time = Timestamp::now().as_micros() / 1_000_000 - 3 * 86_400;
+        std::fs::write(
+            &file,
+            format!("row,time,kwh\nmeter-1,{time},1\nmeter-2,{time},2\nmeter-3,{time},3\n"),
+        )?;
+        for line in [
+            "table create meters --family m:type=float64,ttl=30d",
+            &format!("import {} --table meters --time-unit s", file.display()),
+            "rollup create by_meter --from meters --every 1h --by-prefix 7 --ttl 730d",
+            "rollup create total --from meters --every 1h --ttl 730d",
+            "delete meters meter-2",
+        ] {
+            run(&cluster, line).await?;
+        }
+        let erase = ["table", "erase", "meters", "meter-2", "--yes"];
+        let output = cli.run(&erase).await?;
+        ensure!(output.code == 5 && !output.stderr.contains("confirmed"), "{output:?}");
+        ensure!(output.stderr.contains("rollup by_meter") && output.stderr.contains("meter-2 has cells"));
+
+        run(&cluster, "delete by_meter meter-2").await?;
+        let output = cli.run(&erase).await?;
+        ensure!(
+            output.code == 0 && output.stderr.contains("log of meters, by_meter, total"),
+            "{output:?}"
+        );
+        for (table, row) in [("by_meter", "meter-1"), ("total", "all")] {
+            ensure!(
+                cluster.clients[EAST].table(table).get(row).await?.is_some(),
+                "{table} lacks {row}"
+            );
+        }
+        Ok(())
     })
     .await;
 }
