@@ -71,7 +71,8 @@ const INBOX_WRITES: usize = 4_096;
 /// timestamp. So it undoes no later write or delete, and does not count twice. A row that cannot be resent fails the
 /// next flush with `PEER_PENDING`. See [`WhenFull`] and [`WriterStats`]. A [pinned](Table::in_region) table keeps none.
 ///
-/// When the last clone is dropped, accepted writes complete in the background.
+/// **End with [`close`](Self::close).** If the last clone is dropped instead, accepted writes complete in the
+/// background, and the end of the process can lose them. The writer logs that as an error.
 ///
 /// ```no_run
 /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
@@ -90,6 +91,27 @@ pub struct Writer {
     gauges: Gauges,
     deadline: Duration,
     seen: FlushCursor,
+    _last_clone: Arc<DropCheck>,
+}
+
+/// Reports the writes that are incomplete when the last clone of a writer is dropped. A drop cannot wait for them.
+#[derive(Debug)]
+struct DropCheck {
+    table: Arc<str>,
+    gauges: Gauges,
+}
+
+impl Drop for DropCheck {
+    fn drop(&mut self) {
+        let buffered_bytes = self.gauges.read().buffered_bytes;
+        if buffered_bytes > 0 {
+            tracing::error!(
+                table = %self.table,
+                buffered_bytes,
+                "a writer was dropped with incomplete writes, which are lost if the process ends; await Writer::close"
+            );
+        }
+    }
 }
 
 /// The last flush whose result a clone of the writer has seen. Tracking it per clone reports a failure to each clone
@@ -152,16 +174,21 @@ impl Writer {
         let retry = &table.shared.options.retry;
         let batcher = Batcher::new(options.clone(), retry.clone(), table.shared.active());
         let resender = Arc::new(Resender::new(table.clone(), &options));
+        let gauges = Gauges {
+            memory: Arc::new(Semaphore::new(options.buffer_bytes_max)),
+            bytes_max: options.buffer_bytes_max,
+            outcomes: batcher.outcomes.clone(),
+            resender: resender.clone(),
+        };
         let writer = Writer {
             inbox,
-            gauges: Gauges {
-                memory: Arc::new(Semaphore::new(options.buffer_bytes_max)),
-                bytes_max: options.buffer_bytes_max,
-                outcomes: batcher.outcomes.clone(),
-                resender: resender.clone(),
-            },
+            gauges: gauges.clone(),
             deadline: retry.deadline,
             seen: FlushCursor::default(),
+            _last_clone: Arc::new(DropCheck {
+                table: table.name.clone(),
+                gauges,
+            }),
         };
         let task = Task {
             table,

@@ -10,6 +10,11 @@ use tidemark_client::{RowMutation, Timestamp, WriterOptions};
 use tracing::span::{Attributes, Id};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
+thread_local! {
+    /// The errors that this thread has logged.
+    static ERRORS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+}
+
 /// The values of metrics and the numbers of spans, by name.
 #[derive(Clone, Default)]
 struct Seen(Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>);
@@ -40,6 +45,12 @@ impl metrics::Recorder for Seen {
 }
 
 impl<S: tracing::Subscriber> Layer<S> for Seen {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        if *event.metadata().level() == tracing::Level::ERROR {
+            ERRORS.set(ERRORS.get() + 1);
+        }
+    }
+
     fn on_new_span(&self, span: &Attributes<'_>, _: &Id, _: Context<'_, S>) {
         self.of(span.metadata().name()).fetch_add(1, Ordering::Relaxed);
     }
@@ -50,7 +61,7 @@ async fn requests_and_writers_have_their_documented_spans_and_metrics() {
     let seen = Seen::default();
     let _recorder = metrics::set_default_local_recorder(&seen);
     // Global, because other threads would mark the call sites as unwanted.
-    let ours = tracing_subscriber::filter::filter_fn(|site| site.name().starts_with("tidemark."));
+    let ours = tracing_subscriber::filter::filter_fn(|site| site.is_event() || site.name().starts_with("tidemark."));
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(ours).with(seen.clone())).unwrap();
     let region = FakeRegion::start("east", 1, &[]);
     region.state.lock().poison.push(b"bad".to_vec());
@@ -83,4 +94,11 @@ async fn requests_and_writers_have_their_documented_spans_and_metrics() {
     for name in seen.0.lock().keys() {
         assert!(include_str!("../../README.md").contains(name), "{name}");
     }
+
+    let writer = table.writer(WriterOptions::default());
+    writer.write(put("queued")).await.unwrap();
+    drop(writer.clone());
+    assert_eq!(ERRORS.get(), 0, "neither a close nor the drop of a clone is an error");
+    drop(writer);
+    assert_eq!(ERRORS.get(), 1);
 }
