@@ -86,3 +86,14 @@
       vars:
         service: "{{ tm_plan.services[inventory_hostname][service_name] }}"
       when: tm_connected.complete
+
+# This comes last, so that a table that was altered by hand keeps no credential from being renewed.
+- name: Compare the tables with the inventory
+  hosts: all
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Check that each table has the settings in tidemark_tables
+      tidemark: {step: compare}
+      run_once: true
+      when: tm_connected.complete

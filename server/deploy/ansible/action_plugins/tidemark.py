@@ -4,6 +4,7 @@ plan     refuses what is unsafe, issues certificates, and describes the regions 
 form     waits for the new regions, and records that they exist
 health   waits until the current host's region is healthy
 connect  finalizes if asked to, and creates the missing peers, grants, tables and tokens
+compare  fails if an existing table differs from the inventory
 """
 
 import getpass
@@ -434,6 +435,23 @@ class Cluster:
                 Display().warning(f"{table} is not replicated between {source} and {region}, and is left so")
             else:
                 self.change(source, "replication", "enable", table, "--peer", region, "--no-wait")
+
+    def compare(self):
+        """Never alters a table: a shorter TTL in the inventory would delete readings without a question."""
+        for region in self.regions:
+            existing = {table["table"] for table in self.query(region, "table", "list")}
+            for table, flags in self.own.get("tidemark_tables", {}).items():
+                if table not in existing:
+                    continue
+                wanted = [flag for flag in shlex.split(flags) if flag != "--if-not-exists"]
+                create = ["table", "create", table, "--if-not-exists", *wanted]
+                result = self.try_cli("--profile", region, "--timeout", "1m", *create)
+                require(
+                    result.returncode == 0,
+                    f"{table} in {region} does not match `{flags}` of tidemark_tables. Everything else is done. "
+                    f"Correct the inventory, or change the table with `tidemark table alter`\n{result.stderr}",
+                )
+        return {}
 
     def create_token(self, region, name, grants):
         """The previous token stays valid until it expires, so that its users have time to change."""
