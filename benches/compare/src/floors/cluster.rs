@@ -252,6 +252,12 @@ impl Cluster {
         Ok(())
     }
 
+    /// Creates a table without a history window. A baseline's `table create` may lack `--history`.
+    pub(crate) fn create_table(&self, name: &str, flags: &str) -> Result<()> {
+        self.run(&format!("--timeout 120s table create {name} {flags}"))?;
+        self.run(&format!("table alter {name} --history none --yes"))
+    }
+
     /// Makes `peer` a peer of this region, and returns once it has a copy of `table`.
     pub(crate) fn replicate(&self, table: &str, peer: &Cluster) -> Result<()> {
         self.run(&format!("peer add region-2 --addresses {}", peer.addresses()))?;

@@ -77,11 +77,11 @@ impl FleetTable {
     /// Creates the table for a fleet whose minute 0 is at `start`.
     pub(crate) fn create(cluster: &Cluster, devices: u64, tablets: u64, start: i64) -> Result<FleetTable> {
         let fleet = Fleet::of(devices, 1);
-        let mut line = format!("table create {TABLE} {FAMILIES}");
+        let mut flags = FAMILIES.to_owned();
         for key in fleet.splits(tablets) {
-            line += &format!(" --split-at {}", String::from_utf8(key)?);
+            flags += &format!(" --split-at {}", String::from_utf8(key)?);
         }
-        cluster.run(&line)?;
+        cluster.create_table(TABLE, &flags)?;
         let runtime = client_runtime()?;
         let writes = Writes {
             table: cluster.connect(&runtime, |options| options)?.table(TABLE),

@@ -130,11 +130,11 @@ impl HttpTable {
     /// Returns once every tablet has taken a write.
     fn create(run: &Run<'_>, tablets: u64) -> Result<HttpTable> {
         let cluster = run.setup.with("influx.listen = \"HOST:8086\"").start()?;
-        let mut line = format!("--timeout 120s table create {TABLE} {FAMILIES}");
+        let mut flags = FAMILIES.to_owned();
         for key in Fleet::of(DEVICES, 1).splits(tablets) {
-            line += &format!(" --split-at m,device={}", String::from_utf8(key)?);
+            flags += &format!(" --split-at m,device={}", String::from_utf8(key)?);
         }
-        cluster.run(&line)?;
+        cluster.create_table(TABLE, &flags)?;
         let mut arrivals = Arrivals::new(DEVICES, this_hour() - 8 * HOUR);
         arrivals.run_until(i64::MAX);
         let arrivals = Mutex::new(arrivals);

@@ -126,11 +126,11 @@ impl LiveTable {
     pub(crate) fn create(cluster: &Cluster, name: &str, history: History) -> Result<LiveTable> {
         // The readings go on after the history.
         let fleet = history.fleet(u64::from(u32::MAX));
-        let mut line = format!("table create {name} {FAMILIES}");
+        let mut flags = FAMILIES.to_owned();
         for key in fleet.splits(history.tablets) {
-            line += &format!(" --split-at {}", String::from_utf8(key)?);
+            flags += &format!(" --split-at {}", String::from_utf8(key)?);
         }
-        cluster.run(&line)?;
+        cluster.create_table(name, &flags)?;
         let runtime = client_runtime()?;
         let table = cluster.connect(&runtime, |options| options)?.table(name);
         // This also waits for the tablets' leaders.

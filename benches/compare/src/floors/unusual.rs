@@ -127,9 +127,7 @@ impl Node {
     /// Starts a node with a table whose family has `attributes` besides its type.
     fn start(setup: &Setup, attributes: &str) -> Result<Node> {
         let cluster = setup.single().with_memory(&format!("{MEMORY_MIB}MiB")).start()?;
-        cluster.run(&format!(
-            "table create {TABLE} --family {FAMILY}:type=float64{attributes}"
-        ))?;
+        cluster.create_table(TABLE, &format!("--family {FAMILY}:type=float64{attributes}"))?;
         let runtime = client_runtime()?;
         let client = cluster.connect(&runtime, |options| options.request_timeout(Duration::from_secs(60)))?;
         Ok(Node {
