@@ -73,6 +73,9 @@ tidemark_services::service!(
                 self.context.check_clock()?;
                 self.context.refresh_catalog(0).await?;
                 let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
+                if message.dry_run {
+                    return Ok(replicator.plan_enable(&message.table, &message.peer, options).await?);
+                }
                 Ok(replicator.enable_with(&message.table, &message.peer, options).await?)
             };
             handle(
@@ -345,6 +348,7 @@ fn link_options(options: Option<v1::LinkOptions>) -> Result<LinkOptions, Error> 
         copy_rate: options.copy_rate,
         mode: crate::mode::decode(options.mode)?,
         force: options.force,
+        confirmed: options.confirmed,
     })
 }
 

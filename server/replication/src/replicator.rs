@@ -3,12 +3,14 @@
 
 mod copies;
 mod dr_status;
+mod failover_advice;
 mod freshness;
 mod history;
 mod links;
 mod owners;
 mod protection;
 mod review;
+mod rollups;
 
 pub use owners::FailoverOutcome;
 
@@ -510,6 +512,7 @@ impl Inner {
 fn spawn_monitors(inner: &Arc<Inner>, tasks: &Tasks, mut heartbeats: Heartbeats) {
     protection::spawn(inner, tasks);
     freshness::spawn(inner, tasks);
+    rollups::spawn(inner, tasks);
     let (backlogs, stop) = (inner.backlogs.clone(), inner.stop.clone());
     tasks.spawn("backlog-guard", async move {
         stop.run_until_cancelled(backlogs.run()).await;

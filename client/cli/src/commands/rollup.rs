@@ -12,11 +12,12 @@ use futures::TryStreamExt;
 use serde_json::Value;
 use std::ops::Range;
 use std::time::{Duration, Instant};
+use tidemark_base::ClusterVersion;
 use tidemark_base::column_types::default_family;
 use tidemark_base::rollup::STATUS_FAMILY;
 use tidemark_client::{
-    Admin, Client, ErrorKind, Filter, Grouping, Interval, Rollup, RollupStatus, ScanRequest, Table, TableInfo,
-    TableSpec, Timestamp,
+    Admin, Client, ErrorKind, Filter, Grouping, Interval, Rollup, RollupStatus, ScanRequest, Table, TableChange,
+    TableInfo, TableSpec, Timestamp,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -81,7 +82,7 @@ Examples:
     after_help = "\
 A row of the rollup is a group, and a timestamp is the start of a bucket. The column temperature becomes \
 temperature_count, temperature_sum, temperature_min, temperature_max, temperature_first and temperature_last. The \
-rollup is replicated with the peers of its source.
+rollup is replicated wherever its source is, now or later.
 
 The command follows the backfill; Ctrl-C leaves that running. Run it again to change --window, or to continue with a \
 source that was renamed or restored."
@@ -116,7 +117,7 @@ pub(crate) struct Create {
     /// How long buckets are kept [default: for ever]
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     ttl: Option<Duration>,
-    /// Do not replicate the rollup
+    /// Mark the rollup as local, so that it does not follow the links of its source
     #[arg(long)]
     local_only: bool,
     /// Return without waiting for the backfill
@@ -218,10 +219,14 @@ impl Create {
         let grouping = rollup.grouping.clone();
         let is_new = self.is_new(client, &rollup).await?;
         let defined = if is_new {
-            let mut spec = TableSpec::for_rollup(name, &rollup, self.ttl);
+            let mut spec = TableSpec::for_rollup(name, &rollup, self.ttl).local(self.local_only);
             spec.rollup = Some(rollup);
             admin.create_table(spec).await
         } else {
+            // The mark comes first, because the nodes link a rollup as soon as it is defined.
+            if self.local_only && source.cluster_version >= ClusterVersion::SAFE_DEFAULTS {
+                admin.alter_table(name, TableChange::default().local(true)).await?;
+            }
             admin.define_rollup(name, Some(rollup)).await
         };
         defined.map_err(|error| Failure::from(error).context(&format!("creating rollup {name}")))?;
@@ -340,6 +345,7 @@ async fn warn_about_groups(client: &Client, source: &TableInfo, grouping: &Group
 }
 
 /// Links the rollup with the peers of its source. It stays active-active, so that it follows the source's owner.
+/// The nodes do the same by themselves, but cannot set the command's exit code.
 async fn replicate(admin: &Admin, name: &str, source: &TableInfo) -> Result<()> {
     let linked = admin.get_table(name).await?.peers;
     for peer in source.peers.iter().filter(|peer| !linked.contains(peer)) {
@@ -419,7 +425,7 @@ impl Watched {
         // A reader of the rollup may have no right to see the source.
         let source = client.admin().get_table(&rollup.source).await;
         let mut unlinked = source.map(|source| source.peers).unwrap_or_default();
-        unlinked.retain(|peer| !info.peers.contains(peer));
+        unlinked.retain(|peer| !info.is_local && !info.peers.contains(peer));
         Ok(Watched {
             table: client.table(name),
             rollup,

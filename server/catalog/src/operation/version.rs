@@ -76,7 +76,30 @@ pub(super) fn finalize(state: &mut CatalogState, version: ClusterVersion) -> Res
         return Err(refused(format!("the seed {seed} has never registered")).action(UPGRADE_ACTION));
     }
     view.version = version;
+    if version == ClusterVersion::SAFE_DEFAULTS {
+        mark_local_rollups(view);
+    }
     Ok(Outcome::changed(CommandOutput::Done))
+}
+
+/// From now on, a rollup follows its source unless it is marked as local (INV-180). Release 0.3.0 had no such mark:
+/// `rollup create --local-only` only left out the links that the source had at that time.
+fn mark_local_rollups(view: &mut CatalogView) {
+    let mut local = Vec::new();
+    for table in view
+        .tables
+        .values()
+        .filter(|table| table.known_regions().next().is_none())
+    {
+        let source = table.rollup.as_ref().and_then(|rollup| view.table(&rollup.source));
+        let mut links = source.into_iter().flat_map(|source| source.links.values());
+        if links.any(|link| link.linked_at_ms <= table.rollup_stamp.ms) {
+            local.push(table.id);
+        }
+    }
+    for table in view.tables.values_mut() {
+        table.is_local |= local.contains(&table.id);
+    }
 }
 
 /// Records that a peer has reached `version`. No effect if it is known to have, or has been removed.

@@ -47,7 +47,10 @@ pub struct LinkOptions {
     /// links, and otherwise requires that it is the owner.
     pub mode: Option<ReplicationMode>,
     /// For `enable` only: merges separated copies, although that may undo their conditional writes (INV-99).
+    /// It implies `confirmed`.
     pub force: bool,
+    /// For `enable` only: the operator accepts that copies with rows are merged, or that a history window ends.
+    pub confirmed: bool,
 }
 
 /// Dependencies of the link operations, on both the calling and the called side.
@@ -128,6 +131,9 @@ impl LinkAdmin {
             let is_retry = request.is_some() && latest.is_some_and(|round| round.plan.request == request);
             if is_retry || !resync && proposal.survey.is_full_mesh() {
                 return Ok(proposal);
+            }
+            if !options.confirmed && !options.force {
+                proposal.check_harmless(peer)?;
             }
             proposal.plan.request = request;
             attempts += 1;

@@ -42,6 +42,8 @@ struct Verdict {
     can_switch_over: bool,
     /// A region that would lose less than this one.
     better: Option<String>,
+    /// The regions that would accept a failover.
+    fit: BTreeSet<String>,
 }
 
 impl Replicator {
@@ -151,6 +153,7 @@ impl Replicator {
                 status: survey.status(),
                 can_switch_over: survey.can_switch_over(&view.region_name),
                 better: survey.better_than(&view.region_name).map(str::to_owned),
+                fit: survey.fit_regions(),
             });
         }
         Ok((verdicts, outages))
@@ -163,6 +166,7 @@ impl Replicator {
             status,
             can_switch_over,
             better,
+            fit,
         } = verdict.ok_or_else(|| not_replicated(table))?;
         let view = self.inner.catalog.view();
         let mut candidates = status.candidates.into_iter();
@@ -177,6 +181,7 @@ impl Replicator {
             owner_reachable: status.owner_reachable,
             can_switch_over,
             better,
+            fit,
         })
     }
 

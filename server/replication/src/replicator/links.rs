@@ -7,13 +7,24 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{Command, CommandOutput, LinkChange};
 
 impl Replicator {
-    /// Replicates a table with a peer, and with every region that either replicates it with. Existing rows are merged.
-    /// Returns once the copies run; those of a small table have ended by then. No effect if the links exist.
+    /// Enables a link like [`Replicator::enable_with`], for an operator who has confirmed its consequences.
     pub async fn enable(&self, table: &str, peer: &str) -> Result<Enabled> {
-        self.enable_with(table, peer, LinkOptions::default()).await
+        let options = LinkOptions {
+            confirmed: true,
+            ..LinkOptions::default()
+        };
+        self.enable_with(table, peer, options).await
     }
 
-    /// Enables a link like [`Replicator::enable`], and sets `options` before the copies start.
+    /// Returns what [`Replicator::enable_with`] would do, and changes nothing.
+    pub async fn plan_enable(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
+        self.check_address()?;
+        Ok(self.inner.admin.propose(table, peer, false, options).await?.enabled)
+    }
+
+    /// Replicates a table with a peer, and with every region that either replicates it with. Sets `options` before the
+    /// copies start, and returns once they run; those of a small table have ended by then. No effect if the links
+    /// exist. Fails with `WOULD_LOSE_DATA` if it has consequences that `options` does not confirm (INV-179).
     pub async fn enable_with(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
         self.check_address()?;
         // A witness that an operator has removed from a linked table stays off.

@@ -1,7 +1,7 @@
 //! The operator's commands on a table's owner, and the check of the write path.
 
 use super::Replicator;
-use crate::dr::status::Assessment;
+use super::failover_advice::Routes;
 use crate::dr::{SwitchoverOutcome, owned};
 use crate::witness::lease::Admitted;
 use crate::witness::manual::Verdict;
@@ -52,10 +52,19 @@ impl Replicator {
         let doubt = doubt(&view, record, &responded, verdict.as_ref(), owners.started_ms);
         let is_needed =
             ours.owner != view.region || !record.state(view.region).allows(CopyUse::Read) || doubt.is_some();
-        let mut risks = objections(&view, record, ours, &assessment);
+        let witness = record.witness_in_force();
+        let standby = witness.and_then(|witness| witness.partner(&ours.owner_name));
+        let routes = Routes {
+            table,
+            here: &view.region_name,
+            owner: &ours.owner_name,
+            standby: standby.map(String::as_str),
+            assessment: &assessment,
+        };
+        let mut risks = objections(&view, record, &routes);
         risks.extend(doubt);
         if let Some(verdict) = &verdict {
-            risks.extend(witness_objection(&view, record, &assessment, &responded, verdict)?);
+            risks.extend(witness_objection(&view, record, &routes, &responded, verdict)?);
         }
         let mut notes = Vec::new();
         for (risk, advice) in risks {
@@ -265,34 +274,33 @@ fn doubt(
 }
 
 /// Why a failover would lose more than it must, each with the alternative.
-fn objections(
-    view: &CatalogView,
-    record: &TableRecord,
-    ours: &Ownership,
-    assessment: &Assessment,
-) -> Vec<(String, String)> {
-    let (here, table, owner) = (&view.region_name, &record.name, &ours.owner_name);
+fn objections(view: &CatalogView, record: &TableRecord, routes: &Routes<'_>) -> Vec<(String, String)> {
+    let Routes {
+        table,
+        here,
+        owner,
+        assessment,
+        ..
+    } = *routes;
     let (state, mut objections) = (record.state(view.region), Vec::new());
-    let is_incomplete = !state.allows(CopyUse::Promote);
-    if is_incomplete {
+    let is_complete = state.allows(CopyUse::Promote);
+    if !is_complete {
         objections.push((
             format!("the copy of table {table} in {here} {}", state.describe()),
-            "fail over in a region with a complete copy, if there is one".to_owned(),
+            routes.to_complete_copy(),
         ));
     }
     if let Some(better) = assessment.better.as_ref().filter(|_| owner != here) {
         objections.push((
             format!("{better} has later writes of {owner} than {here}"),
-            format!("run in region {better}: tidemark dr failover {table}"),
+            routes.failover_in(better),
         ));
     }
     if assessment.owner_reachable && owner != here {
-        let advice = if assessment.can_switch_over && !is_incomplete {
-            format!("move it without loss: tidemark dr switchover {table} --to {here}")
-        } else {
-            format!("to lose nothing, first restore the link; see: tidemark replication status {table}")
-        };
-        objections.push((format!("{owner}, the owner of table {table}, still responds"), advice));
+        objections.push((
+            format!("{owner}, the owner of table {table}, still responds"),
+            routes.with_owner(is_complete),
+        ));
     }
     objections
 }
@@ -308,7 +316,7 @@ fn is_third(view: &CatalogView, table: &TableRecord) -> bool {
 fn witness_objection(
     view: &CatalogView,
     table: &TableRecord,
-    assessment: &Assessment,
+    routes: &Routes<'_>,
     responded: &BTreeSet<String>,
     verdict: &Verdict,
 ) -> Result<Option<(String, String)>> {
@@ -326,19 +334,18 @@ fn witness_objection(
         )));
     }
     if is_third(view, table) {
-        let standby = table.witness_in_force().and_then(|witness| witness.partner(owner));
-        let standby = standby.map_or("", String::as_str);
+        let standby = routes.standby.unwrap_or_default();
         let risk = format!("the witness of table {name} is for {owner} and {standby}, and cannot stop both");
-        let advice = format!("run in region {standby}: tidemark dr failover {name}");
         // A third region cannot end the standby's leases, so both must be gone.
         if verdict.is_in_use() || responded.contains(standby) || responded.contains(owner) {
-            let action = format!("{advice}; or stop both regions, and repeat this command with --force after a minute");
+            let is_complete = table.state(view.region).allows(CopyUse::Promote);
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
+            let action = routes.of_third_region(standby, is_complete);
             return Err(error.object(format!("table {name}")).action(action));
         }
-        return Ok(Some((risk, advice)));
+        return Ok(Some((risk, format!("wait until {owner} or {standby} is back"))));
     }
-    Ok((verdict.owner_renews() && !assessment.owner_reachable).then(|| {
+    Ok((verdict.owner_renews() && !routes.assessment.owner_reachable).then(|| {
         let risk = format!("{owner} still renews its lease on table {name} at the witness, so it takes writes");
         (
             risk,

@@ -45,6 +45,7 @@ fn hold(wires: &Wires, from: &str, to: &str, held: bool) {
 
 pub async fn enable(from: &Region, to: &Region, mode: Option<ReplicationMode>, all: &[&Region]) {
     let options = LinkOptions {
+        confirmed: true,
         mode,
         ..LinkOptions::default()
     };

@@ -291,7 +291,8 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
         location.create(&cli, "full").await?;
 
         cluster.add_peers().await?;
-        cli.ok(&["replication", "enable", TABLE, "--peer", "west"]).await?;
+        cli.ok(&["replication", "enable", TABLE, "--peer", "west", "--yes"])
+            .await?;
         cluster.wait_equal().await?;
         // The copy may replace all rows, or only add to them.
         cli.ok(&["backup", "create", TABLE, "--to", &location.url()]).await?;

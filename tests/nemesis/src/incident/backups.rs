@@ -101,11 +101,13 @@ impl Run<'_> {
         for peer in self.linked_with(region).await? {
             self.disable(region, peer).await?;
         }
-        let rename = format!("table rename {TABLE} {}", self.new_name("aside"));
-        let mut output = self.command(region, &rename).await?;
+        let aside = self.new_name("aside");
+        let mut output = self.command(region, &format!("table rename {TABLE} {aside}")).await?;
         if output.is_unknown() {
             output = self.command(region, &format!("table drop {TABLE} --yes")).await?;
         }
+        // Health would otherwise report that the copy is not replicated. This fails if the table was not renamed.
+        self.command(region, &format!("table alter {aside} --local")).await?;
         self.record_damage(region);
         Ok(output)
     }

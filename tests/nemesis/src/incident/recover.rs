@@ -131,11 +131,10 @@ impl Run<'_> {
 
     /// Repeats an advised failover until it succeeds, and returns the region that the failover has promoted.
     ///
-    /// A region refuses the failover until the lease of the stopped owner has run out. A region also refuses if a third
-    /// region has later writes. That refusal names the third region, and the operator then fails over there.
+    /// A region refuses the failover until the lease of the stopped owner has run out. A region also refuses if another
+    /// region should take over. The operator then takes the first route that the refusal names (INV-181).
     async fn fail_over_as_advised(&mut self, mut failover: Advice) -> Result<usize> {
         let began = Instant::now();
-        let mut refused_in = None;
         loop {
             let output = self.command(failover.region, &failover.line).await?;
             if output.is_ok() {
@@ -146,36 +145,34 @@ impl Run<'_> {
                 "the advised failover has failed: {}",
                 output.error()
             );
-            let Some(elsewhere) = self.failover_elsewhere(failover.region, &output) else {
+            let Some(route) = self.first_failover(failover.region, &output) else {
                 continue;
             };
-            // With a witness, the third region refers back to the standby, which has just refused. The operator then
-            // takes the refusal's other alternative.
-            if refused_in == Some(elsewhere.region) && output.stderr.contains("stop both regions") {
-                self.fail_over_past_standby(&failover, elsewhere.region).await?;
-                return Ok(failover.region);
+            if !route.line.contains("--force") {
+                failover = route;
+                continue;
             }
-            refused_in = Some(failover.region);
-            failover = elsewhere;
+            let is_named = |region: &usize| output.stderr.contains(&format!("stop {}, keep", REGIONS[*region]));
+            if let Some(standby) = self.regions().into_iter().find(is_named) {
+                self.fail_over_past_standby(&route, standby).await?;
+                return Ok(route.region);
+            }
         }
     }
 
-    /// Returns the unforced failover that a refusal in `region` advises for another running region.
-    fn failover_elsewhere(&self, region: usize, refusal: &Output) -> Option<Advice> {
-        self.advice_in(region, refusal).into_iter().find(|advice| {
-            let is_unforced = advice.line.starts_with("dr failover") && !advice.line.contains("--force");
-            is_unforced && advice.region != region && self.is_up(advice.region)
-        })
+    /// Returns the first failover in a running region that a refusal in `region` advises.
+    fn first_failover(&self, region: usize, refusal: &Output) -> Option<Advice> {
+        let mut all = self.advice_in(region, refusal).into_iter();
+        all.rfind(|advice| advice.line.starts_with("dr failover") && self.is_up(advice.region))
     }
 
     /// Promotes a third region that has later writes than the standby. The witness cannot stop the standby for a third
     /// region, so the operator stops the standby. The third region then refuses even `--force` for a minute.
     async fn fail_over_past_standby(&mut self, failover: &Advice, standby: usize) -> Result<()> {
         self.kill(standby).await?;
-        let forced = format!("{} --force", failover.line);
         let began = Instant::now();
         loop {
-            let output = self.command(failover.region, &forced).await?;
+            let output = self.command(failover.region, &failover.line).await?;
             if output.is_ok() {
                 return self.start(standby).await;
             }

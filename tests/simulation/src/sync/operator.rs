@@ -71,6 +71,7 @@ impl Operator {
             Step::Wait(time) => tokio::time::sleep(time).await,
             Step::Enable(here, peer) => {
                 let admin = self.admin(here);
+                let options = options.confirmed(true);
                 admin.enable_replication_with(table, REGIONS[peer], options).await?;
             }
             Step::Disable(here, peer) | Step::DisableHere(here, peer) => {

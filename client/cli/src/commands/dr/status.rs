@@ -8,7 +8,8 @@ use crate::output::{OutputFormat, Record, print_report};
 use crate::syntax::time::format_time;
 use clap::Args;
 use std::time::Duration;
-use tidemark_client::{Candidate, FailoverReport, Ownership, Protection, TableDrStatus};
+use tidemark_base::ClusterVersion;
+use tidemark_client::{Candidate, Consistency, FailoverReport, Ownership, Protection, TableDrStatus, TableInfo};
 
 /// The default timeout. The regions are asked twice if an owner lacks a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +43,8 @@ Examples:
     after_help = "\
 There is one record for each region that could take over. A failover to it is safe if it responds, has a complete \
 copy, can take writes, and lacks no more of the owner's writes (rpo_ms) than the table's max-rpo allows. A \
-table with a witness must also be protected: its standby would take over by itself."
+table with a witness must also be protected: its standby would take over by itself. Without table names, every \
+table must be replicated or marked as local."
 )]
 pub(crate) struct Status {
     /// Table names [default: all replicated tables]
@@ -65,14 +67,11 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
         return print_failovers(&status.tables, context.format);
     }
     let printed = print(&status.tables, context.format);
+    let mut left_behind = None;
     if names.is_empty() {
-        let tables = admin.list_tables().await.unwrap_or_default().into_iter();
-        for table in tables.filter(|table| table.ownership.is_none()) {
-            eprintln!(
-                "note: {} is not replicated, so it would be lost with {}",
-                table.name, status.region
-            );
-        }
+        // The survivor of a disaster may lack a quorum, and must still show its status.
+        let tables = admin.list_tables_with(Consistency::Local).await?;
+        left_behind = unreplicated(&tables, &status.region);
     }
     for report @ TableDrStatus { table, .. } in &status.tables {
         if let Some(failback) = Ownership::of(report).failback {
@@ -100,7 +99,28 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
     cut_off(&status.tables)
         .or_else(|| verdict(&status.tables, &status.region))
         .or_else(|| unprotected(&status.tables))
+        .or(left_behind)
         .map_or(printed, Err)
+}
+
+/// Fails for the tables that would be lost with `region`, unless an operator has marked them as local.
+fn unreplicated(tables: &[TableInfo], region: &str) -> Option<Failure> {
+    let is_left_behind = |table: &&TableInfo| {
+        // A table cannot be marked before the upgrade is finalized.
+        let can_be_marked = table.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
+        let is_exempt = table.is_local || table.is_benchmark || table.restore.is_some();
+        can_be_marked && table.ownership.is_none() && !is_exempt
+    };
+    let lost = tables.iter().filter(is_left_behind);
+    let names: Vec<&str> = lost.map(|table| table.name.as_str()).collect();
+    let first = names.first()?;
+    let message = format!(
+        "these tables are not replicated, and would be lost with {region}: {}",
+        names.join(", ")
+    );
+    Some(Failure::new(ExitStatus::Rejected, message).hint(format!(
+        "tidemark replication enable {first} --peer NAME; or, if that is intended: tidemark table alter {first} --local"
+    )))
 }
 
 /// Says so if every owner that does not respond still renews its lease, because no failover is needed then.

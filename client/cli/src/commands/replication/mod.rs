@@ -2,6 +2,7 @@
 
 mod all;
 mod disable;
+mod link;
 mod progress;
 mod sync;
 mod verify;

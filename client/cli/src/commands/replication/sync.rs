@@ -1,7 +1,7 @@
 //! `tidemark replication enable`, `resync` and `set`: start a sync round, follow its copy and report the salvage.
 
 use super::progress::CopyDisplay;
-use super::{Link, print_warnings, resolve_peer};
+use super::{Link, link, print_warnings, resolve_peer};
 use crate::commands::dr::mode::Mode;
 use crate::commands::review::clear::count_salvaged;
 use crate::confirm::confirm;
@@ -19,7 +19,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long another region has to report its salvage list. Its addresses may be unreachable from this machine.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Replicate a table in both directions, creating it in the peer region if necessary and merging existing data
+/// Replicate a table in both directions, with its rollups, creating it in the peer region if necessary
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -29,8 +29,9 @@ Examples:
   tidemark replication enable telemetry --peer west --copy-rate 50MiB --backlog-budget 100GiB
   tidemark replication enable telemetry --peer north --no-wait",
     after_help = "\
-The command follows the copy until it ends, or until --timeout if one is given. Both regions keep serving. Ctrl-C \
-leaves the copy running; run the command again to follow it."
+If both regions have rows, or if the link would end a history window, the command shows its plan and asks. It follows \
+the copy until it ends, or until --timeout if one is given. Ctrl-C leaves the copy running; run the command again to \
+follow it."
 )]
 pub(crate) struct Enable {
     #[command(flatten)]
@@ -43,6 +44,9 @@ pub(crate) struct Enable {
     /// Merge copies whose link was disabled, even if that may undo increments or locks
     #[arg(long)]
     force: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
     /// Return once the copy has started
     #[arg(long)]
     no_wait: bool,
@@ -83,6 +87,9 @@ pub(crate) struct Set {
     link: Link,
     #[command(flatten)]
     options: Options,
+    /// Do not ask before a budget below the present backlog expires the link
+    #[arg(long)]
+    yes: bool,
 }
 
 /// The settings of a link.
@@ -109,12 +116,8 @@ pub(super) async fn enable(enable: Enable, context: &Context) -> Result<()> {
     let (table, peer) = (&enable.link.table, resolve_peer(&admin, &enable.link, false).await?);
     let mode = enable.mode.map(tidemark_client::ReplicationMode::from);
     let options = LinkOptions::from(enable.options).mode(mode).force(enable.force);
-    let before = admin.get_table(table).await;
-    let outcome = admin.enable_replication_with(table, &peer, options).await?;
+    let outcome = link::enable(&admin, table, &peer, options, enable.yes).await?;
     print_warnings(&outcome.warnings);
-    if before.is_ok_and(|info| info.history_window.is_some() && !info.peers.contains(&peer)) {
-        eprintln!("warning: the history of {table} starts again with this link, so earlier deletes cannot be undone");
-    }
     let mut fields = vec![
         ("table", table.as_str().into()),
         ("peer", peer.as_str().into()),
@@ -125,6 +128,13 @@ pub(super) async fn enable(enable: Enable, context: &Context) -> Result<()> {
     if !enable.no_wait {
         fields.extend(follow(&admin, table, &peer, context).await?);
     }
+    let rollups = link::enable_rollups(&admin, table, &peer, enable.yes || enable.force).await?;
+    if !enable.no_wait {
+        for rollup in &rollups {
+            follow(&admin, rollup, &peer, context).await?;
+        }
+    }
+    fields.push(("rollups", rollups.into()));
     print_record(context.format, &fields)
 }
 
@@ -164,9 +174,27 @@ pub(super) async fn set(set: Set, context: &Context) -> Result<()> {
     }
     let admin = context.admin().await?;
     let peer = resolve_peer(&admin, &set.link, true).await?;
+    if let Some(budget) = set.options.backlog_budget {
+        confirm_budget(&admin, &set.link.table, &peer, budget, set.yes).await?;
+    }
     admin.set_link_options(&set.link.table, &peer, options).await?;
     eprintln!("changed the link of {} to {peer}", set.link.table);
     Ok(())
+}
+
+/// Asks before a backlog budget that would expire the link at once. A budget of 0 selects the default.
+async fn confirm_budget(admin: &Admin, table: &str, peer: &str, budget: u64, yes: bool) -> Result<()> {
+    let links = admin.replication_status(Some(table), false).await?;
+    let link = links.iter().find(|link| link.peer == peer);
+    let backlog = link.map_or(0, |link| link.backlog_node_bytes);
+    if budget == 0 || backlog <= budget {
+        return Ok(());
+    }
+    let consequences = [
+        format!("a node already keeps {backlog} bytes for {peer}, so the link expires at once"),
+        format!("{peer} gets no further write of this region until a resync"),
+    ];
+    confirm(&format!("lowering the backlog budget of {table}"), &consequences, yes)
 }
 
 /// What a resync does, one line for each consequence.

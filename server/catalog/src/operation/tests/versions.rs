@@ -3,6 +3,8 @@
 use super::*;
 use crate::{NodeChange, NodeLiveness};
 use tidemark_base::ClusterVersion;
+use tidemark_base::aggregate::Interval;
+use tidemark_base::rollup::Rollup;
 
 const SECOND: ClusterVersion = ClusterVersion(2);
 
@@ -69,4 +71,36 @@ fn shared_formats_wait_for_every_peer_and_never_go_back() {
     fixture.run(peer("north", 3)).unwrap();
     fixture.run(Create::new("new", &["m"]).command()).unwrap();
     assert_eq!([versions(&fixture, "old"), versions(&fixture, "new")], [(2, 2), (2, 1)]);
+}
+
+/// INV-180.
+#[test]
+fn finalizing_keeps_a_rollup_local_that_was_defined_without_the_link_of_its_source() {
+    let mut fixture = Fixture::ready();
+    for name in ["source", "earlier", "later"] {
+        fixture.run(Create::new(name, &["m"]).command()).unwrap();
+    }
+    let link = serde_json::json!({
+        "region": 2, "state": "enabled", "since_ms": 20, "linked_at_ms": 20, "link": 1, "token": 1
+    });
+    let source = crate::state::table_mut(&mut fixture.state, "source").unwrap();
+    source
+        .links
+        .insert("west".into(), serde_json::from_value(link).unwrap());
+    for (name, defined_ms) in [("earlier", 10), ("later", 30)] {
+        let table = crate::state::table_mut(&mut fixture.state, name).unwrap();
+        table.rollup = Some(Rollup::new("source", "m", Interval::Days(1)));
+        table.rollup_stamp.ms = defined_ms;
+    }
+    for number in 2..=ClusterVersion::SAFE_DEFAULTS.0 {
+        let version = ClusterVersion(number);
+        for id in 1..=3 {
+            fixture.run(upgrade(id, number)).unwrap();
+        }
+        fixture.run(Command::Finalize(version)).unwrap();
+        let peer = "west".to_owned();
+        fixture.run(Command::SetPeerVersion { peer, version }).unwrap();
+    }
+    let marks = ["source", "earlier", "later"].map(|name| fixture.table(name).is_local);
+    assert_eq!(marks, [false, false, true]);
 }

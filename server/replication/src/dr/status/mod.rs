@@ -23,6 +23,8 @@ pub(crate) struct Assessment {
     pub(crate) can_switch_over: bool,
     /// A region that has much more of the owner's writes.
     pub(crate) better: Option<String>,
+    /// See [`Survey::fit_regions`].
+    pub(crate) fit: BTreeSet<String>,
 }
 
 /// What a region said about a table.
@@ -250,6 +252,18 @@ impl Survey<'_> {
         ahead.filter(|other| {
             !self.is_owner_reachable() && self.facts(other).is_some_and(|facts| facts.problems.is_empty())
         })
+    }
+
+    /// The regions that respond, could own the table, and would not refer a failover to a better region.
+    pub(crate) fn fit_regions(&self) -> BTreeSet<String> {
+        let mut fit = BTreeSet::new();
+        for region in self.responses.keys() {
+            let can_own = self.facts(region).is_some_and(|facts| facts.problems.is_empty());
+            if can_own && self.better_than(region).is_none() {
+                fit.insert((*region).to_owned());
+            }
+        }
+        fit
     }
 
     /// INV-91: writes are never forwarded (R14), so the link with the owner says nothing about those of other regions.

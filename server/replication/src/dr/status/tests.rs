@@ -191,3 +191,39 @@ fn a_rebuilt_region_needs_a_resync() {
         assert!(problem.contains("replication resync t --peer west"), "{problem}");
     }
 }
+
+/// INV-181.
+#[test]
+fn a_region_that_would_refer_a_failover_elsewhere_is_not_fit() {
+    let ownership = Ownership {
+        owner_name: "east".into(),
+        epoch: 5,
+        ..Ownership::default()
+    };
+    let fit = |west: &TableFacts| {
+        let north = facts("north", &[link("east")]);
+        let responses = [
+            ("east", Response::Failed("it is down")),
+            ("west", Response::Facts(west)),
+            ("north", Response::Facts(&north)),
+        ];
+        let survey = Survey {
+            table: "t",
+            ownership: &ownership,
+            max_rpo_ms: None,
+            elapsed_ms: 50,
+            earlier_outage: None,
+            responses: responses.into(),
+        };
+        Vec::from_iter(survey.fit_regions())
+    };
+    let mut west = facts("west", &[link("east")]);
+    assert_eq!(fit(&west), ["north", "west"]);
+    west.problems.push("its copy is incomplete".into());
+    assert_eq!(fit(&west), ["north"]);
+    let behind = LinkStatus {
+        rpo_ms: 60_000,
+        ..link("east")
+    };
+    assert_eq!(fit(&facts("west", &[behind])), ["north"]);
+}

@@ -4,6 +4,7 @@
 //! slow about it. While no round is unfinished, nothing is polled.
 
 use super::MemberState;
+use super::consent::exceeds;
 use super::progress::Standing;
 use crate::call::{PeerCall, call_peer};
 use crate::link::admin::{LinkAdmin, LinkOptions};
@@ -217,6 +218,9 @@ impl LinkAdmin {
                     ..LinkOptions::default()
                 };
                 let proposal = self.propose(&table.name, peer, round.plan.resync, options).await?;
+                if exceeds(&proposal.plan, &round.plan) {
+                    proposal.check_harmless(peer)?;
+                }
                 return self.begin(&proposal).await.map(|()| None);
             }
             peers => peers?,

@@ -14,6 +14,7 @@
 //! joined it. [`plan`], [`families`] and [`progress`] decide; [`start`], [`member`] and [`driver`] do the I/O.
 
 mod conditional;
+mod consent;
 pub(crate) mod driver;
 pub(crate) mod families;
 #[cfg(test)]

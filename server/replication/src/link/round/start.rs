@@ -47,6 +47,11 @@ impl Proposal {
         Err(error.object(format!("table {table}")).action(action))
     }
 
+    /// INV-179: fails if the round would do what only a confirmed `enable` may.
+    pub(crate) fn check_harmless(&self, peer: &str) -> Result<()> {
+        self.survey.check_no_consequences(peer, &self.enabled.consequences)
+    }
+
     fn of(survey: Survey, peer: &str, now: Stamp, options: LinkOptions) -> Result<Proposal> {
         survey.check()?;
         if !options.force {
@@ -98,18 +103,19 @@ impl Proposal {
         }
         let mut plan = survey.plan(&unlinking);
         // `enable` starts no round if all links exist.
-        if survey.resync || !survey.is_full_mesh() {
+        let starts_round = survey.resync || !survey.is_full_mesh();
+        if starts_round {
             check_kept_links(&survey, &plan)?;
         }
         plan.ownership = Some(survey.ownership(options.mode)?);
         plan.is_forced = options.force && table.versions.shared >= ClusterVersion::CHECKED_MERGES;
-        if plan.keeps_history
-            && let Some(cause) = why_history_ends(&survey, raising)?
-        {
-            plan.keeps_history = false;
-            resync
-                .notes
-                .push(format!("the table's history starts again, because {cause}"));
+        if starts_round {
+            let notes = decide_history(&survey, &mut plan, families.history_micros, raising)?;
+            if survey.resync {
+                resync.notes.extend(notes);
+            } else {
+                enabled.consequences = notes;
+            }
         }
         Ok(Proposal {
             table: table.id,
@@ -120,6 +126,29 @@ impl Proposal {
             resync,
         })
     }
+}
+
+/// Decides whether the round keeps the history window, whose length becomes `merged_micros`. Returns what the operator
+/// must know before the round.
+fn decide_history(
+    survey: &Survey,
+    plan: &mut RoundPlan,
+    merged_micros: i64,
+    raising: Option<&MemberState>,
+) -> Result<Vec<String>> {
+    if !survey.resync {
+        plan.keeps_history = survey.may_keep_history(plan, merged_micros);
+    }
+    let mut cause = None;
+    if plan.keeps_history {
+        cause = why_history_ends(survey, raising)?;
+        plan.keeps_history = cause.is_none();
+    }
+    if survey.resync {
+        let note = cause.map(|cause| format!("the table's history starts again, because {cause}"));
+        return Ok(Vec::from_iter(note));
+    }
+    Ok(survey.consequences(plan, merged_micros, cause.as_deref()))
 }
 
 /// INV-97: only a freeze that empties the history window purges the entries of a recent raise. `raising` is a member

@@ -78,6 +78,8 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
             Ok(Some(()))
         })
         .await?;
+        let lower = ["replication", "set", TABLE, "--backlog-budget", "1MiB"];
+        east.rejected(&lower, 2, &["expires at once", "--yes"]).await?;
         let split = ["table", "split", TABLE, "--at", "m"];
         east.rejected(&split, 1, &["LIMIT_REACHED", "west"]).await?;
         east.ok(&["replication", "resume", TABLE]).await?;

@@ -1,10 +1,11 @@
-//! `dr drill` measures a switchover and its return, and leaves the table with its owner whatever fails.
+//! `dr drill` measures a switchover and its return, and leaves the table as it found it whatever fails.
 
 use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows, wait_owner};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::process::Stdio;
+use tidemark_client::Timestamp;
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
@@ -21,12 +22,26 @@ async fn run_past_the_check(cli: &Tidemark, drill: &[&str]) -> Result<CommandOut
     .await
 }
 
+/// The names of the table's families in both regions.
+async fn families(cluster: &TestCluster) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for client in &cluster.clients {
+        let table = client.admin().get_table(TABLE).await?;
+        names.extend(table.families.into_iter().map(|family| family.name));
+    }
+    Ok(names)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drill_reports_against_its_objectives_and_stops_safely() {
     run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let east = cluster.cli(EAST)?;
+        east.ok(&["table", "alter", TABLE, "--history", "1h"]).await?;
         put_rows(&cluster.table(EAST), "row-", 5).await?;
+        cluster.wait_caught_up().await?;
+        let found = families(&cluster).await?;
+        let before = Timestamp::from_micros(Timestamp::now().as_micros() + 2_000).to_string();
         let file = cluster.world.root().join("drill.json").display().to_string();
         let drill = |rto| {
             [
@@ -44,10 +59,13 @@ async fn a_drill_reports_against_its_objectives_and_stops_safely() {
         );
         cluster.wait_equal().await?;
         expect_rows(&cluster.table(WEST), "", 5).await?;
+        ensure!(families(&cluster).await? == found);
+        eventually(&east, &["get", TABLE, "row-0000", "--as-of", &before]).await?;
 
         let missed = run_past_the_check(&cluster.cli(WEST)?, &drill("1ms")).await?;
         ensure!(missed.code == 1 && missed.stderr.contains("RTO: FAILED"), "{missed:?}");
         wait_owner(&cluster, WEST, "east").await?;
+        ensure!(families(&cluster).await? == found);
 
         // The drill does not pass on the strength of a switchover that another operator has undone.
         let held = drill("2m").map(|word| if word == "0s" { "10s" } else { word });
@@ -98,7 +116,9 @@ async fn a_drill_returns_the_table_after_a_hangup_and_a_failback_does_after_a_ki
     run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         let east = cluster.cli(EAST)?;
+        let found = families(&cluster).await?;
         let is_normal = async || {
+            ensure!(families(&cluster).await? == found);
             let ownership = cluster.clients[EAST].admin().get_table(TABLE).await?.ownership;
             anyhow::Ok(ownership.is_some_and(|now| now.owner == "east" && now.failback.is_none()))
         };

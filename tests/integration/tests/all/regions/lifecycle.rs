@@ -129,7 +129,7 @@ async fn loaded_tables_are_merged_under_writes_although_each_region_crashes() {
         run(
             &cluster,
             EAST,
-            &format!("replication enable T --peer west {SLOW} --no-wait"),
+            &format!("replication enable T --peer west {SLOW} --no-wait --yes"),
         )
         .await?;
         let impatient = arguments("replication enable T --peer west --timeout 5s");

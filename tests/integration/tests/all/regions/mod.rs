@@ -9,6 +9,7 @@ mod drill;
 mod erase;
 mod failback;
 mod failover;
+mod first_link;
 mod freeze;
 mod identity;
 mod lifecycle;

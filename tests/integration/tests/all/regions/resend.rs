@@ -144,7 +144,7 @@ async fn rows_are_at_risk_from_the_expiry_of_the_link_until_its_resync() {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         let east = cluster.cli(EAST)?;
         stall(&cluster).await?;
-        east.ok(&["replication", "set", TABLE, "--backlog-budget", "1KiB"])
+        east.ok(&["replication", "set", TABLE, "--backlog-budget", "1KiB", "--yes"])
             .await?;
         wait_for("the link to expire", TIMEOUT, || async {
             cluster.table(EAST).mutate_row(row("backlog")).await?;

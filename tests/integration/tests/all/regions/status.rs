@@ -27,7 +27,7 @@ async fn a_chain_of_three_regions_is_reported_until_the_mesh_is_complete() {
                 .add_peer(local, remote, cluster.world.regions[remote].addresses())
                 .await?;
         }
-        let enable = ["replication", "enable", TABLE, "--peer", "north"];
+        let enable = ["replication", "enable", TABLE, "--peer", "north", "--yes"];
         let names_the_link = |text: &str| text.contains("east") && text.contains("north");
         cluster.cli(WEST)?.ok(&enable).await?;
         let disable = ["replication", "disable", TABLE, "--peer", "north", "--yes"];

@@ -8,6 +8,8 @@
 mod probes;
 mod report;
 
+pub(super) use probes::remove_family as remove_probes;
+
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -19,7 +21,7 @@ use report::Report;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, Ownership, SwitchoverOutcome, TableDrStatus, Verification};
+use tidemark_client::{Admin, Client, Ownership, Protection, SwitchoverOutcome, TableDrStatus, Verification};
 
 /// The timeout of one request. It exceeds a switchover's catch-up timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,14 +41,13 @@ Examples:
   tidemark dr drill telemetry --automatic
   tidemark dr drill telemetry --to west --rto 2s --rpo 1s --report drill.json --yes",
     after_help = "\
-The drill writes probe rows to the family _drill, which it adds to the table, and deletes them at the end. After a \
-failed check, Ctrl-C or the loss of its terminal it returns the table to its owner. If it is killed, run: tidemark dr \
-failback TABLE"
+The drill adds the family _drill for its probes, and drops it at the end. After a failed check, Ctrl-C or the loss of \
+its terminal it also returns the table to its owner. If it is killed, run: tidemark dr failback TABLE"
 )]
 pub(crate) struct Drill {
     /// Table name
     table: String,
-    /// The region to switch to [default: the table's only other region]
+    /// The region to switch to [default: the standby of the table's witness, or its only other region]
     #[arg(long, value_name = "REGION")]
     to: Option<String>,
     /// Rehearse automatic failover: the owner ships everything, and then acts as if it had failed
@@ -94,7 +95,10 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
     let consequences = [
         format!("{to} takes over from {from} and then gives the table back; writes pause {pause}"),
         format!("clients that know only {from} cannot make the writes that need the owner meanwhile"),
-        format!("probe rows are written to the family {}, and deleted", probes::FAMILY),
+        format!(
+            "the family {} is added for probe rows, and dropped at the end",
+            probes::FAMILY
+        ),
     ];
     confirm(&format!("a drill of {}", drill.table), &consequences, drill.yes)?;
     // Created first, so that a wrong path does not cost a drill.
@@ -133,14 +137,17 @@ fn failed(message: String) -> Failure {
 }
 
 fn target(drill: &Drill, status: &TableDrStatus) -> Result<String> {
+    let table = &drill.table;
     match status.protection.as_ref() {
-        _ if !drill.automatic => {}
-        Some(state) if state.protected => return Ok(state.standby.clone()),
-        Some(state) => return Err(failed(format!("{} is not protected: {}", drill.table, state.cause))),
-        None => {
-            let hint = format!("tidemark dr witness {} --at URL", drill.table);
-            return Err(failed(format!("{} has no witness", drill.table)).hint(hint));
+        Some(state) if drill.automatic && !state.protected => {
+            return Err(failed(format!("{table} is not protected: {}", state.cause)));
         }
+        Some(state) if !state.standby.is_empty() => return standby(drill, state),
+        None if drill.automatic => {
+            let hint = format!("tidemark dr witness {table} --at URL");
+            return Err(failed(format!("{table} has no witness")).hint(hint));
+        }
+        _ => {}
     }
     let names: Vec<&str> = status
         .candidates
@@ -152,6 +159,21 @@ fn target(drill: &Drill, status: &TableDrStatus) -> Result<String> {
         (None, [only]) => Ok((*only).to_owned()),
         (Some(to), _) if names.contains(&to.as_str()) => Ok(to.clone()),
         _ => Err(Failure::usage(format!("--to must be one of: {}", names.join(", ")))),
+    }
+}
+
+/// The target for a table with a witness. A third region would remain the standby after the drill.
+fn standby(drill: &Drill, protection: &Protection) -> Result<String> {
+    let table = &drill.table;
+    let standby = &protection.standby;
+    match &drill.to {
+        Some(to) if to != standby => {
+            let message = format!("the standby of {table} is {standby}, and a drill with {to} would replace it");
+            Err(failed(message).hint(format!(
+                "tidemark dr drill {table} --to {standby}; or first choose another standby: tidemark dr witness --help"
+            )))
+        }
+        _ => Ok(standby.clone()),
     }
 }
 
@@ -195,11 +217,12 @@ async fn rehearse(drill: &Drill, client: &Client, epoch: u32, report: &mut Repor
     let (table, from, to) = (&drill.table, report.from.clone(), report.to.clone());
     // Sent to the original owner, whose view decides whether it has the table back.
     let admin = client.admin().in_region(&from)?;
+    let mut interrupt = std::pin::pin!(interrupted());
     let started = Probes::start(client, table, [&from, &to]).await;
     let Some(probes) = report.step("start probes", started, Probes::describe) else {
+        report_removal(report, remove_probes(&admin, table).await);
         return Ok(());
     };
-    let mut interrupt = std::pin::pin!(interrupted());
     let mut is_interrupted = tokio::select! {
         () = tokio::time::sleep(SETTLE) => false,
         () = &mut interrupt => true,
@@ -246,8 +269,16 @@ async fn rehearse(drill: &Drill, client: &Client, epoch: u32, report: &mut Repor
     report.step("check probes", counted, |count| {
         format!("both regions have all {count} probe writes, each once")
     });
-    report.step("remove probes", rows.remove().await, |()| "deleted".to_owned());
+    let deleted = rows.remove().await;
+    let dropped = remove_probes(&admin, table).await;
+    report_removal(report, deleted.and(dropped));
     Ok(())
+}
+
+fn report_removal(report: &mut Report, removed: Result<()>) {
+    let later = format!("to remove the probes later: tidemark dr failback {}", report.table);
+    let removed = removed.map_err(|failure| failure.hint(later));
+    report.step("remove probes", removed, |()| "deleted".to_owned());
 }
 
 /// Records the drill first, so that `dr failback` returns the table if this process is killed.
@@ -278,11 +309,14 @@ async fn fail_over(admin: &Admin, table: &str, from: &str, epoch: u32) -> Result
     )))
 }
 
-/// Resolves on SIGINT, SIGTERM, SIGHUP or SIGQUIT.
-async fn interrupted() {
-    match crate::signals::stop_requests_and_hangups() {
-        Ok(mut requests) => _ = futures::StreamExt::next(&mut requests).await,
-        Err(_) => std::future::pending().await,
+/// Resolves on SIGINT, SIGTERM, SIGHUP or SIGQUIT. From the call on, these signals no longer end the process.
+fn interrupted() -> impl Future<Output = ()> {
+    let requests = crate::signals::stop_requests_and_hangups();
+    async move {
+        match requests {
+            Ok(mut requests) => _ = futures::StreamExt::next(&mut requests).await,
+            Err(_) => std::future::pending().await,
+        }
     }
 }
 

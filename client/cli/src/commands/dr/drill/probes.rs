@@ -3,15 +3,17 @@
 
 use super::failed;
 use crate::failure::Result;
+use crate::stderr::say;
 use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Family, Filter, Layout, RowMutation, Table, TableChange, Timestamp, ValueType};
+use tidemark_client::{
+    Admin, Client, Family, Filter, Layout, Reason, RowMutation, Table, TableChange, Timestamp, ValueType,
+};
 use tokio::task::JoinHandle;
 
-/// The family of the drill's probes. The family stays in the table, because dropping a family makes garbage collection
-/// rewrite all tablets.
+/// The family of the drill's probes, which the table has only during a drill.
 pub(super) const FAMILY: &str = "_drill";
 const QUALIFIER: &str = "probes";
 /// Removes the rows of a drill that was killed.
@@ -97,7 +99,7 @@ impl Probes {
         self.started.elapsed()
     }
 
-    /// Stops at once, and leaves the rows to expire.
+    /// Stops at once, and leaves the rows to `dr failback`.
     pub(super) fn abandon(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
@@ -115,6 +117,29 @@ impl Probes {
             all.push(Observed { stopped, ..observed });
         }
         (all, self.rows)
+    }
+}
+
+/// Drops the family of the probes in all regions, if the table has it. Garbage collection then compacts the table's
+/// cell records once, but not its series.
+pub(crate) async fn remove_family(admin: &Admin, table: &str) -> Result<()> {
+    let families = admin.get_table(table).await?.families;
+    // A family with other settings was not added by a drill.
+    let is_of_drill =
+        |family: &Family| family.name == FAMILY && family.ttl == Some(TTL) && family.types.default == ValueType::Int64;
+    if !families.iter().any(is_of_drill) {
+        return Ok(());
+    }
+    let change = TableChange::default().drop_families([FAMILY]);
+    match admin.alter_table(table, change).await {
+        // A table with a history window refuses a drop until the upgrade from release 0.3.0 is finalized.
+        Err(error) if error.reason() == Reason::InUse => {
+            say(format_args!(
+                "{table} keeps the family {FAMILY} until a drill after the upgrade"
+            ));
+            Ok(())
+        }
+        altered => Ok(altered.map(drop)?),
     }
 }
 
@@ -199,6 +224,7 @@ impl Rows {
         Ok(())
     }
 
+    /// Deletes the rows. A reader of the change stream would not learn of their end from the drop of the family.
     pub(super) async fn remove(&self) -> Result<()> {
         let delete = |key| self.table.mutate_row(RowMutation::new(key).delete_family(FAMILY, ..));
         try_join_all(self.keys.iter().map(delete)).await?;

@@ -15,7 +15,7 @@ use tidemark_client::Timestamp;
 /// Serialized as the JSON report; docs/operations/disaster-recovery.md#run-a-drill lists the fields.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
-    table: String,
+    pub(super) table: String,
     pub(super) from: String,
     pub(super) to: String,
     started_at: String,

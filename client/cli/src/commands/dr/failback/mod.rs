@@ -2,6 +2,7 @@
 
 mod late;
 
+use super::drill::remove_probes;
 use super::tables::{Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
@@ -153,7 +154,8 @@ pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
         .iter()
         .for_each(|note| say(format_args!("warning: {note}")));
     if selection.tasks.is_empty() {
-        return nothing_to_do(&selection.doubts, &command.tables.names, context).await;
+        nothing_to_do(&selection.doubts, &command.tables.names, context).await?;
+        return clear_drills(&command, context).await;
     }
     let (tasks, total) = (&selection.tasks, selection.tasks.len());
     let plans = procedure.plan(tasks).await;
@@ -190,7 +192,26 @@ pub(super) async fn run(command: Failback, context: &Context) -> Result<()> {
             .iter()
             .filter(|(name, _)| tasks.iter().all(|task| task.table != *name))
             .count();
-    conclude("failback", total, failures).and(printed)
+    conclude("failback", total, failures)?;
+    clear_drills(&command, context).await.and(printed)
+}
+
+/// Drops the family that a killed or failed drill has left in a table.
+async fn clear_drills(command: &Failback, context: &Context) -> Result<()> {
+    if command.dry_run {
+        return Ok(());
+    }
+    let names = &command.tables.names;
+    let admin = context.live_admin(Need::Tables(names)).await?;
+    for table in admin.list_tables().await? {
+        let is_selected = names.is_empty() || names.contains(&table.name);
+        if is_selected && table.ownership.is_some() {
+            let removed = remove_probes(&admin, &table.name).await;
+            let operation = format!("{} is back to normal, but keeps the probes of a drill", table.name);
+            removed.map_err(|failure| failure.context(&operation).partial())?;
+        }
+    }
+    Ok(())
 }
 
 async fn nothing_to_do(doubts: &[String], tables: &[String], context: &Context) -> Result<()> {
