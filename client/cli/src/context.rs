@@ -36,6 +36,9 @@ pub(crate) struct Global {
     /// How long to retry a request [default: 10s; 60s for import and replication wait; a copy is followed to its end]
     #[arg(long, global = true, value_parser = duration_arg, help_heading = "Global options")]
     pub(crate) timeout: Option<Duration>,
+    /// Read a copy that is stale or incomplete, with a warning, instead of failing
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub(crate) allow_stale: bool,
     /// Print connection and progress details to stderr
     #[arg(long, short, global = true, help_heading = "Global options")]
     pub(crate) verbose: bool,
@@ -46,6 +49,8 @@ pub(crate) struct Context {
     pub(crate) global: Global,
     pub(crate) format: OutputFormat,
     connection: OnceLock<Connection>,
+    /// The client with which a command reads, for [`Context::warn_of_stale_reads`].
+    first_client: OnceLock<Client>,
 }
 
 impl Context {
@@ -54,6 +59,7 @@ impl Context {
             format: OutputFormat::or_default(global.output),
             global,
             connection: OnceLock::new(),
+            first_client: OnceLock::new(),
         }
     }
 
@@ -74,6 +80,7 @@ impl Context {
     /// Makes `timeout` the retry deadline.
     fn with_timeout(&self, options: ClientOptionsBuilder, timeout: Duration) -> ClientOptionsBuilder {
         self.with_startup(options, timeout)
+            .allow_stale(self.global.allow_stale)
             .request_timeout(timeout.clamp(TIMEOUT_MIN, Duration::from_secs(30)))
             .retry(RetryPolicy::default().deadline(timeout.max(TIMEOUT_MIN)))
     }
@@ -85,7 +92,9 @@ impl Context {
 
     /// Connects with `timeout` as the retry deadline.
     pub(crate) async fn client_with_timeout(&self, timeout: Duration) -> Result<Client> {
-        self.connect(timeout, 1, self.regions()?).await
+        let client = self.connect(timeout, 1, self.regions()?).await?;
+        self.first_client.get_or_init(|| client.clone());
+        Ok(client)
     }
 
     /// Connects with `connections` connections per node.
@@ -223,6 +232,22 @@ impl Context {
     /// Returns a table handle that may fail over.
     pub(crate) async fn table(&self, name: &str) -> Result<Table> {
         Ok(self.client().await?.table(name))
+    }
+
+    /// INV-175: warns about each table for which a node has marked a response as stale.
+    pub(crate) fn warn_of_stale_reads(&self) {
+        let Some(client) = self.first_client.get() else { return };
+        for (name, responses) in client.stale_responses() {
+            let (lacks, because) = if responses.incomplete > 0 {
+                ("rows of any age", "is incomplete")
+            } else {
+                ("recent writes", "has not caught up with its peers")
+            };
+            say(format_args!(
+                "warning: the result may lack {lacks}, because this region's copy of {name} {because}; see: tidemark \
+                 replication status {name}"
+            ));
+        }
     }
 
     /// Prints to stderr if `--verbose` is set.

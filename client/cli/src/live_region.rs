@@ -7,7 +7,7 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::stderr::say;
 use futures::future::join_all;
 use std::time::Duration;
-use tidemark_client::{Client, RegionEndpoints, Table, TableInfo};
+use tidemark_client::{Client, RegionEndpoints, TableInfo};
 use tokio::sync::watch;
 
 /// How long a region that has responded may take to describe its tables. It allows for an election.
@@ -111,17 +111,6 @@ pub(crate) async fn connect(context: &Context, timeout: Duration, need: Need<'_>
         say(format_args!("using region {}{reasons}", seen[chosen].name));
     }
     Ok(clients.swap_remove(chosen))
-}
-
-/// Warns before a read from a region that may lack writes. The read reports any error that this would meet.
-pub(crate) async fn warn_if_stale(table: &Table) {
-    if let Ok(Ok(true)) = tokio::time::timeout(SURVEY_TIMEOUT, table.is_stale()).await {
-        let name = table.name();
-        say(format_args!(
-            "warning: the result may lack recent writes, because this region's copy of {name} has not caught up with \
-             its peers; see: tidemark replication status {name}"
-        ));
-    }
 }
 
 /// Resolves when a region that is still silent is no longer waited for.

@@ -28,14 +28,35 @@ def error(kind, reason):
     return flight.FlightUnavailableError("it failed", b"\x08\x0e" + field(2, "it failed") + field(3, detail))
 
 
+class Headers(flight.ServerMiddleware):
+    """The headers of one call."""
+
+    def __init__(self, fake, received):
+        self.fake = fake
+        self.allows_stale = received.get("tidemark-allow-stale") == ["true"]
+
+    def sending_headers(self):
+        return {"tidemark-stale": self.fake.stale} if self.fake.stale else {}
+
+
+class HeadersFactory(flight.ServerMiddlewareFactory):
+    def __init__(self, fake):
+        self.fake = fake
+
+    def start_call(self, info, headers):
+        return Headers(self.fake, headers)
+
+
 class Fake(flight.FlightServerBase):
     """`on_status()`, `on_plan()`, `on_batch(n)` and `on_put(command)` may raise or block."""
 
     def __init__(self, region="east", **status):
-        super().__init__("grpc://127.0.0.1:0")
+        super().__init__("grpc://127.0.0.1:0", middleware={"headers": HeadersFactory(self)})
         self.address = f"127.0.0.1:{self.port}"
         self.status = dict(cluster="c", region=region, complete=True, writable=True, epoch=0, owner=None)
         self.status |= dict(history="h", members=[], known=[]) | status
+        #: The header `tidemark-stale`, and the kind and reason with which reads are refused unless they allow that.
+        self.stale = self.refusal = None
         self.on_status = self.on_plan = self.on_batch = self.on_put = lambda *_: None
         self.commands, self.sent, self.written = [], [], []
         self.blocked, self.released = threading.Event(), threading.Event()
@@ -44,17 +65,23 @@ class Fake(flight.FlightServerBase):
         self.blocked.set()
         self.released.wait(LIMIT)
 
+    def admit(self, context):
+        if self.refusal and not context.get_middleware("headers").allows_stale:
+            raise error(*self.refusal)
+
     def do_action(self, context, action):
         self.on_status()
         return [json.dumps(self.status).encode()]
 
     def get_flight_info(self, context, descriptor):
         self.on_plan()
+        self.admit(context)
         self.commands.append(json.loads(descriptor.command))
         ends = [flight.FlightEndpoint(json.dumps({"start": tablet * BATCHES}), []) for tablet in range(TABLETS)]
         return flight.FlightInfo(SCHEMA, descriptor, ends, -1, -1)
 
     def do_get(self, context, ticket):
+        self.admit(context)
         ticket = json.loads(ticket.ticket)
 
         def batches():

@@ -95,15 +95,48 @@ def test_a_permanent_error_is_not_retried_and_never_gives_a_short_result(fake):
     assert not west.sent
 
 
-def test_an_incomplete_copy_is_read_only_by_a_client_without_another_region(fake, caplog):
+INCOMPLETE, STALE = ("FAILED_PRECONDITION", "COPY_INCOMPLETE"), ("UNAVAILABLE", "COPY_STALE")
+
+
+def test_an_incomplete_copy_is_read_only_with_allow_stale(fake, caplog):
     east, west = fake(complete=False), fake("west", writable=False)
+    east.stale, east.refusal = "incomplete", INCOMPLETE
     assert numbers(table(east, west)) == ALL
+    assert numbers(table(east, west, allow_stale=True)) == ALL
     west.on_status = fail()
-    with pytest.raises(tidemark.UnavailableError) as raised:
-        numbers(table(east, west, timeout=0.2))
-    assert raised.value.reason == "COPY_INCOMPLETE" and not east.sent
-    assert numbers(table(east)) == ALL
-    assert "rows may be missing" in caplog.text
+    for regions in ([east, west], [east]):
+        with pytest.raises(tidemark.TidemarkError) as raised:
+            numbers(table(*regions, timeout=0.2))
+        assert raised.value.reason == "COPY_INCOMPLETE"
+    assert not east.sent and "rows may be missing" not in caplog.text
+    for regions in ([east, west], [east]):
+        t = table(*regions, allow_stale=True)
+        assert numbers(t) == ALL and t.is_stale()
+    assert "is incomplete: rows may be missing" in caplog.text
+
+
+def test_a_merge_does_not_stop_the_reads_of_the_region_in_use(fake):
+    east, west = fake(complete=False, readable=True), fake("west", complete=False)
+    assert numbers(table(west, east)) == ALL and not west.sent
+
+
+@pytest.mark.parametrize("refusal, status", [(INCOMPLETE, {"complete": False}), (STALE, {"recovering": True})])
+def test_a_refusal_moves_the_read_to_another_region(fake, refusal, status):
+    east, west = fake(), fake("west")
+    t = table(east, west)
+    assert not t.is_stale()
+    east.refusal = refusal
+    east.status |= status
+    assert numbers(t) == ALL and not east.sent
+
+
+def test_the_response_says_that_it_is_stale(fake, caplog):
+    east = fake()
+    scan = table(east).scan()
+    assert scan.schema == SCHEMA and not caplog.text
+    east.stale = "behind"
+    assert scan.to_arrow()["n"].to_pylist() == ALL
+    assert caplog.text.count("has not caught up") == 1
 
 
 @pytest.mark.parametrize("hook", ["on_status", "on_plan"])
@@ -281,3 +314,19 @@ def test_a_spark_task_can_refuse_a_stale_region(fake):
     assert len(plan("warn")) == TABLETS
     with pytest.raises(tidemark.UnavailableError, match="has caught up"):
         plan("fail")
+
+
+def test_a_spark_task_reads_a_region_with_a_backlog_only_with_allow_stale(fake):
+    east = fake()
+    east.refusal = STALE
+
+    def plan(**more):
+        options = {"address": east.address, "table": "t", "timeout": "0.2", **more}
+        return _spark_tasks.partitions(_spark_tasks.Options(options, _spark_tasks.READ), SCHEMA)
+
+    with pytest.raises(tidemark.UnavailableError) as raised:
+        plan()
+    assert raised.value.reason == "COPY_STALE"
+    assert len(plan(allow_stale="true")) == TABLETS
+    with pytest.raises(ValueError, match="true or false"):
+        plan(allow_stale="yes")

@@ -5,7 +5,9 @@ use crate::admin::Admin;
 use crate::error::Result;
 use crate::options::ClientOptions;
 use crate::rpc::shared::Shared;
+use crate::rpc::stale_responses::StaleResponses;
 use crate::table::Table;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -72,6 +74,11 @@ impl Client {
     #[cfg(feature = "admin")]
     pub fn admin(&self) -> Admin {
         Admin::new(self.shared.clone())
+    }
+
+    /// [`Table::stale_responses`] of each table that has had such a response.
+    pub fn stale_responses(&self) -> BTreeMap<String, StaleResponses> {
+        self.shared.stale_counts.all()
     }
 
     /// The options that the client was created with.

@@ -59,6 +59,11 @@
 //! addresses, or the handle is [pinned](Table::in_region) elsewhere, they fail at once with [`Reason::NotPrimary`] or
 //! [`Reason::NotHome`].
 //!
+//! A region refuses reads of an incomplete copy with [`Reason::CopyIncomplete`]. It refuses reads of many rows with
+//! [`Reason::CopyStale`] while it has not caught up with a peer that responds. The client then uses another region if
+//! it can. [`ClientOptionsBuilder::allow_stale`] accepts such a copy, and [`Table::stale_responses`] tells whether a
+//! read came from one.
+//!
 //! # Security
 //!
 //! ```no_run
@@ -142,6 +147,7 @@ pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
 pub use readings::ReadingFormat;
 pub use rpc::request_id::RequestId;
+pub use rpc::stale_responses::StaleResponses;
 pub use secret::Secret;
 pub use table::Table;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};

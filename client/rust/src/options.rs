@@ -113,6 +113,7 @@ pub struct ClientOptions {
     pub(crate) failback_lag: Duration,
     pub(crate) retry: RetryPolicy,
     pub(crate) connections_per_node: usize,
+    pub(crate) allow_stale: bool,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Option<String>,
     #[cfg(feature = "tls")]
@@ -137,6 +138,7 @@ impl ClientOptions {
                 failback_lag: Duration::from_secs(1),
                 retry: RetryPolicy::default(),
                 connections_per_node: 1,
+                allow_stale: false,
                 dialer: Dialer::system(),
                 cluster: None,
                 #[cfg(feature = "tls")]
@@ -316,6 +318,15 @@ impl ClientOptionsBuilder {
     /// saturates a core.
     pub fn connections_per_node(mut self, connections: usize) -> Self {
         self.options.connections_per_node = connections;
+        self
+    }
+
+    /// Lets reads use a copy that lacks writes, instead of failing with [`Reason::CopyStale`] or
+    /// [`Reason::CopyIncomplete`]. The client still prefers a region that is current. Default: false.
+    ///
+    /// [`Table::stale_responses`](crate::Table::stale_responses) tells whether a read has used such a copy.
+    pub fn allow_stale(mut self, allow: bool) -> Self {
+        self.options.allow_stale = allow;
         self
     }
 

@@ -16,6 +16,7 @@
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
 use crate::record::{LinkRecord, RolledBack, TableRecord};
+use crate::round::MemberRole;
 use serde::{Deserialize, Serialize};
 use tidemark_base::{CopyState, CopyUse, Error, ErrorKind, Reason, RegionId, ReplicationMode, Result};
 
@@ -47,6 +48,17 @@ pub enum Membership {
     Abandoned(u64),
     /// Both regions have removed the link.
     Left,
+}
+
+/// The reads that a copy serves to a caller who has not allowed stale data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServedReads {
+    /// Every read.
+    All,
+    /// Only the reads that name a few rows.
+    NamedRows,
+    /// No read.
+    None,
 }
 
 impl TableRecord {
@@ -86,6 +98,33 @@ impl TableRecord {
                 .object(format!("table {name}"))
                 .action(self.remedy(here.1)),
         )
+    }
+
+    /// INV-173: the reads that the copy in the region `here`, whose name is `name`, serves.
+    ///
+    /// A merging copy was readable until its round began, and applications may depend on it for the days that the round
+    /// can take. Its reads stop only if the plan shows that applications use another region.
+    pub fn served_reads(&self, here: RegionId, name: &str) -> ServedReads {
+        let state = self.state(here);
+        if state.allows(CopyUse::Read) {
+            return ServedReads::All;
+        }
+        let (CopyState::Merging, Some(round)) = (state, self.unfinished_round()) else {
+            return ServedReads::None;
+        };
+        let Some(member) = round.plan.member(name) else {
+            return ServedReads::None;
+        };
+        let is_owner = self.ownership.as_ref().is_some_and(|ours| ours.owner == here);
+        let is_standby = self.primary().is_some() && !is_owner;
+        if is_standby && member.kept.is_empty() {
+            ServedReads::None
+        } else if is_owner || round.plan.resync || member.role != MemberRole::Joining {
+            ServedReads::All
+        } else {
+            // This region takes writes, so services may use it. But it may have only a small part of the table.
+            ServedReads::NamedRows
+        }
     }
 
     /// How the copy in the region named `here` becomes complete.

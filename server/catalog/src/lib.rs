@@ -76,7 +76,7 @@ mod view;
 pub use catalog::{Catalog, CatalogOptions};
 pub use codec::SharedRecord;
 pub use command::{Command, CommandOutput, LinkChange, MergeMode, NewTable, RoundStep};
-pub use copy::{Gap, Membership};
+pub use copy::{Gap, Membership, ServedReads};
 pub use families::record::FamilyRecord;
 pub use families::spec::{FamilyChange, FamilySpec};
 pub use families::stamp::{Stamp, Stamps};

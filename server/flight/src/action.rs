@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use tidemark_base::escape::unescape;
 use tidemark_base::value::excerpt;
 use tidemark_base::{CopyUse, Result, WriteKind};
+use tidemark_catalog::ServedReads;
 use tidemark_proto::v1;
 use tidemark_services::context::TableView;
 use tidemark_services::writable;
@@ -151,6 +152,7 @@ pub(crate) async fn status(context: &ServiceContext, name: &str) -> std::result:
             "cluster": context.identity.cluster,
             "region": context.identity.region_name,
             "complete": table.state(view.region).allows(CopyUse::Read),
+            "readable": table.served_reads(view.region, &view.region_name) == ServedReads::All,
             "history": table.history,
             "members": table.members().collect::<Vec<_>>(),
             "known": table.known_regions().collect::<Vec<_>>(),

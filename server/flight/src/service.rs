@@ -13,6 +13,7 @@ use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tidemark_admin::tables::TablesService;
 use tidemark_base::{Error, Reason};
 use tidemark_services::access::{Authorization, authorize_later};
+use tidemark_services::readable::{Extent, admit, handle_read};
 use tidemark_services::rpc::call::{ADMIN_TIMEOUT, DATA_TIMEOUT, FORWARDED, QUERY_TIMEOUT, RpcResult, handle};
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
 use tidemark_services::rpc::errors::from_status;
@@ -54,35 +55,41 @@ tidemark_services::service!(
 
         async fn get_flight_info(&self, request: Request<FlightDescriptor>) -> RpcResult<FlightInfo> {
             let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
+            let metadata = &metadata;
             let work = |call| async move {
                 let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
-                info::get_flight_info(context, &call, descriptor, command).await
+                let stale = admit(context, &call, metadata, &command.table, extent(&command)).await?;
+                Ok((stale, info::get_flight_info(context, &call, descriptor, command).await?))
             };
-            let response = handle(context, "FlightService.GetFlightInfo", &metadata, QUERY_TIMEOUT, work).await;
+            let response = handle_read(context, "FlightService.GetFlightInfo", metadata, QUERY_TIMEOUT, work).await;
             response.map_err(explain)
         }
 
         async fn get_schema(&self, request: Request<FlightDescriptor>) -> RpcResult<SchemaResult> {
             let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
+            let metadata = &metadata;
             let work = |call| async move {
                 let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
-                info::get_schema(context, &call, command).await
+                let stale = admit(context, &call, metadata, &command.table, extent(&command)).await?;
+                Ok((stale, info::get_schema(context, &call, command).await?))
             };
-            let response = handle(context, "FlightService.GetSchema", &metadata, QUERY_TIMEOUT, work).await;
+            let response = handle_read(context, "FlightService.GetSchema", metadata, QUERY_TIMEOUT, work).await;
             response.map_err(explain)
         }
 
         async fn do_get(&self, request: Request<Ticket>) -> RpcResult<Messages<FlightData>> {
             let (context, (metadata, authorization, ticket)) = (&self.context, authorize_later(request));
+            let metadata = &metadata;
             let work = |call| async move {
                 let command = authorized(&authorization, &ticket.ticket, || Command::parse(&ticket.ticket)).await?;
+                let stale = admit(context, &call, metadata, &command.table, extent(&command)).await?;
                 let command = columns::resolve(context, &call, command).await?;
                 if let Some(spec) = &command.aggregate {
-                    return aggregate::do_get(context, &call, &command, spec).await;
+                    return Ok((stale, aggregate::do_get(context, &call, &command, spec).await?));
                 }
-                scan::do_get(context, &call, command).await
+                Ok((stale, scan::do_get(context, &call, command).await?))
             };
-            let response = handle(context, DO_GET, &metadata, QUERY_TIMEOUT, work).await;
+            let response = handle_read(context, DO_GET, metadata, QUERY_TIMEOUT, work).await;
             // The node that has forwarded the request explains the error.
             if metadata.contains_key(FORWARDED) {
                 Ok(response?.map(StreamExt::boxed))
@@ -154,6 +161,13 @@ async fn authorized(
         .check_read(&command.table, command.as_of.map(|time| time.0))
         .await?;
     Ok(command)
+}
+
+fn extent(command: &Command) -> Extent {
+    match &command.rows {
+        Some(rows) => Extent::of_keys(rows.len()),
+        None => Extent::ManyRows,
+    }
 }
 
 /// Applies [`explain`] to the error of a call or of its stream.

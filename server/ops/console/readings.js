@@ -1,12 +1,16 @@
 // One table: pick a row by prefix, see its newest cells, and plot a column. It reads only when the operator asks.
 
 import { attempt } from './api.js';
-import { card, choice, empty, failure, fill, h, muted, table } from './dom.js';
+import { badge, card, choice, empty, failure, fill, h, muted, table } from './dom.js';
 import { count, duration, number, time } from './format.js';
 import { STEPS, plot } from './plot.js';
 
 const SPANS = { '5 min': 3e5, '1 h': 36e5, '24 h': 864e5, '7 d': 7 * 864e5, '30 d': 30 * 864e5, '1 y': 365 * 864e5 };
 const TYPING_PAUSE_MS = 250;
+const STALE = {
+  behind: 'This region has not caught up with its peers, so recent writes may be missing.',
+  incomplete: 'The copy in this region is incomplete, so rows may be missing.',
+};
 
 // Returns a function that fetches into `parent`, and ignores a response that a later request has overtaken.
 function loader(parent, name, draw) {
@@ -17,8 +21,9 @@ function loader(parent, name, draw) {
     const { data, error } = await attempt(name, parameters);
     if (own !== latest) return;
     parent.classList.remove('loading');
-    if (error) parent.replaceChildren(failure(error));
-    else draw(data, parameters);
+    if (error) return parent.replaceChildren(failure(error));
+    draw(data, parameters);
+    if (data.stale) parent.prepend(h('p.note', {}, badge('warning', data.stale), ` ${STALE[data.stale]}`));
   };
 }
 

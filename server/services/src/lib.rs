@@ -19,6 +19,7 @@
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
 //! | [`rpc`] | HTTP/2, memory limits, deadlines, metrics, admission, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
+//! | [`readable`] | Whether a stale or incomplete copy may serve a read |
 //! | [`writable`] | Whether a load balancer should send a table's writes here |
 //! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
 //! | [`region`] | Server and clients for peer regions |
@@ -33,6 +34,7 @@ pub mod convert;
 pub mod data;
 pub mod internode;
 pub mod node_info;
+pub mod readable;
 pub mod region;
 pub mod rpc;
 pub mod server;

@@ -42,7 +42,8 @@ pub async fn run_test(test: impl Future<Output = Result<()>>) {
 pub struct TestCluster {
     /// The processes.
     pub world: World,
-    /// One administrator's client per region, without failover, in the order of `world.regions`.
+    /// One administrator's client per region, without failover, in the order of `world.regions`. Each allows stale
+    /// data, because the tests inspect what a region has while it lags or is being filled.
     pub clients: Vec<Client>,
 }
 
@@ -72,6 +73,7 @@ impl TestCluster {
         let mut clients = Vec::new();
         for region in &world.regions {
             let mut options = ClientOptions::builder().region(&region.name, region.addresses());
+            options = options.allow_stale(true);
             if let Ok(certs) = world.certs() {
                 options = options.tls(certs.admin());
             }

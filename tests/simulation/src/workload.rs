@@ -110,6 +110,8 @@ async fn connect_with(
 ) -> Result<Client, ClientError> {
     let options = ClientOptions::builder()
         .region(REGIONS[region], (1..=NODES).map(|node| address(region, node)))
+        // The checkers judge what each region has at any moment.
+        .allow_stale(true)
         .request_timeout(request_timeout)
         .startup_timeout(connect_timeout)
         .retry(retry)

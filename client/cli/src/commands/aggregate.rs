@@ -3,7 +3,6 @@
 use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::live_region::warn_if_stale;
 use crate::output::Printer;
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
@@ -94,7 +93,6 @@ pub(crate) async fn run(mut aggregate: Aggregate, context: &Context) -> Result<(
     }
     let request = aggregate.request()?;
     let table = context.table(&aggregate.table).await?;
-    warn_if_stale(&table).await;
     // The grouping column gets the same warning as a selected column.
     aggregate.selection.cells.columns.extend(aggregate.by.clone());
     warn_of_missing_columns(&table, &aggregate.selection).await;

@@ -3,7 +3,6 @@
 use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::Result;
-use crate::live_region::warn_if_stale;
 use crate::output::print_record;
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
@@ -28,7 +27,6 @@ pub(crate) struct Count {
 pub(crate) async fn run(count: Count, context: &Context) -> Result<()> {
     let request = count.selection.request()?;
     let table = context.table(&count.table).await?;
-    warn_if_stale(&table).await;
     warn_of_missing_columns(&table, &count.selection).await;
     let found = table
         .with_consistency(count.consistency.announce())

@@ -4,7 +4,6 @@ use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, SeriesTable, for_each_chunk, shows_series};
-use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, Printer, push_row};
 use crate::syntax::bytes::unescape;
 use crate::syntax::consistency::ConsistencyFlag;
@@ -52,7 +51,6 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     let scan = get.cells.wide_scan(vec![RowRange::row(&unescape(&get.row)?)])?;
     let client = context.client().await?;
     let table = client.table(&get.table).with_consistency(get.consistency.announce());
-    warn_if_stale(&table).await;
     let row = Selection {
         start: Some(get.row.clone()),
         end: Some(format!("{}\\x00", get.row)),

@@ -41,7 +41,7 @@ use crate::failure::Result;
 /// Runs the parsed command.
 pub(crate) async fn run(cli: Cli) -> Result<()> {
     let context = Context::new(cli.global);
-    match cli.command {
+    let outcome = match cli.command {
         Command::Table(command) => table::run(command, &context).await,
         Command::Put(command) => put::run(command, &context).await,
         Command::Get(command) => get::run(command, &context).await,
@@ -73,5 +73,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Digest(command) => digest::run(command, &context).await,
         Command::Bench(command) => bench::run(command, &context).await,
         Command::Completions(command) => completions::run(&command),
-    }
+    };
+    context.warn_of_stale_reads();
+    outcome
 }

@@ -4,7 +4,6 @@ use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::Result;
 use crate::listing::{Progress, SeriesTable, for_each_chunk, resumed, shows_series};
-use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, Printer, push_row};
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
@@ -34,7 +33,6 @@ pub(crate) async fn run(scan: Scan, context: &Context) -> Result<()> {
     let request = resumed(scan.selection.request()?, scan.resume.as_deref())?;
     let client = context.client().await?;
     let table = client.table(&scan.table).with_consistency(scan.consistency.announce());
-    warn_if_stale(&table).await;
     warn_of_missing_columns(&table, &scan.selection).await;
     let mut progress = Progress::default();
     // The cells received before an error are printed too: they are valid and show how far the scan got.

@@ -3,7 +3,6 @@
 use crate::columns::{columns_of, warn_of_missing_columns};
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::live_region::warn_if_stale;
 use crate::output::{Printer, cell_value};
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
@@ -59,7 +58,6 @@ pub(crate) async fn run(mut state: State, context: &Context) -> Result<()> {
     let table = client
         .table(&state.table)
         .with_consistency(state.consistency.announce());
-    warn_if_stale(&table).await;
     warn_of_missing_columns(&table, &state.selection).await;
     let request = state.selection.request()?;
     let mut fields = Fields {

@@ -83,6 +83,9 @@ pub(crate) struct Serving {
 pub(crate) struct Connection {
     #[command(flatten)]
     login: Login,
+    /// Read a copy that is stale or incomplete instead of failing; Result.isStale() is then true
+    #[arg(long, global = true)]
+    allow_stale: bool,
 }
 
 /// A host name or IP address, and a port.
@@ -109,7 +112,7 @@ impl Connection {
     }
 
     fn builder(&self) -> Result<ClientOptionsBuilder> {
-        let options = self.login.builder()?;
+        let options = self.login.builder()?.allow_stale(self.allow_stale);
         Ok(options.retry(RetryPolicy::default().deadline(RETRY_DEADLINE)))
     }
 }

@@ -47,6 +47,7 @@ def connect(
     cert: File | None = None,
     key: File | None = None,
     timeout: float | None = None,
+    allow_stale: bool = False,
 ) -> Client:
     """Returns a client. It connects on first use.
 
@@ -59,6 +60,8 @@ def connect(
         cert: The file of a client certificate.
         key: The file of its key. Default: `cert` with the extension `.key`.
         timeout: How long to wait for a response, and then how long to retry without progress. Default: 30 seconds.
+        allow_stale: Read a copy that lacks writes, with a warning in the log, instead of failing with `COPY_STALE` or
+            `COPY_INCOMPLETE`. The client still prefers a region that is current.
     """
     timeout = TIMEOUT if timeout is None else timeout
     if not 0 < timeout < float("inf"):
@@ -83,7 +86,7 @@ def connect(
     if not regions or not all(addresses for _, addresses in regions):
         raise ValueError("give at least one address for each region")
     nodes = [
-        Node(region, one.strip(), credentials, timeout)
+        Node(region, one.strip(), credentials, timeout, allow_stale)
         for region, addresses in regions
         for one in (addresses.split(",") if isinstance(addresses, str) else addresses)
     ]
@@ -205,8 +208,8 @@ class Table:
     def is_stale(self) -> bool:
         """Whether reads go to a region that may lack writes of its peers, because no better region responds.
 
-        Such a region has not caught up since an outage, or has been behind a peer or without contact for longer than
-        the table's `max-rpo`. The answer, like the choice of the region, is up to 10 s old.
+        Such a region has an incomplete copy, or has not caught up since an outage, or has been behind a peer or without
+        contact for longer than the table's `max-rpo`. The answer, like the choice of the region, is up to 10 s old.
         """
         return self._client._router.is_stale(self.name)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import logging
@@ -28,6 +29,9 @@ PROBE_MAX_AGE = 10.0
 #: A region that responds to probes but fails a request for this long is avoided. An election takes less.
 FAILOVER_DELAY = 5.0
 AVOID_DURATION = 60.0
+
+#: The refusals of a region that works.
+NOT_AN_OUTAGE = ("WRITES_FENCED", "RPO_EXCEEDED", "COPY_STALE", "COPY_INCOMPLETE")
 
 #: A link that keeps up has a lower lag.
 LAG_MS_USUAL_MAX = 2_000
@@ -59,6 +63,8 @@ class Status:
     #: How far each peer is behind this region, if that is known.
     lag_ms: dict[str, int] = field(default_factory=dict)
     max_rpo_ms: int = 0
+    #: The region serves reads even if its copy is not complete, because applications were using it before a merge.
+    readable: bool = False
 
     def disowns(self, other: Status) -> bool:
         """Whether `other` should be a copy of this table, but was created again, restored or rolled back."""
@@ -109,8 +115,11 @@ def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None,
     foreign = [node for node, status in statuses.items() if any(other.disowns(status) for other in statuses.values())]
     statuses |= {node: replace(statuses[node], complete=False, writable=False) for node in foreign}
     usable = [node for node, status in statuses.items() if (status.writable if write else status.complete)]
+    if not usable and not write:
+        copies = [node for node in statuses if node not in foreign]
+        usable = [node for node in copies if statuses[node].readable] or [node for node in copies if node.allow_stale]
     if not usable and len({node.region for node in survey}) == 1:
-        # The user chose this region: read what it has, and let it explain why it rejects a write.
+        # The user chose this region, so let it explain why it rejects the request.
         usable = list(statuses)
     elif not usable and write:
         usable = [node for node, status in statuses.items() if status.complete and status.is_owner]
@@ -143,7 +152,7 @@ def _explain(survey: Survey, statuses: Mapping[Node, Status], write: bool) -> Ti
     others = "".join(f" ({error})" for error in errors[:1])
     if not write:
         message = f"the copy in {newest.region} is incomplete, and no other region serves the table{others}; "
-        return UnavailableError(message + "to read it anyway, connect to it alone", "UNAVAILABLE", "COPY_INCOMPLETE")
+        return UnavailableError(message + "to read it anyway, use allow_stale", "UNAVAILABLE", "COPY_INCOMPLETE")
     if not newest.is_owner and newest.owner not in {node.region for node in survey}:
         message = f"{newest.region} is a standby; give the client the addresses of the owner, {newest.owner}"
         return TidemarkError(message, "FAILED_PRECONDITION", "NOT_PRIMARY")
@@ -163,7 +172,7 @@ class Router:
         # By table and region, so that an epoch is forgotten only when its own region reports a lower one.
         self._epochs: dict[str, dict[str | None, int]] = {}
         self._avoided: dict[tuple[str, bool], dict[str | None, float]] = {}
-        self._reported: set[tuple[str, bool, str, bool, bool]] = set()
+        self._reported: set[str] = set()
         self._misnamed: set[Node] = set()
 
     def close(self) -> None:
@@ -205,11 +214,13 @@ class Router:
             node, before = None, position()
             try:
                 node = self._pick(table, write, prefer, check)
-                yield from Call(node, work).results(silence, check)
+                yield from self._attempt(table, Call(node, work), silence, check)
                 return
             except TidemarkError as error:
                 self._surveys.pop(table or "", None)
-                moved = node and error.reason == "NOT_PRIMARY" and any(n.region != node.region for n in self.nodes)
+                # The survey was outdated. A new one shows an incomplete copy, so that refusal needs only one retry.
+                is_outdated = error.reason == "NOT_PRIMARY" or (error.reason == "COPY_INCOMPLETE" and not failed_at)
+                moved = node and is_outdated and any(n.region != node.region for n in self.nodes)
                 if not isinstance(error, UnavailableError) and not moved:
                     raise
                 now = time.monotonic()
@@ -219,7 +230,7 @@ class Router:
                 if now - failed_at >= self.timeout:
                     raise
                 log.info("retrying a request for table %s: %s", table, error)
-                is_outage = error.kind != "BUSY" and error.reason not in ("WRITES_FENCED", "RPO_EXCEEDED")
+                is_outage = error.kind != "BUSY" and error.reason not in NOT_AN_OUTAGE
                 if node and is_outage:
                     node.reconnect()
                 if table and node and is_outage:
@@ -231,6 +242,14 @@ class Router:
                 check()
                 time.sleep(min(left, POLL))
             prefer, pause = None, min(pause * 2, 1)
+
+    def _attempt(self, table: str | None, call: Call[T], silence: float, check: Callable[[], None]) -> Iterator[T]:
+        """Yields the items of a call, and warns if the node has marked its response as stale."""
+        with contextlib.closing(call.results(silence, check)) as items:
+            for item in items:
+                self._report_copy(table, call.details.stale)
+                yield item
+        self._report_copy(table, call.details.stale)
 
     def _pick(self, table: str | None, write: bool, prefer: str | None, check: Callable[[], None]) -> Node:
         check()
@@ -249,7 +268,7 @@ class Router:
         survey = self._survey(table, lambda: None)
         status = survey[self._choose(table, False, survey)[0]]
         assert isinstance(status, Status)
-        return any(staleness(survey, status.region))
+        return not status.complete or any(staleness(survey, status.region))
 
     def _survey(self, table: str, check: Callable[[], None]) -> Survey:
         at, survey = self._surveys.get(table, (0, {}))
@@ -264,19 +283,21 @@ class Router:
         return choose(survey, write, self.epoch(table), avoided)
 
     def _report(self, table: str, write: bool, node: Node, status: Status, stale: bool) -> None:
-        """Warns once about each choice that can make a result incomplete."""
-        choice = (table, write, status.region, status.complete, stale)
-        if choice in self._reported:
-            return
-        if not write and not status.complete:
-            log.warning("the copy of table %s in %s is incomplete: rows may be missing", table, status.region)
-        elif not write and stale:
-            log.warning("the copy of table %s in %s has not caught up: rows may be missing", table, status.region)
+        """Warns about a choice that can make a result incomplete. Other regions may know more than the node does."""
+        if not write and stale and status.complete:
+            self._report_copy(table, "behind")
         elif status.owner != status.region and (node.region != self.nodes[0].region or not status.writable):
-            log.warning("using region %s for table %s: it may lag behind another region", status.region, table)
-        else:
-            return
-        self._reported.add(choice)
+            self._warn_once(f"using region {status.region} for table {table}: it may lag behind another region")
+
+    def _report_copy(self, table: str | None, stale: str | None) -> None:
+        if stale is not None:
+            problem = "has not caught up" if stale == "behind" else "is incomplete"
+            self._warn_once(f"the copy of table {table} that is being read {problem}: rows may be missing")
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._reported:
+            self._reported.add(message)
+            log.warning("%s", message)
 
     def _probe(self, table: str, check: Callable[[], None]) -> Survey:
         """Asks all nodes at once. It waits for every region, because a deposed owner still claims the table."""

@@ -23,7 +23,7 @@ _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "column
 _SELECTOR = {"attributes", "silent_since", "silent_in"}
 _COUNTS = {"latest", "limit"}
 _SCAN = _FILTERS | _SELECTOR | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
-READ = _SCAN | {"on_stale", "tasks_per_tablet"}
+READ = _SCAN | {"allow_stale", "on_stale", "tasks_per_tablet"}
 #: Twelve tablets then keep about a hundred cores busy.
 TASKS_PER_TABLET = 8
 WRITE = {"wait_for_peer", "allow_1970", "create"}
@@ -69,18 +69,24 @@ class Options:
         except ValueError:
             raise ValueError(f"the option {name!r} must be a number of seconds") from None
 
+    def flag(self, name: str) -> bool:
+        text = self.values.get(name, "false").lower()
+        if text not in ("true", "false"):
+            raise ValueError(f"the option {name!r} must be true or false")
+        return text == "true"
+
     def connect(self) -> Client:
         arguments = self.pick("token", "ca", "cert", "key") | self.seconds("timeout")
-        return connect(_addresses(self.values["address"]), **arguments)
+        return connect(_addresses(self.values["address"]), allow_stale=self.flag("allow_stale"), **arguments)
 
     def check_current(self, client: Client) -> None:
-        """With `on_stale=fail`, raises an error if the region that serves the reads may lack writes."""
+        """With `on_stale=fail`, raises an error if the region may lack writes, even if its peer is silent."""
         policy = self.values.get("on_stale", "warn").lower()
         if policy not in ("warn", "fail"):
             raise ValueError("the option 'on_stale' must be warn or fail")
         if policy == "fail" and self.table(client).is_stale():
             message = f"no region that responds has caught up with table {self.values['table']}; run the job later"
-            raise UnavailableError(message, "UNAVAILABLE", "COPY_INCOMPLETE")
+            raise UnavailableError(message, "UNAVAILABLE", "COPY_STALE")
 
     def selection(self) -> dict[str, Any]:
         selection = self.pick(*_SCAN)
@@ -95,9 +101,7 @@ class Options:
                 raise ValueError(f"the option {name!r} must be a positive integer")
             selection[name] = int(selection[name])
         if "reverse" in selection:
-            if selection["reverse"].lower() not in ("true", "false"):
-                raise ValueError("the option 'reverse' must be true or false")
-            selection["reverse"] = selection["reverse"].lower() == "true"
+            selection["reverse"] = self.flag("reverse")
         for name in selection.keys() & {"where", "attributes"}:
             selection[name] = _conditions(name, selection[name])
         return selection

@@ -15,7 +15,7 @@ import ssl
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -52,11 +52,14 @@ class Cancelled(Exception):
 
 
 class _Details(flight.ClientMiddleware):  # type: ignore[misc]
-    """Keeps the status details, which pyarrow's exceptions lack."""
+    """Keeps the status details, which pyarrow's exceptions lack, and what the response says about the copy."""
 
     value: bytes | None = None
+    #: `behind` or `incomplete` if the response comes from a copy that may lack writes.
+    stale: str | None = None
 
-    def received_headers(self, headers: dict[str, list[bytes]]) -> None:
+    def received_headers(self, headers: dict[str, list[Any]]) -> None:
+        self.stale = headers.get("tidemark-stale", [self.stale])[0]
         self.value = headers.get("grpc-status-details-bin", [self.value])[0]
 
 
@@ -125,7 +128,9 @@ class Credentials:
 class Node:
     """One configured address. `region` is None if the user did not name it."""
 
-    def __init__(self, region: str | None, address: str, credentials: Credentials, timeout: float) -> None:
+    def __init__(
+        self, region: str | None, address: str, credentials: Credentials, timeout: float, allow_stale: bool = False
+    ) -> None:
         host, _, port = address.rpartition(":")
         if not host or "/" in host or not port.isdigit():
             raise ValueError(f"{address!r} is not an address; use HOST:PORT, such as 127.0.0.1:7311")
@@ -134,6 +139,7 @@ class Node:
         self.region = region
         self.address = address
         self.credentials = credentials
+        self.allow_stale = allow_stale
         self._ping_ms = int(min(max(timeout / 3, 1), 10) * 1000)
         self._connected_at = time.monotonic()
         self._tls = credentials.tls
@@ -184,6 +190,8 @@ class Node:
             headers.append((b"tidemark-expect-cluster", self.credentials.cluster.encode()))
         if self.region is not None:
             headers.append((b"tidemark-expect-region", self.region.encode()))
+        if self.allow_stale:
+            headers.append((b"tidemark-allow-stale", b"true"))
         return headers
 
 
@@ -250,7 +258,7 @@ class Call(threading.Thread, Generic[T]):
         if (reader := self._reader) is not None:
             reader.cancel()
 
-    def results(self, silence: float, check: Callable[[], None]) -> Iterator[T]:
+    def results(self, silence: float, check: Callable[[], None]) -> Generator[T, None, None]:
         """Yields the items. Fails if one takes `silence` seconds. `check` raises to end the wait."""
         try:
             while (item := self._next(silence, check)) is not _END:

@@ -3,7 +3,7 @@
 
 use crate::error::{ClientError, Delivery, Failure};
 use crate::failover::health::Presence;
-use crate::failover::state::{Access, Refusal};
+use crate::failover::state::{Access, Failover, Refusal};
 use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
@@ -51,7 +51,7 @@ impl Shared {
                 self.check_owner(route, table, Access::RepeatableWrite)?;
                 return self.routing(region, table, stale, deadline).await;
             }
-            let check = || self.read_failover(|failover, now| failover.check_copy(table, now));
+            let check = || self.read_failover(|failover, now| self.check_copy(failover, table, idempotency, now));
             if check().is_err() {
                 let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
                 let decided = self.after_probes(|| check() != Err(Refusal::Leaving));
@@ -99,11 +99,28 @@ impl Shared {
             return Ok(None);
         }
         let admitted = self.update_failover(|failover, now| {
-            failover.check_copy(&view.table, now)?;
+            self.check_copy(failover, &view.table, idempotency, now)?;
             failover.admit(region, access, now)
         });
         admitted.map_err(|refusal| self.refused(region, refusal))?;
         Ok((access != Access::Read).then(|| WritePermit { shared: self, region }))
+    }
+
+    /// Decides whether a request may use the active region's copy. With `allow_stale`, an incomplete copy is the last
+    /// resort of a read.
+    fn check_copy(
+        &self,
+        failover: &Failover,
+        table: &str,
+        idempotency: Idempotency,
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        let checked = failover.check_copy(table, now);
+        let is_accepted = checked == Err(Refusal::Incomplete)
+            && self.options.allow_stale
+            && idempotency == Idempotency::ReadOnly
+            && failover.is_incomplete(failover.active(), table);
+        if is_accepted { Ok(()) } else { checked }
     }
 
     /// Holds back a write to an owner that cannot take it, so that it can still go to a successor.
@@ -141,7 +158,9 @@ impl Shared {
             ),
         };
         let action = match refusal {
-            Refusal::Incomplete => "restore the preferred region, or pin the request to this one to use what it has",
+            Refusal::Incomplete => {
+                "restore the preferred region, or read a part of the data with --allow-stale (allow_stale in a client)"
+            }
             _ => "retry, or allow a longer deadline",
         };
         let error = ClientError::new(kind, reason, message).with_action(action);
@@ -190,6 +209,17 @@ impl Shared {
         lost.await;
     }
 
+    /// Makes a node's refusal of its incomplete copy retryable if another region has a complete one. The probes were
+    /// late, and the client is about to move.
+    pub(crate) fn retry_incomplete_copy(&self, region: usize, table: &str, failure: Failure) -> Failure {
+        let is_refused = failure.delivery == Delivery::Responded && failure.error.reason() == Reason::CopyIncomplete;
+        if is_refused && self.read_failover(|failover, now| failover.has_complete_copy_elsewhere(region, table, now)) {
+            as_unavailable(failure)
+        } else {
+            failure
+        }
+    }
+
     /// Makes a rejection by a full disk retryable if there is another region: either the leadership or the client is
     /// about to move. That region's health is not checked, because one late probe must not fail the write.
     pub(crate) fn retry_full_disk(&self, failure: Failure) -> Failure {
@@ -198,9 +228,15 @@ impl Shared {
         if !is_full || self.regions.len() == 1 {
             return failure;
         }
-        let error = ClientError::new(ErrorKind::Unavailable, error.reason(), error.message())
-            .with_object(error.object())
-            .with_action(error.action());
-        Failure { error, ..failure }
+        as_unavailable(failure)
     }
+}
+
+/// The same failure with a kind that is retried.
+fn as_unavailable(failure: Failure) -> Failure {
+    let error = &failure.error;
+    let error = ClientError::new(ErrorKind::Unavailable, error.reason(), error.message())
+        .with_object(error.object())
+        .with_action(error.action());
+    Failure { error, ..failure }
 }

@@ -250,6 +250,7 @@ impl Shared {
         observed.end(outcome.as_ref().err().map(|failure| &failure.error));
         let outcome = outcome.map_err(|failure| {
             if has_alternative {
+                let failure = self.retry_incomplete_copy(target.region, table, failure);
                 self.retry_full_disk(failure)
             } else {
                 failure

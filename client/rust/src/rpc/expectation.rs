@@ -8,7 +8,9 @@ use crate::rpc::credentials::Presented;
 use parking_lot::Mutex;
 use std::fmt;
 use std::sync::Arc;
-use tidemark_proto::{EXPECT_CLUSTER_HEADER, EXPECT_ID_HEADER, EXPECT_REGION_HEADER, IDENTITY_HEADER};
+use tidemark_proto::{
+    ALLOW_STALE_HEADER, EXPECT_CLUSTER_HEADER, EXPECT_ID_HEADER, EXPECT_REGION_HEADER, IDENTITY_HEADER,
+};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 
@@ -135,7 +137,11 @@ impl Expectation {
     /// The headers for a request with these credentials.
     pub(crate) fn headers(&self, presented: Arc<Presented>) -> Headers {
         let expected = self.known.lock().headers.clone();
-        Headers { presented, expected }
+        Headers {
+            presented,
+            expected,
+            allow_stale: false,
+        }
     }
 }
 
@@ -144,6 +150,8 @@ impl Expectation {
 pub(crate) struct Headers {
     pub(crate) presented: Arc<Presented>,
     expected: Arc<[(&'static str, AsciiMetadataValue)]>,
+    /// The request is a read that accepts a stale or incomplete copy.
+    pub(crate) allow_stale: bool,
 }
 
 impl Interceptor for Headers {
@@ -154,6 +162,9 @@ impl Interceptor for Headers {
         }
         for (name, value) in self.expected.iter() {
             metadata.insert(*name, value.clone());
+        }
+        if self.allow_stale {
+            metadata.insert(ALLOW_STALE_HEADER, AsciiMetadataValue::from_static("true"));
         }
         Ok(request)
     }

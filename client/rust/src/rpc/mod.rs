@@ -16,6 +16,7 @@ pub(crate) mod request_id;
 pub(crate) mod retry;
 pub(crate) mod routing;
 pub(crate) mod shared;
+pub(crate) mod stale_responses;
 pub(crate) mod target;
 #[cfg(test)]
 mod timeout_tests;

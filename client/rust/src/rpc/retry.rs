@@ -99,6 +99,11 @@ pub(crate) fn is_owner_change(error: &ClientError) -> bool {
     error.reason() == Reason::WritesFenced
 }
 
+/// Whether the request was refused because the region's copy of the table lacks writes. The node is not at fault.
+pub(crate) fn is_copy_refusal(error: &ClientError) -> bool {
+    matches!(error.reason(), Reason::CopyStale | Reason::CopyIncomplete)
+}
+
 /// A random number in `0.0..1.0`.
 pub(crate) fn jitter() -> f64 {
     rand::rng().random_range(0.0..1.0)
@@ -117,7 +122,7 @@ pub(crate) fn suggests_stale_schema(failure: &Failure) -> bool {
 /// Whether the target may not be the tablet's leader, and the failure names no other.
 pub(crate) fn suggests_wrong_leader(failure: &Failure) -> bool {
     match failure.delivery {
-        _ if is_owner_change(&failure.error) => false,
+        _ if is_owner_change(&failure.error) || is_copy_refusal(&failure.error) => false,
         Delivery::Unsent | Delivery::Lost => true,
         Delivery::Local | Delivery::Responded => {
             matches!(failure.error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable) && failure.leader.is_none()
@@ -132,7 +137,7 @@ pub(crate) fn suggests_bad_node(failure: &Failure) -> bool {
         Reason::FailedOver | Reason::WritesFenced | Reason::TabletSplit | Reason::RpoExceeded
     );
     match failure.delivery {
-        _ if is_region_wide => false,
+        _ if is_region_wide || is_copy_refusal(&failure.error) => false,
         Delivery::Local => false,
         Delivery::Unsent | Delivery::Lost => true,
         Delivery::Responded => {

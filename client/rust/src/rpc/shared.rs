@@ -9,9 +9,10 @@ use crate::rpc::credentials::Credentials;
 use crate::rpc::placement::TablePolicy;
 use crate::rpc::region::RegionState;
 use crate::rpc::retry::{
-    Idempotency, is_owner_change, suggests_bad_node, suggests_stale_schema, suggests_wrong_leader,
+    Idempotency, is_copy_refusal, is_owner_change, suggests_bad_node, suggests_stale_schema, suggests_wrong_leader,
 };
 use crate::rpc::routing::RoutingView;
+use crate::rpc::stale_responses::StaleCounts;
 use crate::rpc::target::Target;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -74,6 +75,7 @@ pub(crate) struct Shared {
     in_use: Mutex<BTreeSet<String>>,
     /// The tables that have an owner or weights. Never locked together with `failover`.
     pub(super) policies: Mutex<BTreeMap<String, TablePolicy>>,
+    pub(crate) stale_counts: StaleCounts,
 }
 
 impl Shared {
@@ -92,6 +94,7 @@ impl Shared {
             probes: watch::Sender::new(()),
             in_use: Mutex::default(),
             policies: Mutex::default(),
+            stale_counts: StaleCounts::default(),
             credentials,
             regions,
             options,
@@ -241,6 +244,10 @@ impl Shared {
                     _ if is_owner_change(&failure.error) => {}
                     // A scan of a tablet that has just split shows only that the routing is stale.
                     _ if failure.error.reason() == Reason::TabletSplit && idempotency == Idempotency::ReadOnly => {}
+                    // The region works, and the probes will show whether another one has a better copy.
+                    _ if is_copy_refusal(&failure.error) => {
+                        self.regions.iter().for_each(|region| region.probe_trigger.notify_one());
+                    }
                     // The region works, and it is its peer that lags.
                     _ if failure.error.reason() == Reason::RpoExceeded => {
                         self.record_event(target.region, Event::Served)

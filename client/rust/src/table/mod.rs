@@ -61,6 +61,8 @@ pub struct Table {
     /// The index of a pinned region, or `None` to let the client choose.
     pub(crate) region: Option<usize>,
     consistency: scan::Consistency,
+    /// Whether reads accept a stale or incomplete copy.
+    allows_stale: bool,
     /// Collects the receipts of this handle's writes, if the caller waits for the peers.
     receipts: Option<Arc<parking_lot::Mutex<peer_wait::Receipts>>>,
     /// The request ID of this handle's conditional writes, if the caller has chosen it.
@@ -72,6 +74,7 @@ pub struct Table {
 impl Table {
     pub(crate) fn new(shared: Arc<Shared>, name: &str) -> Table {
         Table {
+            allows_stale: shared.options.allow_stale,
             shared,
             name: name.into(),
             region: None,
@@ -267,12 +270,13 @@ impl Table {
                     deadline,
                     ..self.call(keys.first().map(|key| &key[..]), Idempotency::ReadOnly)
                 };
-                let attempt = |target: Target| {
+                let attempt = |mut target: Target| {
                     let mut request = request.clone();
+                    target.headers.allow_stale = self.allows_stale;
                     async move {
                         // Decoding packed cells requires the routing view's family IDs.
                         request.packed = target.view.is_some();
-                        let response = target.data().read(target.request(request)).await?.into_inner();
+                        let response = self.unwrap_read(target.data().read(target.request(request)).await?);
                         target.apply_redirect(response.redirect);
                         let mut rows: Vec<Row> = response.rows.into_iter().map(Row::from).collect();
                         for packed in &response.packed {

@@ -112,16 +112,18 @@ impl<R: QueryRequest> Query<R> {
                 let (route, view) = self.recovery.locate(&self.table).await?;
                 // After a failure any node will do: it finds the leaders itself.
                 let row = self.first_row.take();
-                let target = shared.target(route.region, Some(view), row.as_deref(), QUERY_TIMEOUT)?;
+                let mut target = shared.target(route.region, Some(view), row.as_deref(), QUERY_TIMEOUT)?;
+                target.headers.allow_stale = self.table.allows_stale;
                 (route, target, None)
             }
         };
         let is_progress = R::FIRST_IS_PROGRESS || stream.is_some();
         let (request, opening) = (&self.request, self.request.send(&target));
+        let table = &self.table;
         let rpc = async move {
             let mut stream = match stream {
                 Some(stream) => stream,
-                None => within(timeout, opening).await?.into_inner(),
+                None => table.unwrap_read(within(timeout, opening).await?),
             };
             loop {
                 let Some(message) = within(timeout, stream.message()).await? else {

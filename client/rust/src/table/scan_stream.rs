@@ -229,7 +229,8 @@ impl Scanner {
             return Err(no_tablet(&self.table.name));
         };
         let timeout = shared.options.request_timeout;
-        let target = shared.target_of(route.region, Some(view.clone()), Some(tablet), timeout)?;
+        let mut target = shared.target_of(route.region, Some(view.clone()), Some(tablet), timeout)?;
+        target.headers.allow_stale = self.table.allows_stale;
         let request = v1::ScanRequest {
             table: self.table.name.to_string(),
             // The token is valid only with the original ranges and limit. The server works out what remains.
@@ -245,7 +246,8 @@ impl Scanner {
         };
         // Do not send a timeout with the request, because it would also end a healthy stream. The per-message timeout
         // detects a stalled one.
-        let rpc = async { Ok(target.data().scan(request).await?.into_inner()) };
+        let table = &self.table;
+        let rpc = async { Ok(table.unwrap_read(target.data().scan(request).await?)) };
         let stream = shared.run_rpc(&target, route, Idempotency::ReadOnly, rpc).await?;
         Ok(Some(TabletStream {
             route,

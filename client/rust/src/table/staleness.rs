@@ -1,22 +1,59 @@
-//! Tells the caller whether a table's reads go to a region that may lack writes.
+//! Reads of a region that may lack writes: how the caller accepts them, and how the caller can tell.
 
 use super::Table;
 use crate::error::Result;
 use crate::failover::freshness::Freshness;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::shared::CachedStaleness;
+use crate::rpc::stale_responses::StaleResponses;
 use crate::rpc::target::Target;
 use std::time::Duration;
 use tidemark_proto::v1;
 use tokio::time::Instant;
+use tonic::Response;
 
 /// The servers update their own knowledge this often.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(1);
 
 impl Table {
-    /// True if reads go to a region that may lack writes of its peers now: the region has not caught up since an
-    /// outage, or it has been behind a peer or without contact for longer than the table's `max-rpo`. A client uses
-    /// such a region only if no better one responds. The call is cheap enough to make before every read.
+    /// Returns a handle whose reads a region does not refuse because its copy is stale or incomplete. See
+    /// [`ClientOptionsBuilder::allow_stale`](crate::ClientOptionsBuilder::allow_stale), which applies to all handles.
+    ///
+    /// Unlike that option, this does not let a handle fail over to an incomplete copy. [Pin](Table::in_region) the
+    /// handle to read such a copy.
+    pub fn allow_stale(&self) -> Table {
+        Table {
+            allows_stale: true,
+            ..self.clone()
+        }
+    }
+
+    /// Counts the responses to this client's reads of the table that came from a stale or incomplete copy. It sends no
+    /// request. If the counts are the same before and after a read, the copy was current by its node's knowledge.
+    ///
+    /// ```no_run
+    /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
+    /// let before = table.stale_responses();
+    /// let row = table.get("pump-17").await?;
+    /// if table.stale_responses() != before {
+    ///     println!("{row:?} may be out of date");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn stale_responses(&self) -> StaleResponses {
+        self.shared.stale_counts.of(&self.name)
+    }
+
+    /// Records what the response to a read says about the copy, and returns its content.
+    pub(super) fn unwrap_read<T>(&self, response: Response<T>) -> T {
+        self.shared.stale_counts.record(&self.name, response.metadata());
+        response.into_inner()
+    }
+
+    /// True if reads go to a region that may lack writes of its peers now: the region's copy is incomplete, or the
+    /// region has not caught up since an outage, or it has been behind a peer or without contact for longer than the
+    /// table's `max-rpo`. A client uses such a region only if no better one responds. To judge a read that has
+    /// happened, use [`Table::stale_responses`].
     ///
     /// A client with several regions answers from its probes. A client with one region, or a pinned handle, asks one
     /// node at most once a second. A node of 0.2.0 always reports `false`.
@@ -27,7 +64,9 @@ impl Table {
             self.node_count().await?;
             let placement = self.placement(Idempotency::ReadOnly, shared.deadline()).await;
             let region = placement.table.region;
-            return Ok(shared.read_failover(|failover, now| failover.staleness(region, &self.name, now).is_stale()));
+            return Ok(shared.read_failover(|failover, now| {
+                failover.is_incomplete(region, &self.name) || failover.staleness(region, &self.name, now).is_stale()
+            }));
         }
         let cache = shared.cached_staleness(self.region.unwrap_or(0), &self.name);
         let asked_at = Instant::now();
@@ -51,7 +90,8 @@ impl Table {
             });
             let response = target.cluster().probe(request).await?.into_inner();
             let freshness = Freshness::of(&response.region, &Vec::from_iter(&response.tables));
-            Ok(freshness.is_some_and(|freshness| freshness.staleness(&[]).is_stale()))
+            let is_incomplete = response.tables.iter().any(|table| table.incomplete);
+            Ok(is_incomplete || freshness.is_some_and(|freshness| freshness.staleness(&[]).is_stale()))
         };
         self.shared.call(self.call(None, Idempotency::ReadOnly), attempt).await
     }

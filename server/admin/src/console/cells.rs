@@ -10,6 +10,7 @@ use tidemark_base::{Error, Reason, Result, RowRange};
 use tidemark_proto::v1;
 use tidemark_services::convert::{row_key, wire_range};
 use tidemark_services::data::{aggregate, scan};
+use tidemark_services::readable::{Extent, Stale, admit};
 use tidemark_services::rpc::call::Call;
 use tidemark_services::rpc::errors::from_status;
 use tokio::sync::SemaphorePermit;
@@ -44,8 +45,9 @@ impl Console {
             rows_limit: ROWS_MAX as u64 + 1,
             ..Default::default()
         };
+        let stale = self.admit(table, Extent::ManyRows).await?;
         let keys = self.scan(request, |key, _| Value::from(escape(key))).await?;
-        Ok(json!({"more": keys.len() > ROWS_MAX, "rows": &keys[..keys.len().min(ROWS_MAX)]}))
+        Ok(json!({"stale": stale, "more": keys.len() > ROWS_MAX, "rows": &keys[..keys.len().min(ROWS_MAX)]}))
     }
 
     /// The newest cell of each of the first columns of a row.
@@ -60,8 +62,10 @@ impl Console {
             }),
             ..Default::default()
         };
+        let stale = self.admit(table, Extent::NamedRows).await?;
         let cells = self.scan(request, |_, one| cell(one)).await?;
-        Ok(json!({"more": cells.len() > COLUMNS_MAX, "cells": &cells[..cells.len().min(COLUMNS_MAX)]}))
+        let shown = &cells[..cells.len().min(COLUMNS_MAX)];
+        Ok(json!({"stale": stale, "more": cells.len() > COLUMNS_MAX, "cells": shown}))
     }
 
     /// The minimum, mean and maximum of a column per time bucket. `time` is in microseconds since the Unix epoch.
@@ -85,13 +89,22 @@ impl Console {
             interval: Some(v1::aggregate_request::Interval::BucketMicros(bucket_micros)),
             ..Default::default()
         };
+        let stale = self.admit(table, Extent::NamedRows).await?;
         let (_permit, call) = self.start_read().await?;
         let responses = aggregate::aggregate(&self.context, &call, request).await;
         let (mut responses, mut buckets) = (responses.map_err(|failure| failure.error)?, Vec::new());
         while let Some(response) = responses.next().await {
             buckets.extend(response.map_err(error)?.groups.iter().map(bucket));
         }
-        Ok(json!({"bucket_micros": bucket_micros, "buckets": buckets}))
+        Ok(json!({"stale": stale, "bucket_micros": bucket_micros, "buckets": buckets}))
+    }
+
+    /// Applies the rules of a client's read, and returns why the result may lack writes.
+    async fn admit(&self, table: &str, extent: Extent) -> Result<Option<&'static str>> {
+        let headers = MetadataMap::new();
+        let call = Call::new(&self.context.clock, &headers, READ_TIMEOUT);
+        let admitted = admit(&self.context, &call, &headers, table, extent).await;
+        Ok(admitted.map_err(|failure| failure.error)?.map(Stale::name))
     }
 
     /// Encodes each cell as it arrives, so that large values do not accumulate.

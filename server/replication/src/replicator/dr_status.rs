@@ -223,7 +223,7 @@ impl Replicator {
             _ => None,
         };
         let barrier = timeout(CATALOG_TIMEOUT, self.inner.catalog.read_barrier());
-        let (links, reports, barrier) = tokio::join!(self.status(only, false), self.inner.reports(), barrier);
+        let (links, reports, barrier) = tokio::join!(self.status(only, true), self.inner.reports(), barrier);
         Observation {
             started_ms,
             // It fails only for a table that was just dropped.
@@ -235,7 +235,7 @@ impl Replicator {
     }
 
     /// With `ask_all`, several nodes are asked and the best report counts: one may be cut off from a healthy majority.
-    async fn ask_facts(
+    pub(super) async fn ask_facts(
         &self,
         view: &CatalogView,
         peer: &PeerRecord,

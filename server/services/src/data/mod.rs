@@ -31,6 +31,7 @@ mod writers;
 
 use crate::access::{Authorization, authorize, authorize_later};
 use crate::context::ServiceContext;
+use crate::readable::{Extent, admit, handle_read};
 use crate::rpc::call::{
     DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, check_cluster, full_scan_timeout, handle,
 };
@@ -83,14 +84,24 @@ crate::service!(
 
         async fn read(&self, request: Request<v1::ReadRequest>) -> RpcResult<v1::ReadResponse> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { read::read(&self.context, &call, message).await };
-            handle(&self.context, "Data.Read", &metadata, DATA_TIMEOUT, work).await
+            let (context, metadata) = (&self.context, &metadata);
+            let work = |call| async move {
+                let extent = Extent::of_keys(message.rows.len());
+                let stale = admit(context, &call, metadata, &message.table, extent).await?;
+                Ok((stale, read::read(context, &call, message).await?))
+            };
+            handle_read(context, "Data.Read", metadata, DATA_TIMEOUT, work).await
         }
 
         async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { scan::scan(&self.context, &call, message).await };
-            handle(&self.context, "Data.Scan", &metadata, DATA_TIMEOUT, work).await
+            let (context, metadata) = (&self.context, &metadata);
+            let work = |call| async move {
+                let extent = Extent::of_ranges(&message.ranges);
+                let stale = admit(context, &call, metadata, &message.table, extent).await?;
+                Ok((stale, scan::scan(context, &call, message).await?))
+            };
+            handle_read(context, "Data.Scan", metadata, DATA_TIMEOUT, work).await
         }
 
         async fn check_and_mutate(
@@ -141,14 +152,24 @@ crate::service!(
 
         async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { aggregate::aggregate(&self.context, &call, message).await };
-            handle(&self.context, aggregate::METHOD, &metadata, QUERY_TIMEOUT, work).await
+            let (context, metadata) = (&self.context, &metadata);
+            let work = |call| async move {
+                let extent = Extent::of_ranges(&message.ranges);
+                let stale = admit(context, &call, metadata, &message.table, extent).await?;
+                Ok((stale, aggregate::aggregate(context, &call, message).await?))
+            };
+            handle_read(context, aggregate::METHOD, metadata, QUERY_TIMEOUT, work).await
         }
 
         async fn count(&self, request: Request<v1::CountRequest>) -> RpcResult<Self::CountStream> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { count::count(&self.context, &call, message).await };
-            handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
+            let (context, metadata) = (&self.context, &metadata);
+            let work = |call| async move {
+                let extent = Extent::of_ranges(&message.ranges);
+                let stale = admit(context, &call, metadata, &message.table, extent).await?;
+                Ok((stale, count::count(context, &call, message).await?))
+            };
+            handle_read(context, count::METHOD, metadata, QUERY_TIMEOUT, work).await
         }
 
         async fn read_backup_page(

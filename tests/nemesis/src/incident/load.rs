@@ -103,7 +103,8 @@ impl Load {
 
 /// Connects to these regions, the preferred one first.
 pub(super) async fn connect(addresses: &[String], regions: &[usize], deadline: Duration) -> Result<Client> {
-    let mut builder = ClientOptions::builder();
+    // A client of one region inspects that region's copy, in whatever state the incident has left it.
+    let mut builder = ClientOptions::builder().allow_stale(regions.len() == 1);
     for region in regions {
         builder = builder.region(REGIONS[*region], [addresses[*region].clone()]);
     }

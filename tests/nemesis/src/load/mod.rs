@@ -318,6 +318,8 @@ pub(crate) fn put(qualifier: &str, timestamp: i64, value: &str) -> Mutation {
 pub(crate) async fn connect(region: usize, addresses: &[String], retry_mode: RetryMode) -> Result<Client> {
     let builder = ClientOptions::builder()
         .region(REGIONS[region], addresses.to_vec())
+        // The checkers judge what each region has at any moment.
+        .allow_stale(true)
         .connect_timeout(Duration::from_millis(500))
         .request_timeout(Duration::from_millis(1_500));
     let retry = match retry_mode {

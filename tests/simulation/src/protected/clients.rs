@@ -224,7 +224,8 @@ async fn undo(table: &Table, undo: Undo) -> Result<u64, ClientError> {
 
 async fn read(table: &Table, region: usize, ms: u64, ledger: &Shared) -> Result<Cells, ClientError> {
     let request = ScanRequest::prefix(PREFIX).filter(Filter::new().as_of(at(ms)));
-    let rows: Result<Vec<Row>, _> = table.scan(request).try_collect().await;
+    // A read as of a time must be exact or fail by its own rule, also in a stale region.
+    let rows: Result<Vec<Row>, _> = table.allow_stale().scan(request).try_collect().await;
     let (mut ledger, reason) = (ledger.borrow_mut(), rows.as_ref().err().map(ClientError::reason));
     ledger.mark(TOO_OLD, reason == Some(Reason::HistoryUnavailable));
     ledger.mark(PEER_AWAITED, reason == Some(Reason::LinkNotReady));

@@ -9,7 +9,6 @@ use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
-use crate::live_region::warn_if_stale;
 use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_exported_row};
 use crate::signals::unless_stopped;
 use crate::syntax::bytes::escape;
@@ -148,7 +147,6 @@ async fn run_to_end(export: Export, context: &Context) -> Result<()> {
     let table = client
         .table(&export.table)
         .with_consistency(export.consistency.announce());
-    warn_if_stale(&table).await;
     warn_of_missing_columns(&table, &export.selection).await;
     let mut progress = Progress::default();
     let write = async |out: &mut dyn Write| {

@@ -5,7 +5,6 @@ use crate::columns::warn_of_missing_columns;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, for_each_chunk};
-use crate::live_region::warn_if_stale;
 use crate::output::print_record;
 use crate::syntax::selection::Selection;
 use futures::TryStreamExt;
@@ -42,7 +41,6 @@ pub(super) async fn run(export: Export, context: &Context) -> Result<()> {
     let table = client
         .table(&export.table)
         .with_consistency(export.consistency.announce());
-    warn_if_stale(&table).await;
     warn_of_missing_columns(&table, &export.selection).await;
     let selection = without_hidden(export.selection, &families)?;
 

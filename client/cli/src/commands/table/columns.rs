@@ -3,7 +3,6 @@
 use crate::columns::{FoundColumn, columns_of};
 use crate::context::Context;
 use crate::failure::Result;
-use crate::live_region::warn_if_stale;
 use crate::output::Printer;
 use crate::syntax::bytes::{escape, unescape};
 use clap::Args;
@@ -38,7 +37,6 @@ pub(crate) async fn run(columns: Columns, context: &Context) -> Result<()> {
     if columns.types {
         return list_types(&table, &columns.families, context).await;
     }
-    warn_if_stale(&table).await;
     let rows = RowRange::prefix(&unescape(columns.prefix.as_deref().unwrap_or_default())?);
     let newest = Filter::new().families(columns.families).latest(1);
     let found = columns_of(&table, ScanRequest::range(rows).filter(newest)).await?;

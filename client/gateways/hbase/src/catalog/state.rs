@@ -61,7 +61,8 @@ impl Store {
     pub(super) fn of_region(clients: &Clients, region: usize) -> Result<Store> {
         Ok(Store {
             admin: clients.main.admin().in_region_at(region)?,
-            table: clients.main.table(STATE_TABLE).in_region_at(region)?,
+            // Every request depends on this table, including those that a stale region still serves.
+            table: clients.main.table(STATE_TABLE).in_region_at(region)?.allow_stale(),
             region,
             clients: clients.clone(),
         })

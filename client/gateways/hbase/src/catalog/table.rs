@@ -9,7 +9,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::value::excerpt;
-use tidemark_client::{ColumnTypes, Family, Row, Table, TableInfo, Value, ValueType};
+use tidemark_client::{ColumnTypes, Family, Row, StaleResponses, Table, TableInfo, Value, ValueType};
 
 /// What `Bytes.toBytes(true)` returns.
 const TRUE: Bytes = Bytes::from_static(&[0xff]);
@@ -32,12 +32,13 @@ pub(crate) struct Region {
 }
 
 impl Target {
-    /// True if the Tidemark region that serves the reads may lack writes. HBase clients see this as `Result.isStale()`.
-    /// The read that follows reports any error.
-    pub(crate) async fn is_stale(&self) -> bool {
-        let Target::Region(region) = self else { return false };
-        // Boxed to keep the future of every read small.
-        Box::pin(region.table.table.is_stale()).await.unwrap_or(false)
+    /// Changes with each response from a Tidemark region that may lack writes. If it changes during a read, HBase
+    /// clients see `Result.isStale()`.
+    pub(crate) fn stale_responses(&self) -> StaleResponses {
+        match self {
+            Target::Meta => StaleResponses::default(),
+            Target::Region(region) => region.table.table.stale_responses(),
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::slice;
 use tidemark_base::limits::ROW_BYTES_MAX;
 use tidemark_base::value::excerpt;
-use tidemark_client::{ClientError, Filter, Reason, Row};
+use tidemark_client::{ClientError, Filter, Reason, Row, StaleResponses};
 use tokio::sync::Semaphore;
 
 /// Older clients expect the cells of a Get in the message, even if they use cell blocks otherwise.
@@ -33,7 +33,8 @@ struct Batch<'a> {
     catalog: &'a Catalog,
     large_gets: &'a Semaphore,
     target: Target,
-    is_stale: bool,
+    /// [`Target::stale_responses`] before the first read.
+    stale_before: StaleResponses,
     has_reloaded: bool,
     /// The answers, in the order of the Gets. The Gets that have no answer at the end are sent back.
     answers: Vec<Option<Result<Found>>>,
@@ -71,7 +72,7 @@ pub(crate) async fn get_many(gateway: &Gateway, target: &Target, gets: &[pb::Get
         catalog: &gateway.catalog,
         large_gets: &gateway.scanners.large_gets,
         target: target.clone(),
-        is_stale: target.is_stale().await,
+        stale_before: target.stale_responses(),
         has_reloaded: false,
         answers: vec![None; gets.len()],
         answer_bytes: 0,
@@ -166,7 +167,7 @@ impl Batch<'_> {
         Found {
             cells,
             exists,
-            is_stale: self.is_stale,
+            is_stale: self.target.stale_responses() != self.stale_before,
         }
     }
 

@@ -19,7 +19,7 @@ pub(crate) struct Found {
     pub(crate) cells: Vec<Cell>,
     /// Whether any cells exist. The field is set instead of `cells` if the Get asks only that.
     pub(crate) exists: Option<bool>,
-    /// See [`crate::catalog::Target::is_stale`].
+    /// See [`crate::catalog::Target::stale_responses`].
     pub(crate) is_stale: bool,
 }
 

@@ -79,6 +79,7 @@ async fn open(catalog: &Catalog, call: &Call, request: &pb::ScanRequest) -> Resu
         wants_cursor: scan.need_cursor_result(),
         request_bytes: 16 * call.message.len(),
         next_call_seq: 0,
+        stale_before: target.stale_responses(),
     }))
 }
 
@@ -93,7 +94,6 @@ async fn respond(
     // The table may have been disabled or dropped.
     let (catalog, target) = (&gateway.catalog, gateway.catalog.target(&open.region).await?);
     let _place = gateway.bulkheads.enter_for(&target, CallKind::Scan).await?;
-    let is_stale = target.is_stale().await;
     // The small scans of old clients close at once and continue after the last row, so they would lose part of a row.
     let is_resumable = request.client_handles_partials() && !request.close_scanner();
     let quota = Quota {
@@ -130,7 +130,7 @@ async fn respond(
         ttl: Some(SCANNER_LEASE.as_millis() as u32),
         more_results: Some(!has_ended),
         more_results_in_region: Some(has_more_in_region),
-        stale: is_stale.then_some(true),
+        stale: (target.stale_responses() != open.stale_before).then_some(true),
         heartbeat_message: is_heartbeat.then_some(true),
         cursor: cursor.map(|row| pb::Cursor { row: Some(row) }),
         scan_metrics: request.track_scan_metrics().then(|| take_metrics(&mut scanner.matcher)),

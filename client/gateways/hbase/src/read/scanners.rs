@@ -10,6 +10,7 @@ use crate::limits::{LARGE_GETS_MAX, SCANNER_LEASE, SCANNER_STREAM_IDLE, SCANNERS
 use crate::pb;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use tidemark_client::StaleResponses;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -29,6 +30,8 @@ pub(super) struct Open {
     /// The memory of that request, which parts of the scanner share.
     pub(super) request_bytes: usize,
     pub(super) next_call_seq: u64,
+    /// [`crate::catalog::Target::stale_responses`] before the first read.
+    pub(super) stale_before: StaleResponses,
 }
 
 /// The right to put a scanner back. Dropping it ends the scanner.
@@ -173,6 +176,7 @@ mod tests {
             wants_cursor: false,
             request_bytes,
             next_call_seq: 0,
+            stale_before: StaleResponses::default(),
         })
     }
 

@@ -18,7 +18,8 @@ pub(super) struct CheckpointRow {
 impl CheckpointRow {
     pub(super) fn new(client: &Client, arguments: &PublishArguments) -> CheckpointRow {
         CheckpointRow {
-            table: client.table(&arguments.checkpoint_table),
+            // An old token only repeats changes, and `check_table` handles a missing one.
+            table: client.table(&arguments.checkpoint_table).allow_stale(),
             row: arguments.checkpoint_row(),
         }
     }

@@ -99,11 +99,6 @@ impl Connection {
             _ => return Ok(Portal::new(Vec::new(), Stage::Command(command))),
         };
         let mut bound = self.planner.plan(&query, &self.settings, parameters).await?;
-        for table in self.planner.stale_tables() {
-            let message =
-                format!("the result may lack recent writes: no region that responds has caught up with {table}");
-            self.socket.feed(Error::warning(message)).await?;
-        }
         if let Delivery::Explain { verbose, analyze } = delivery {
             bound = explain(bound, verbose, analyze)?;
         }
@@ -184,7 +179,16 @@ impl Connection {
                 .await?;
             sent += 1;
         }
+        self.warn_of_stale_reads().await?;
         Ok(sent)
+    }
+
+    /// The warnings follow the rows, because only the nodes' responses say whether their copy was current.
+    async fn warn_of_stale_reads(&mut self) -> Result<()> {
+        for message in self.planner.take_stale_warnings() {
+            self.socket.feed(Error::warning(message)).await?;
+        }
+        Ok(())
     }
 
     /// Drivers expect one record in each message, and the header in the first.
@@ -208,6 +212,7 @@ impl Connection {
                 .await?;
         }
         self.socket.feed(Response::CopyDone(CopyDone::new())).await?;
+        self.warn_of_stale_reads().await?;
         Ok(sent)
     }
 

@@ -78,6 +78,9 @@ impl Catalog {
         assumed: &[Assumed],
     ) -> Result<Relation> {
         let (mut source, form) = self.source(table, name).await?;
+        if settings.allows_stale() {
+            source.table = source.table.allow_stale();
+        }
         if !self.columns.contains_key(&key(&source)) || (resamples && form == Form::Readings) {
             let filter = Selection::all().filter(&source);
             let sample = sample(&source, ScanRequest::all(), filter, SAMPLE_ROWS).await?;
@@ -221,7 +224,8 @@ async fn row_with(source: &Source, qualifier: Option<Bytes>) -> Option<String> {
 /// Reads the first rows of a scan. It stops when they have too many qualifiers.
 async fn sample(source: &Source, scan: ScanRequest, filter: Filter, rows: u64) -> Result<Sample> {
     let filter = filter.latest(1).strip_values();
-    let mut chunks = source.table.scan_chunks(scan.filter(filter).limit(rows));
+    // A sample only finds names. A stale region must still serve the queries for single devices that follow.
+    let mut chunks = source.table.allow_stale().scan_chunks(scan.filter(filter).limit(rows));
     let mut found = Sample::default();
     while found.qualifiers.len() <= COLUMNS_MAX
         && let Some(chunk) = chunks.try_next().await?

@@ -21,8 +21,8 @@ use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder};
 use datafusion::physical_plan::execute_stream;
 use datafusion::prelude::SessionConfig;
 use datafusion::sql::sqlparser::ast::Query;
-use std::collections::BTreeSet;
-use tidemark_client::Client;
+use std::collections::BTreeMap;
+use tidemark_client::{Client, StaleResponses, Table};
 
 /// The name of the only database, whichever one the client asks for.
 pub const DATABASE: &str = "tidemark";
@@ -31,8 +31,14 @@ pub const DATABASE: &str = "tidemark";
 pub struct Planner {
     catalog: Catalog,
     state: SessionState,
-    /// The tables of the latest plan whose region may lack writes.
-    stale_tables: BTreeSet<String>,
+    /// The tables that the connection's plans have named, by name.
+    read_tables: BTreeMap<String, ReadTable>,
+}
+
+struct ReadTable {
+    table: Table,
+    /// The stale responses that need no further warning.
+    reported: StaleResponses,
 }
 
 impl Planner {
@@ -58,13 +64,36 @@ impl Planner {
         Ok(Planner {
             catalog: Catalog::new(client),
             state,
-            stale_tables: BTreeSet::new(),
+            read_tables: BTreeMap::new(),
         })
     }
 
-    /// The tables of the latest [plan](Planner::plan) that are read from a region that has not caught up.
-    pub fn stale_tables(&self) -> &BTreeSet<String> {
-        &self.stale_tables
+    /// A warning for each table that has been read from a stale or incomplete copy since the last call.
+    pub fn take_stale_warnings(&mut self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, read) in &mut self.read_tables {
+            let responses = read.table.stale_responses();
+            if responses.incomplete != read.reported.incomplete {
+                warnings.push(format!(
+                    "the result may lack rows of any age: the copy of {name} is incomplete"
+                ));
+            } else if responses != read.reported {
+                warnings.push(format!(
+                    "the result may lack recent writes: no region that responds has caught up with {name}"
+                ));
+            }
+            read.reported = responses;
+        }
+        warnings
+    }
+
+    /// Includes the table in [`Planner::take_stale_warnings`] from now on. Its client may have been replaced.
+    fn watch(&mut self, table: &Table) {
+        let read = ReadTable {
+            table: table.clone(),
+            reported: table.stale_responses(),
+        };
+        self.read_tables.insert(table.name().to_owned(), read);
     }
 
     /// Binds a query, and looks up what it is missing. Each round finds another relation or column. Parameters without
@@ -72,7 +101,6 @@ impl Planner {
     pub async fn plan(&mut self, query: &Query, settings: &Settings, parameters: &mut Vec<Parameter>) -> Result<Bound> {
         let mut known = Known::default();
         let mut searches = Searches::default();
-        self.stale_tables.clear();
         loop {
             let mut inferred = parameters.clone();
             let mut binder = Binder::new(&known, settings, &self.state, &mut inferred);
@@ -99,10 +127,7 @@ impl Planner {
                 (Err(_), Some(Missing::Relation(table, name))) => {
                     let assumed = &searches.assumed;
                     let relation = self.catalog.relation(&table, &name, settings, false, assumed).await?;
-                    // The statement itself reports why the table cannot be read.
-                    if relation.source.table.is_stale().await.unwrap_or(false) {
-                        self.stale_tables.insert(table.clone());
-                    }
+                    self.watch(&relation.source.table);
                     known.relations.insert((table, name), relation);
                     false
                 }

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use tidemark_base::duration::parse_duration;
 
-const DEFAULTS: [(&str, &str); 22] = [
+const DEFAULTS: [(&str, &str); 23] = [
     ("TimeZone", "UTC"),
     ("statement_timeout", "0"),
     ("search_path", "public"),
     ("tidemark.pushdown", "on"),
     ("tidemark.row_type", "auto"),
+    ("tidemark.allow_stale", "off"),
     ("application_name", ""),
     ("client_min_messages", "notice"),
     ("extra_float_digits", "1"),
@@ -87,7 +88,7 @@ impl Settings {
                 (true, "")
             }
             "statement_timeout" => (duration(&value).is_some(), "milliseconds, or a time such as '30s'"),
-            "tidemark.pushdown" => (value == "on" || value == "off", "on or off"),
+            "tidemark.pushdown" | "tidemark.allow_stale" => (value == "on" || value == "off", "on or off"),
             "tidemark.row_type" => (matches!(&*value, "auto" | "text" | "bytea"), "auto, text or bytea"),
             "search_path" | "application_name" | "client_min_messages" | "extra_float_digits" => (true, ""),
             "DateStyle" => (value.to_uppercase().starts_with("ISO"), "ISO"),
@@ -135,6 +136,10 @@ impl Settings {
         self.values["tidemark.pushdown"] == "on"
     }
 
+    pub fn allows_stale(&self) -> bool {
+        self.values["tidemark.allow_stale"] == "on"
+    }
+
     pub fn timeout(&self) -> Duration {
         let own = duration(&self.values["statement_timeout"]).filter(|own| !own.is_zero());
         own.map_or(self.timeout_max, |own| own.min(self.timeout_max))
@@ -155,7 +160,7 @@ fn known(name: &str) -> Result<&'static str> {
     let found = DEFAULTS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
     found.map(|(known, _)| *known).ok_or_else(|| {
         let error = Error::new(code::UNDEFINED_OBJECT, format!("there is no setting {name}"));
-        error.hint("you can set TimeZone, statement_timeout, search_path and tidemark.pushdown")
+        error.hint("you can set TimeZone, statement_timeout, search_path, tidemark.allow_stale and tidemark.pushdown")
     })
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Failover, has_elapsed};
 use crate::failover::freshness::{Freshness, LAG_MS_USUAL_MAX, Staleness};
-use crate::failover::health::Health;
+use crate::failover::health::{Health, Presence};
 use tokio::time::Instant;
 
 impl Failover {
@@ -15,6 +15,16 @@ impl Failover {
         let other_regions = (0..self.regions.len()).filter(|at| *at != region);
         let others: Vec<&Freshness> = other_regions.filter_map(of_region).collect();
         own.staleness(&others)
+    }
+
+    /// Whether the region has the table, but not all of its data.
+    pub(crate) fn is_incomplete(&self, region: usize, table: &str) -> bool {
+        self.regions[region].presence(table) == Some(Presence::Incomplete)
+    }
+
+    /// Whether a region other than `region` can serve a complete copy of the table.
+    pub(crate) fn has_complete_copy_elsewhere(&self, region: usize, table: &str, now: Instant) -> bool {
+        (0..self.regions.len()).any(|at| at != region && self.can_fill(at, table, now))
     }
 
     /// Returns the worst staleness among the region's copies of all tables in use.

@@ -3,7 +3,7 @@
 use super::ownership::{EAST, WEST, change, first};
 use super::rounds::{copy, join, with_west};
 use super::*;
-use crate::{MemberRole, OwnershipChange, RolledBack, RoundMember, RoundPlan, RoundStep};
+use crate::{MemberRole, OwnershipChange, RolledBack, RoundMember, RoundPlan, RoundStep, ServedReads};
 use tidemark_base::CopyState::{self, Behind, Complete, Degraded, Diverged, Merging, Partial, Unlinked};
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
 use tidemark_base::{CopyUse, WriteKind};
@@ -98,6 +98,47 @@ fn the_fence_and_schema_changes_follow_the_state() {
             (!state.allows(CopyUse::ChangeSchema)).then_some(Reason::CopyIncomplete),
             "{state}"
         );
+    }
+}
+
+fn served_reads(fixture: &Fixture) -> ServedReads {
+    fixture.table("t").served_reads(EAST.0, EAST.1)
+}
+
+/// INV-173.
+#[test]
+fn reads_follow_the_state_but_a_merge_does_not_stop_those_of_the_owner() {
+    for state in STATES {
+        let is_served = state.allows(CopyUse::Read) || state == Merging;
+        let expected = if is_served { ServedReads::All } else { ServedReads::None };
+        assert_eq!(served_reads(&fixture_in(state)), expected, "{state}");
+    }
+}
+
+/// INV-173.
+#[test]
+fn a_merge_stops_only_the_reads_of_a_region_that_is_added() {
+    for (mode, owner, role, resync, expected) in [
+        (ActiveActive, EAST, MemberRole::Merging, false, ServedReads::All),
+        (ActiveActive, WEST, MemberRole::Merging, false, ServedReads::All),
+        (ActiveActive, EAST, MemberRole::Joining, false, ServedReads::All),
+        (ActiveActive, WEST, MemberRole::Joining, true, ServedReads::All),
+        (ActiveActive, WEST, MemberRole::Joining, false, ServedReads::NamedRows),
+        (ActivePassive, EAST, MemberRole::Joining, true, ServedReads::All),
+        (ActivePassive, WEST, MemberRole::Joining, false, ServedReads::None),
+        (ActivePassive, WEST, MemberRole::Merging, false, ServedReads::None),
+    ] {
+        let mut fixture = Fixture::ready();
+        let mut plan = RoundPlan {
+            ownership: Some(first(mode, owner)),
+            resync,
+            ..with_west(role)
+        };
+        plan.members[0].found.has_rows = true;
+        fixture.run(join("t", 1, plan)).unwrap();
+        fixture.advance(1, [copy(true)]);
+        assert_eq!(fixture.copy_state(), Merging);
+        assert_eq!(served_reads(&fixture), expected, "{mode} {owner:?} {role:?} {resync}");
     }
 }
 

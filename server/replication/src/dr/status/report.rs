@@ -102,11 +102,13 @@ pub(crate) fn link_facts(here: &str, link: &LinkStatus, started_ms: u64) -> Link
         (true, 0) => (Some(link.rpo_ms), started_ms.saturating_sub(link.rpo_ms)),
         (true, _) => (Some(link.rpo_ms), watermark_ms),
     };
+    let exact_streams = link.streams.iter().filter(|stream| stream.lag_exact);
     LinkFacts {
         peer: peer.clone(),
         rpo_ms,
         complete_through_ms,
         lag_ms: (streams && link.lag_exact).then_some(link.lag_ms),
+        certain_lag_ms: exact_streams.map(|stream| stream.lag_ms).max(),
         stalled,
         needs_resync: link.broken || link.state() == StreamState::Expired,
         problems,

@@ -23,6 +23,7 @@ mod rpo;
 mod schema;
 mod slow_link;
 mod splits;
+mod stale_reads;
 mod status;
 mod switchover;
 mod undo;

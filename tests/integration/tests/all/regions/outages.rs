@@ -32,7 +32,7 @@ fn cli_of_both(cluster: &TestCluster) -> Result<Tidemark> {
     Tidemark::new(&[format!("tidemark://east={}/west={}", address(EAST), address(WEST))])
 }
 
-/// Waits for a read that succeeds and warns. The CLI omits the warning if the region takes seconds to respond.
+/// Waits for a read that succeeds and warns.
 async fn wait_for_stale_warning(cli: &Tidemark) -> Result<()> {
     wait_for("a read with a warning", TIMEOUT, || async {
         let output = cli.run(&["count", TABLE, "--prefix", "outage"]).await?;
@@ -101,14 +101,19 @@ async fn a_client_that_reaches_only_a_cut_off_region_can_tell() {
         wait_until(EAST, true).await?;
         wait_for_stale_warning(&cluster.cli(EAST)?).await?;
 
-        // A failover declares east lost, so west is the best copy from then on.
+        // INV-175: east goes on taking puts after the failover, so west goes on warning.
         wait_until(WEST, true).await?;
         eventually(&cluster.cli(WEST)?, &["dr", "failover", TABLE, "--force", "--yes"]).await?;
-        wait_until(WEST, false).await?;
-        ensure!(cluster.table(EAST).is_stale().await?);
+        put_rows(&cluster.table(EAST), "late", 1).await?;
+        for region in [WEST, EAST] {
+            let output = cluster.cli(region)?.run(&["scan", TABLE, "--prefix", "late"]).await?;
+            ensure!(output.code == 0 && output.stderr.contains(STALE_WARNING), "{output:?}");
+        }
 
         proxies.iter().for_each(|proxy| proxy.set_cut(false));
         wait_until(EAST, false).await?;
+        wait_until(WEST, false).await?;
+        expect_rows(&cluster.table(WEST), "late", 1).await?;
         expect_rows(&cluster.table(EAST), "outage", 20).await
     })
     .await;
