@@ -402,7 +402,7 @@ impl TableRecord {
                 id: round.id,
                 // INV-90: no region prevails in `enable`, so its result is the same wherever it runs.
                 coordinator: round.coordinator == region && round.plan.resync,
-                keeps_history: round.plan.keeps_history,
+                keeps_history: round.plan.keeps_history_in(region),
             }),
             families: self.families.iter().map(|family| family.settings.clone()).collect(),
             dropped: self.dropped_families(),

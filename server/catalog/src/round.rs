@@ -110,6 +110,13 @@ impl RoundPlan {
         self.members.iter().find(|member| member.name == name)
     }
 
+    /// True if the round leaves the history window of `region` in place. The window of an empty table that `enable`
+    /// fills may be older than that of the rows, so it starts again (INV-116).
+    pub(crate) fn keeps_history_in(&self, region: RegionId) -> bool {
+        let here = self.members.iter().find(|member| member.region == region);
+        self.keeps_history && (self.resync || here.is_some_and(|here| here.found.has_rows))
+    }
+
     /// True if a node of release 0.2.0 or earlier has made the plan of this round.
     ///
     /// The plan cannot name its release in a new field, because a node of 0.2.0 refuses a plan with an unknown field.

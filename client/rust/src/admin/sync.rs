@@ -30,8 +30,10 @@ pub struct LinkOptions {
     /// of a table without links, and otherwise requires that it is the owner.
     pub mode: Option<ReplicationMode>,
     /// For [`Admin::enable_replication_with`] only: merges copies whose link was disabled, even if that may undo
-    /// increments or locks.
+    /// increments or locks. It implies [`confirmed`](field@Self::confirmed).
     pub force: bool,
+    /// For [`Admin::enable_replication_with`] only: accepts the consequences that [`Admin::plan_replication`] lists.
+    pub confirmed: bool,
 }
 
 impl LinkOptions {
@@ -58,11 +60,20 @@ impl LinkOptions {
         self.force = force;
         self
     }
+
+    /// Sets [`confirmed`](field@Self::confirmed).
+    pub fn confirmed(mut self, confirmed: bool) -> LinkOptions {
+        self.confirmed = confirmed;
+        self
+    }
 }
 
 impl Admin {
-    /// Enables bidirectional replication of a table, in both regions. Their existing data is merged in the background;
-    /// see [`Admin::wait_for_sync`].
+    /// Enables bidirectional replication of a table, in both regions. Existing data is copied in the background; see
+    /// [`Admin::wait_for_sync`]. The nodes then link the table's rollups too.
+    ///
+    /// Fails with `WOULD_LOSE_DATA`, and changes nothing, if both regions have rows or if the link would end a history
+    /// window. To accept that, use [`LinkOptions::confirmed()`].
     pub async fn enable_replication(&self, table: &str, peer: &str) -> Result<EnableOutcome> {
         self.enable_replication_with(table, peer, LinkOptions::default()).await
     }
@@ -74,11 +85,21 @@ impl Admin {
         peer: &str,
         options: LinkOptions,
     ) -> Result<EnableOutcome> {
+        self.enable(table, peer, options, false).await
+    }
+
+    /// Returns what [`Admin::enable_replication_with`] would do, without changing anything. If the result has
+    /// `consequences`, the link needs [`LinkOptions::confirmed()`].
+    pub async fn plan_replication(&self, table: &str, peer: &str, options: LinkOptions) -> Result<EnableOutcome> {
+        self.enable(table, peer, options, true).await
+    }
+
+    async fn enable(&self, table: &str, peer: &str, options: LinkOptions, dry_run: bool) -> Result<EnableOutcome> {
         let request = v1::EnableReplicationRequest {
             table: table.to_owned(),
             peer: peer.to_owned(),
             options: Some(options.into()),
-            dry_run: false,
+            dry_run,
         };
         let enable =
             |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
@@ -216,7 +237,7 @@ impl From<LinkOptions> for v1::LinkOptions {
             backlog_budget: options.backlog_budget,
             mode: super::dr::wire_mode(options.mode),
             force: options.force,
-            confirmed: false,
+            confirmed: options.confirmed,
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::link::admin::LinkOptions;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_base::ClusterVersion;
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result};
 use tidemark_catalog::CatalogView;
 use tidemark_runtime::{Tasks, next_tick};
 
@@ -55,15 +55,28 @@ impl Replicator {
                 continue;
             }
             let MissingLink { rollup, peer } = &link;
-            // Never confirmed: a table with rows that has the rollup's name in the peer is not merged (INV-179).
-            match Box::pin(self.enable_with(rollup, peer, LinkOptions::default())).await {
-                Ok(_) => tracing::info!(rollup, peer, "the rollup is replicated like its source"),
+            match Box::pin(self.link_rollup(rollup, peer)).await {
+                Ok(()) => tracing::info!(rollup, peer, "the rollup is replicated like its source"),
                 Err(error) => {
                     tracing::warn!(rollup, peer, %error, "cannot replicate the rollup like its source");
                     retry_at.insert(link, clock.monotonic() + RETRY_DELAY);
                 }
             }
         }
+    }
+
+    /// Creates the rollup in the peer. A table that has its name there is left alone, because no operator has asked
+    /// for a link with that table (INV-179).
+    async fn link_rollup(&self, rollup: &str, peer: &str) -> Result<()> {
+        let options = LinkOptions::default();
+        if !self.plan_enable(rollup, peer, options).await?.created_at_peer {
+            let message = format!("{peer} already has a table {rollup}");
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::TableExists, message);
+            return Err(error.action(format!(
+                "to link both: tidemark replication enable {rollup} --peer {peer}"
+            )));
+        }
+        self.enable_with(rollup, peer, options).await.map(drop)
     }
 }
 

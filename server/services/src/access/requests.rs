@@ -149,12 +149,19 @@ inspect! { m;
         json!({"peer": peer.name, "region_id": peer.region_id, "addresses": peer.addresses})
     })),
     v1::RemovePeerRequest => cluster().action(json!({"peer": m.name})),
-    v1::EnableReplicationRequest | v1::SetLinkOptionsRequest => table(&m.table).action(json!({
+    v1::EnableReplicationRequest => table(&m.table).action(json!({
         "peer": m.peer,
         "copy_rate": m.options.and_then(|options| options.copy_rate),
         "backlog_budget": m.options.and_then(|options| options.backlog_budget),
         "mode": m.options.filter(|options| options.mode != 0).map(|options| options.mode().as_str_name()),
         "force": m.options.is_some_and(|options| options.force).then_some(true),
+        "confirmed": m.options.is_some_and(|options| options.confirmed).then_some(true),
+        "dry_run": m.dry_run.then_some(true),
+    })),
+    v1::SetLinkOptionsRequest => table(&m.table).action(json!({
+        "peer": m.peer,
+        "copy_rate": m.options.and_then(|options| options.copy_rate),
+        "backlog_budget": m.options.and_then(|options| options.backlog_budget),
     })),
     v1::ResyncReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "dry_run": m.dry_run})),
     v1::DisableReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "local_only": m.local_only})),
