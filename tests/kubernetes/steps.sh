@@ -90,7 +90,7 @@ install_regions() {
     follow Install
     follow "Replicate a table"
     # The later steps check that every writer follows the owner, which only this mode requires.
-    tidemark --profile east dr mode telemetry active-passive
+    tidemark --profile east dr mode telemetry active-passive --yes
     expect "restarts of nodes" "$(node_stops)" 0
     grep -q '"event":"action".*alice.*CreateTable' "$LAB"/east/pods/tidemark-?.log || fail "no audit log on stdout"
 }
