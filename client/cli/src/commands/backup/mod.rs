@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::live_region::{self, Need};
 use crate::output::{Printer, print_record};
-use crate::syntax::selection::{CellSelection, Selection};
+use crate::syntax::selection::{CellSelection, NamedRows, Selection};
 use crate::syntax::size::format_size;
 use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
@@ -175,6 +175,7 @@ Examples:
   tidemark backup restore --from s3://backups/tidemark --table telemetry_restored
   tidemark backup restore --from s3://backups/tidemark --table telemetry --newest-first
   tidemark backup restore --from /mnt/backups --source telemetry --table archive --no-ttl
+  tidemark backup restore --from /mnt/backups --table two_pumps --row pump-1 --row pump-7
   tidemark backup restore --from /mnt/backups --table pumps --prefix pump- --since 2026-03-01T00:00:00Z",
     after_help = "\
 The table is loaded under a temporary name and renamed once its counts agree with the backup. After an interruption, \
@@ -194,6 +195,8 @@ pub(crate) struct Restore {
     /// Choose among the backups of this region; required if the location has several
     #[arg(long, value_name = "REGION", conflicts_with = "backup")]
     source_region: Option<String>,
+    #[command(flatten)]
+    named: NamedRows,
     /// Only rows whose key starts with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
@@ -226,6 +229,7 @@ pub(crate) struct Restore {
 impl Restore {
     fn options(&self) -> Result<RestoreOptions> {
         let selection = Selection {
+            named: self.named.clone(),
             prefix: self.prefix.clone(),
             start: self.start.clone(),
             end: self.end.clone(),
@@ -238,7 +242,7 @@ impl Restore {
         };
         Ok(RestoreOptions {
             table: self.table.clone(),
-            rows: vec![selection.range()?],
+            rows: selection.ranges()?,
             timestamps: selection.cells.timestamps()?,
             without_ttl: self.no_ttl,
             newest_first: self.newest_first,
@@ -614,6 +618,11 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
     }
     if let Some(cells) = restored.expired_cells.filter(|cells| *cells > 0 && !restore.no_ttl) {
         eprintln!("warning: {cells} of the cells have expired since the backup; to see them, restore with --no-ttl");
+    }
+    let named = options.rows.len() as u64;
+    if !restore.named.keys.is_empty() && restored.rows < named {
+        let found = restored.rows;
+        eprintln!("warning: the backup has selected cells of only {found} of the {named} rows that you named");
     }
     for note in &restored.notes {
         eprintln!("note: {note}");

@@ -167,6 +167,31 @@ async fn a_restored_table_has_the_settings_of_the_original() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_can_name_single_rows() {
+    run_test(async {
+        let f = Fixture::start().await?;
+        let backups = f.cluster.world.root().join("backups").display().to_string();
+        f.ok("table create t --family m:type=float64 --family meta --split-at q")
+            .await?;
+        for row in ["pump-1", "pump-10", "pump-2", "pump-3", "valve-1"] {
+            f.ok(&format!("put t {row} m:v=1 meta:site=oslo")).await?;
+            f.ok(&format!("put t {row} m:v=2 --timestamp -3d")).await?;
+        }
+        f.ok(&format!("backup create t --to {backups}")).await?;
+        let rows = "--row valve-1 --row pump-1 --row pump-3 --row pump-1 --row absent";
+        let restored = run(&f.cli, &format!("backup restore --from {backups} --table some {rows}")).await?;
+        ensure!(restored.code == 0, "{restored:?}");
+        ensure!(restored.stderr.contains("only 3 of the 4 rows"), "{restored:?}");
+        let expected = f.ok(&format!("export t {rows}")).await?;
+        ensure!(expected.matches("pump-1").count() == 3, "{expected}");
+        ensure!(f.ok("export some").await? == expected);
+        ensure!(settings(&f.cli, "some").await?["tablets"] == 2);
+        Ok(())
+    })
+    .await;
+}
+
 /// Waits until health reports exactly these tables as unreplicated.
 async fn wait_unreplicated(cluster: &TestCluster, expected: &[&str]) -> Result<()> {
     wait_for("health to name the unreplicated tables", TIMEOUT, || async {
