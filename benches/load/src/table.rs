@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ErrorKind, Family, Table, TableSpec, ValueType};
+use tidemark_client::{Admin, Client, ErrorKind, Family, Table, TableSpec, ValueType};
 
 /// The family that everything is written to.
 pub const FAMILY: &str = "m";
@@ -45,8 +45,8 @@ pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<V
     create_typed(client, name, layout, ValueType::Float64, split_at, fresh).await
 }
 
-/// Creates the table, dropping it first if `fresh`, and waits until every tablet has a leader. An existing table keeps
-/// its layout and tablets.
+/// Creates the table, and waits until every tablet has a leader. With `fresh`, it first drops the table of an earlier
+/// benchmark. Otherwise an existing table keeps its layout and tablets.
 pub async fn create_typed(
     client: &Client,
     name: &str,
@@ -66,17 +66,33 @@ pub async fn create_with(
     split_at: Vec<Vec<u8>>,
     fresh: bool,
 ) -> Result<Table> {
-    let admin = client.admin();
+    let admin = client.admin().in_region_at(0)?;
     if fresh {
-        match admin.drop_table(name).await {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
+        drop_earlier(&admin, name).await?;
     }
-    let spec = TableSpec::new(name, [family]).split_at(split_at).if_not_exists(true);
+    let spec = TableSpec::new(name, [family])
+        .split_at(split_at)
+        .benchmark(true)
+        .if_not_exists(true);
     admin.create_table(spec).await?;
     wait_for_leaders(client, name).await?;
     Ok(client.table(name))
+}
+
+/// Drops the table of an earlier run, if there is one. Any other table of that name is an error.
+async fn drop_earlier(admin: &Admin, name: &str) -> Result<()> {
+    let table = match admin.get_table(name).await {
+        Ok(table) => table,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+    ensure!(
+        table.is_benchmark,
+        "table {name} was not created by a benchmark, and this run would drop it; choose another --table, or drop it \
+         yourself: tidemark table drop {name}"
+    );
+    admin.drop_table(name).await?;
+    Ok(())
 }
 
 /// Opens a table that was loaded earlier.

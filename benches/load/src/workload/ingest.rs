@@ -33,7 +33,7 @@ pub struct Ingest {
     /// Table name; created if it does not exist
     #[arg(long, default_value = "bench")]
     pub table: String,
-    /// Drop the table first
+    /// Drop the table first; refused unless a benchmark has created it
     #[arg(long)]
     pub fresh: bool,
     /// Storage layout of a new table

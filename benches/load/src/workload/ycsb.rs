@@ -84,7 +84,7 @@ pub struct Ycsb {
     /// Initial number of rows
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub records: u64,
-    /// Table name; created if it does not exist
+    /// Table name; without --loaded, a table that an earlier benchmark has created is dropped
     #[arg(long, default_value = "ycsb")]
     pub table: String,
     /// Skip the initial load and reuse the rows of an earlier run

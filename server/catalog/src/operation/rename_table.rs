@@ -42,6 +42,8 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: 
     let former_name = std::mem::replace(&mut table.name, name.to_owned());
     let former_history = table.history.clone();
     table.renamed = true;
+    // The operator has taken the table over, so no benchmark may drop it.
+    table.is_benchmark = false;
     // No region owns a table with the new name, and no standby could take it over.
     if let Some(ours) = &mut table.ownership {
         (ours.mode, ours.failback) = (ReplicationMode::ActiveActive, Default::default());

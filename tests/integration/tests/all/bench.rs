@@ -99,6 +99,51 @@ async fn every_ycsb_mix_reports_its_operations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_benchmark_drops_only_a_table_of_a_benchmark() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        let (tidemark, client) = (cluster.cli(0)?, &cluster.clients[0]);
+        let load = [
+            "ingest",
+            "--devices",
+            "2",
+            "--points",
+            "1",
+            "--metrics",
+            "1",
+            "--no-settle",
+        ];
+        report(&tidemark, &load).await?;
+        let table = client.admin().get_table("bench").await?;
+        ensure!(table.is_benchmark && table.history_window.is_none(), "{table:?}");
+        // The name is that of the table of `bench idle`, which has no --table.
+        tidemark.ok(&["table", "rename", "bench", "bench-idle"]).await?;
+        tidemark.ok(&["table", "create", "mine", "--family", "m"]).await?;
+        tidemark.ok(&["put", "mine", "row", "m:q=1"]).await?;
+
+        let pid = cluster.world.regions[0].nodes[0]
+            .pid()
+            .context("the node is not running")?;
+        for line in [
+            "bench ycsb --mix c --table mine",
+            "bench ingest --fresh --table mine",
+            "bench fleet --table mine",
+            &format!("bench idle --tablets 1 --server-pids {pid}"),
+        ] {
+            let arguments = Vec::from_iter(line.split(' '));
+            tidemark
+                .rejected(&arguments, 1, &["not created by a benchmark"])
+                .await?;
+        }
+        for (table, cells) in [("mine", 1), ("bench-idle", 2)] {
+            ensure!(client.table(table).count(ScanRequest::all()).await?.cells == cells);
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lag_is_measured_between_two_regions() {
     run_test(async {
         let cluster = TestCluster::two(1).await?;

@@ -83,7 +83,7 @@ pub struct FleetRun {
     /// The client API to write with: writer or mutate-rows
     #[arg(long, value_enum, default_value_t = Api::Writer, hide_possible_values = true)]
     pub api: Api,
-    /// Table name; an existing table of this name is dropped
+    /// Table name; a table that an earlier benchmark has created is dropped
     #[arg(long, default_value = "bench-fleet")]
     pub table: String,
     /// Replicate the table to the region of --region-addresses, and measure the lag
