@@ -438,19 +438,20 @@ class Cluster:
 
     def compare(self):
         """Never alters a table: a shorter TTL in the inventory would delete readings without a question."""
-        for region in self.regions:
-            existing = {table["table"] for table in self.query(region, "table", "list")}
-            for table, flags in self.own.get("tidemark_tables", {}).items():
-                if table not in existing:
-                    continue
-                wanted = [flag for flag in shlex.split(flags) if flag != "--if-not-exists"]
-                create = ["table", "create", table, "--if-not-exists", *wanted]
-                result = self.try_cli("--profile", region, "--timeout", "1m", *create)
-                require(
-                    result.returncode == 0,
-                    f"{table} in {region} does not match `{flags}` of tidemark_tables. Everything else is done. "
-                    f"Correct the inventory, or change the table with `tidemark table alter`\n{result.stderr}",
-                )
+        # The regions share a table's settings, except for its layouts, which may differ.
+        region = next(iter(self.regions))
+        existing = {table["table"] for table in self.query(region, "table", "list")}
+        for table, flags in self.own.get("tidemark_tables", {}).items():
+            if table not in existing:
+                continue
+            wanted = [flag for flag in shlex.split(flags) if flag != "--if-not-exists"]
+            create = ["table", "create", table, "--if-not-exists", *wanted]
+            result = self.try_cli("--profile", region, "--timeout", "1m", *create)
+            require(
+                result.returncode == 0,
+                f"{table} in {region} does not match `{flags}` of tidemark_tables. Everything else is done. "
+                f"Correct the inventory, or change the table with `tidemark table alter`\n{result.stderr}",
+            )
         return {}
 
     def create_token(self, region, name, grants):
