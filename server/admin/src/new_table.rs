@@ -7,10 +7,8 @@ use tidemark_base::rollup::STATUS_FAMILY;
 use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result, limits};
 use tidemark_catalog::{CatalogView, Command, FamilySpec, InitialSettings, RequestId};
 use tidemark_proto::{HISTORY_MS_DEFAULT, v1};
+use tidemark_replication::DRILL_FAMILY;
 use tidemark_services::convert;
-
-/// The family in which a drill writes its probes. The drills of release 0.3.0 did not remove it.
-const DRILL_FAMILY: &str = "_drill";
 
 /// Converts a length of a request. The catalog refuses one that is too long.
 pub(crate) fn micros(ms: u64) -> i64 {

@@ -68,8 +68,8 @@ mod witness;
 pub use backlog::DiskSpace;
 pub use call::{PeerCall, PeerReply, TabletCall, TabletReply};
 pub use copy::ShipCopy;
-pub use dr::SwitchoverOutcome;
 pub use dr::status::wire_ownership;
+pub use dr::{DRILL_FAMILY, SwitchoverOutcome};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
 pub use peer_wait::{PEER_WAIT_MAX, PeerPending, Receipt};
 pub use protocol::{

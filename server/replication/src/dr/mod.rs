@@ -39,6 +39,9 @@ use tidemark_catalog::{
 };
 use tidemark_runtime::{CancellationToken, Tasks};
 
+/// The family of type int64 that a drill adds to a table for its probes, and drops at its end.
+pub const DRILL_FAMILY: &str = "_drill";
+
 /// How long a region waits to hear of newer epochs. A dead peer must not delay it for longer.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a region's tablets may take to apply a schema. It allows for an election.

@@ -11,6 +11,7 @@
 //! a region that applied the change later could delete what has been written or kept meanwhile.
 
 use crate::call::PeerCall;
+use crate::dr::DRILL_FAMILY;
 use crate::link::admin::LinkAdmin;
 use crate::link::drift::sends_schema;
 use crate::link::round::MemberState;
@@ -18,7 +19,7 @@ use crate::peer_check::{check_peer, known_peer};
 use crate::protocol::RegionIdentity;
 use futures::future::{join, join_all, try_join, try_join_all};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{ClusterVersion, Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{
     CatalogView, Command, CommandOutput, FamilyChange, FamilyRecord, MergeMode, RetentionScope, SchemaChange, Stamp,
     TableFamilies, TableRecord,
@@ -34,6 +35,16 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(12);
 /// Delay between two attempts to apply a change.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// A region of release 0.3.0 would report the probes of a drill as a gap to the readers of its change stream.
+fn check_drop_of_probes(table: &TableRecord, drop: &[String]) -> Result<()> {
+    let may_have_old_readers = table.changes_micros > 0 && table.versions.shared < ClusterVersion::SAFE_DEFAULTS;
+    if !may_have_old_readers || !drop.iter().any(|family| family == DRILL_FAMILY) {
+        return Ok(());
+    }
+    let message = format!("dropping {DRILL_FAMILY} during the upgrade would cause a gap in the change stream");
+    Err(refusal(Reason::InUse, message).action("first run in every region: tidemark cluster finalize"))
+}
+
 impl LinkAdmin {
     /// See [`crate::Replicator::alter_table`]. `address_check` says whether this node may call the peers.
     pub(crate) async fn alter_table(&self, command: Command, address_check: Result<()>) -> Result<CommandOutput> {
@@ -47,6 +58,7 @@ impl LinkAdmin {
         let view = self.catalog.view();
         if let Some(table) = view.table(name) {
             table.check_keeps_versions(set)?;
+            check_drop_of_probes(table, drop)?;
         }
         let needs_peers = |table: &&TableRecord| !scope.is_empty() && table.live_links().next().is_some();
         let Some(table) = view.table(name).filter(needs_peers) else {

@@ -113,7 +113,8 @@ async fn offsets_are_committed_again_once_the_link_is_back() -> Result<()> {
     ingest.wait_metric("stalled_seconds", |seconds| seconds > 2).await?;
     ensure!(broker.committed()? == 10);
 
-    east.admin().enable_replication(TABLE, "west").await?;
+    let merge = LinkOptions::default().confirmed(true);
+    east.admin().enable_replication_with(TABLE, "west", merge).await?;
     broker.wait_committed(20).await?;
     ensure!(rows(&west, "").await?.len() == 20);
     Ok(())

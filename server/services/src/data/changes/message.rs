@@ -5,9 +5,11 @@ use bytes::Bytes;
 use prost::Message;
 use tidemark_base::escape::escape;
 use tidemark_base::{
-    CommitTs, Error, ErrorKind, MutationRef, Reason, Result, RowRange, RowRef, Scope, TableSchema, TimestampRange,
+    ColumnTypes, CommitTs, Error, ErrorKind, FamilyId, FamilySettings, MutationRef, Reason, Result, RowRange, RowRef,
+    Scope, TableSchema, TimestampRange, ValueType,
 };
 use tidemark_proto::v1::{self, mutation::Mutation};
+use tidemark_replication::DRILL_FAMILY;
 use tidemark_tablet::{ChangePage, LoggedRows, SnapshotPage};
 
 /// A message ends with the row that reaches this size.
@@ -64,10 +66,19 @@ fn forgotten_deletes_gap(page: &ChangePage) -> Option<v1::ChangeGap> {
     })
 }
 
+/// True if a drill had added this dropped family. The stream leaves out its probes, so no reader misses them.
+fn was_of_drill(schema: &TableSchema, family: FamilyId) -> bool {
+    let types = ColumnTypes::all(ValueType::Int64);
+    // The schema lists the untyped ID of every generation that was dropped.
+    (0..u32::MAX)
+        .take_while(|generation| schema.is_dropped(FamilyId::derive(DRILL_FAMILY, *generation)))
+        .any(|generation| FamilyId::derive_typed(DRILL_FAMILY, generation, &types) == family)
+}
+
 /// INV-153: the gap for logged changes of a family that has been dropped since. Its name and types are gone.
 pub(super) fn dropped_family_gap(page: &ChangePage, schema: &TableSchema) -> Option<v1::ChangeGap> {
     let is_dropped = |mutation: MutationRef<'_>| match mutation {
-        MutationRef::Put { family, .. } => schema.is_dropped(family),
+        MutationRef::Put { family, .. } => schema.is_dropped(family) && !was_of_drill(schema, family),
         MutationRef::Delete { .. } => false,
     };
     let has_dropped = |logged: &LoggedRows| {
@@ -228,21 +239,25 @@ impl Messages<'_> {
         }
     }
 
-    /// `None` if its family has been dropped.
+    /// `None` if the family has been dropped, or holds the probes of a drill.
+    fn family(&self, id: FamilyId) -> Option<&FamilySettings> {
+        let family = self.schema.family(id)?;
+        if family.name == DRILL_FAMILY && family.types.default == ValueType::Int64 {
+            return None;
+        }
+        Some(family)
+    }
+
+    /// `None` if the stream leaves out its family.
     fn mutation(&self, mutation: MutationRef<'_>) -> Option<v1::Mutation> {
-        let name = |family| Some(self.schema.family(family)?.name.clone());
+        let name = |family| Some(self.family(family)?.name.clone());
         let mutation = match mutation {
             MutationRef::Put {
                 family,
                 qualifier,
                 timestamp,
                 value,
-            } => Mutation::Put(put_of(wire_cell(
-                self.schema.family(family)?,
-                qualifier,
-                timestamp,
-                value,
-            ))),
+            } => Mutation::Put(put_of(wire_cell(self.family(family)?, qualifier, timestamp, value))),
             MutationRef::Delete { scope, timestamps } => {
                 let timestamps = wire_timestamps(timestamps);
                 match scope {

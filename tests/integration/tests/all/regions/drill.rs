@@ -37,7 +37,11 @@ async fn a_drill_reports_against_its_objectives_and_stops_safely() {
     run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let east = cluster.cli(EAST)?;
-        east.ok(&["table", "alter", TABLE, "--history", "1h"]).await?;
+        east.ok(&["table", "alter", TABLE, "--history", "1h", "--changes", "1h", "--yes"])
+            .await?;
+        let checkpoint = cluster.world.root().join("checkpoint").display().to_string();
+        let changes = ["changes", TABLE, "--no-follow", "--checkpoint", &checkpoint];
+        eventually(&east, &changes).await?;
         put_rows(&cluster.table(EAST), "row-", 5).await?;
         cluster.wait_caught_up().await?;
         let found = families(&cluster).await?;
@@ -61,6 +65,9 @@ async fn a_drill_reports_against_its_objectives_and_stops_safely() {
         expect_rows(&cluster.table(WEST), "", 5).await?;
         ensure!(families(&cluster).await? == found);
         eventually(&east, &["get", TABLE, "row-0000", "--as-of", &before]).await?;
+        // A reader that was behind gets neither the probes nor a gap.
+        let changed = eventually(&east, &changes).await?;
+        ensure!(changed.contains("row-0004") && !changed.contains("drill"), "{changed}");
 
         let missed = run_past_the_check(&cluster.cli(WEST)?, &drill("1ms")).await?;
         ensure!(missed.code == 1 && missed.stderr.contains("RTO: FAILED"), "{missed:?}");

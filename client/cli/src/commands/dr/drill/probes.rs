@@ -8,6 +8,7 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tidemark_base::ClusterVersion;
 use tidemark_client::{
     Admin, Client, Family, Filter, Layout, Reason, RowMutation, Table, TableChange, Timestamp, ValueType,
 };
@@ -123,24 +124,27 @@ impl Probes {
 /// Drops the family of the probes in all regions, if the table has it. Garbage collection then compacts the table's
 /// cell records once, but not its series.
 pub(crate) async fn remove_family(admin: &Admin, table: &str) -> Result<()> {
-    let families = admin.get_table(table).await?.families;
-    // A family with other settings was not added by a drill.
-    let is_of_drill =
-        |family: &Family| family.name == FAMILY && family.ttl == Some(TTL) && family.types.default == ValueType::Int64;
-    if !families.iter().any(is_of_drill) {
+    let info = admin.get_table(table).await?;
+    if !info.families.iter().any(is_of_drill) {
         return Ok(());
     }
-    let change = TableChange::default().drop_families([FAMILY]);
-    match admin.alter_table(table, change).await {
-        // A table with a history window refuses a drop until the upgrade from release 0.3.0 is finalized.
-        Err(error) if error.reason() == Reason::InUse => {
-            say(format_args!(
-                "{table} keeps the family {FAMILY} until a drill after the upgrade"
-            ));
-            Ok(())
+    // Until all regions are finalized, a history window or a change log stands in the way of the drop.
+    if info.cluster_version >= ClusterVersion::SAFE_DEFAULTS {
+        let change = TableChange::default().drop_families([FAMILY]);
+        match admin.alter_table(table, change).await {
+            Err(error) if error.reason() == Reason::InUse => {}
+            altered => return Ok(altered.map(drop)?),
         }
-        altered => Ok(altered.map(drop)?),
     }
+    say(format_args!(
+        "{table} keeps the family {FAMILY} until a drill after the upgrade"
+    ));
+    Ok(())
+}
+
+/// False for a family with other settings, which no drill has added.
+fn is_of_drill(family: &Family) -> bool {
+    family.name == FAMILY && family.ttl == Some(TTL) && family.types.default == ValueType::Int64
 }
 
 /// One key just after the start of each chosen tablet. The run's ID keeps drills apart.
@@ -224,7 +228,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Deletes the rows. A reader of the change stream would not learn of their end from the drop of the family.
+    /// Deletes the rows, in case the family cannot be dropped.
     pub(super) async fn remove(&self) -> Result<()> {
         let delete = |key| self.table.mutate_row(RowMutation::new(key).delete_family(FAMILY, ..));
         try_join_all(self.keys.iter().map(delete)).await?;
