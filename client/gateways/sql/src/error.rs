@@ -130,6 +130,10 @@ impl From<ClientError> for Error {
     fn from(error: ClientError) -> Error {
         let (code, hint) = match (error.kind(), error.reason()) {
             (_, Reason::TableNotFound | Reason::FamilyNotFound) => (code::UNDEFINED_TABLE, LIST_RELATIONS),
+            (_, Reason::CopyStale | Reason::CopyIncomplete) => (
+                code::SYSTEM_ERROR,
+                "retry later, or in another region; to accept missing data: SET tidemark.allow_stale = on",
+            ),
             (ErrorKind::Unauthenticated, _) => (code::INVALID_PASSWORD, "give a valid Tidemark token as the password"),
             (ErrorKind::PermissionDenied, _) => (code::INSUFFICIENT_PRIVILEGE, error.action()),
             (ErrorKind::InvalidArgument, _) => (code::DATA_EXCEPTION, error.action()),

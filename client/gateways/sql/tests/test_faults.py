@@ -126,6 +126,28 @@ def test_queries_follow_a_failover_beside_an_unreplicated_table(start_node):
             assert listed == [("t",)] and rebuilt.execute(query).fetchone() == (3, 2)
 
 
+def test_a_region_that_lacks_writes_serves_only_single_devices_by_default(start_node):
+    east, west = start_node("--region", "east"), start_node("--region", "west", "--region-id", 2)
+    cli(east, "peer", "add", "west", "--addresses", west.address)
+    cli(west, "peer", "add", "east", "--addresses", east.address)
+    cli(east, "table", "create", "t", *FAMILIES)
+    cli(east, "replication", "enable", "t", "--peer", "west")
+    cli(east, "put", "t", "a", "m:v=1", "--wait-for-peer")
+    cli(west, "replication", "pause", "t")
+    cli(west, "put", "t", "b", "m:v=2")
+    east.restart()
+    wait_for("the refusal", lambda: not cli(east, "count", "t", "--timeout", "3s", check=False))
+    with Gateway(east) as gateway, gateway.connect() as connection:
+        notices = []
+        connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+        assert connection.execute("SELECT v FROM t.m WHERE row = 'a'").fetchall() == [(1,)]
+        with pytest.raises(psycopg.Error, match="lacks writes that region west has taken"):
+            connection.execute("SELECT sum(v) FROM t.m")
+        connection.execute("SET tidemark.allow_stale = on")
+        assert connection.execute("SELECT sum(v) FROM t.m").fetchone() == (1,)
+        assert len(notices) == 2 and all("may lack recent writes" in notice for notice in notices)
+
+
 @contextmanager
 def slowed(process):
     """Lets a process run for a fiftieth of the time."""
