@@ -182,6 +182,42 @@ async fn a_region_that_is_being_filled_refuses_every_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_merge_does_not_stop_the_reads_of_the_region_in_use() {
+    run_test(async {
+        let cluster = TestCluster::two(1).await?;
+        cluster.add_peers().await?;
+        for region in [EAST, WEST] {
+            let create = ["table", "create", TABLE, "--family", FAMILY];
+            cluster.cli(region)?.ok(&create).await?;
+        }
+        put_large_rows(&cluster.table(EAST), "large").await?;
+        put_rows(&cluster.table(WEST), "test", 1).await?;
+        let enable = [
+            "replication",
+            "enable",
+            TABLE,
+            "--copy-rate",
+            "8KiB",
+            "--no-wait",
+            "--yes",
+        ];
+        eventually(&cluster.cli(EAST)?, &enable).await?;
+        for region in [EAST, WEST] {
+            wait_state(&cluster, region, CopyState::Merging).await?;
+        }
+        Plain::of(&cluster, EAST, false)?
+            .expect("incomplete", "incomplete")
+            .await?;
+        Plain::of(&cluster, WEST, false)?
+            .expect("incomplete", "COPY_INCOMPLETE")
+            .await?;
+        let table = Client::connect(both_regions(&cluster).build()?).await?.table(TABLE);
+        expect_rows(&table, "large", LARGE_ROWS).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_region_refuses_reads_of_many_rows_while_its_peer_responds() {
     run_test(async {
         let mut cluster = TestCluster::two(1).await?;
