@@ -666,7 +666,8 @@ pub(super) async fn rollups_of(client: &Client, source: &str) -> Result<Vec<Roll
     let mut rollups = Vec::new();
     for info in client.admin().list_tables().await? {
         if info.rollup.is_some_and(|rollup| rollup.source == source) {
-            let table = client.table(&info.name);
+            // A rollup that is still being copied here must not block the undo of its source.
+            let table = client.table(&info.name).allow_stale();
             // Without the right to read the rollup, the refresh fails too, and reports that.
             let status = match table.rollup_status().await {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => RollupStatus::default(),
