@@ -502,6 +502,10 @@ pub struct Rollup {
     /// How long after its end a bucket takes in writes and deletes. 0 = a day, or less if the source's TTL is short.
     #[prost(uint64, tag = "11")]
     pub window_ms: u64,
+    /// The table that the rollup reads; another one of that name may lack readings. Output only, except in the request
+    /// that ends a restore. The rollup then waits for this table, or for a new definition.
+    #[prost(message, optional, tag = "12")]
+    pub source_id: ::core::option::Option<RollupSource>,
     /// As in AggregateRequest; from a second to a year.
     #[prost(oneof = "rollup::Interval", tags = "4, 5, 6, 7")]
     pub interval: ::core::option::Option<rollup::Interval>,
@@ -532,6 +536,15 @@ pub mod rollup {
         #[prost(message, tag = "10")]
         ByColumn(super::Column),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollupSource {
+    /// Table.history.
+    #[prost(string, tag = "1")]
+    pub history: ::prost::alloc::string::String,
+    /// Family.id.
+    #[prost(uint32, tag = "2")]
+    pub family_id: u32,
 }
 /// The start of a row key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1152,7 +1165,8 @@ pub struct Table {
     pub name: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub families: ::prost::alloc::vec::Vec<Family>,
-    /// How far a cell's timestamp may be ahead of the server's clock, in milliseconds.
+    /// How far a cell's timestamp may be ahead of the server's clock, in milliseconds. If it is less than a day, a family
+    /// with `max_versions` takes no timestamp that is more than a second ahead, because that cell would evict later ones.
     #[prost(uint64, tag = "3")]
     pub max_future_ms: u64,
     /// This and the following fields are output only. IDs are local to a region and never reused.
@@ -1206,6 +1220,18 @@ pub struct Table {
     /// The names of the rollups that read this table.
     #[prost(string, repeated, tag = "20")]
     pub rollups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The table is meant to stay in this region, so ClusterHealth does not report that it has no peer.
+    #[prost(bool, tag = "21")]
+    pub is_local: bool,
+    /// A benchmark has created the table, and may drop it.
+    #[prost(bool, tag = "22")]
+    pub is_benchmark: bool,
+    /// The cluster version of the region; 0 if the node runs a release before 0.4.0.
+    #[prost(uint32, tag = "23")]
+    pub cluster_version: u32,
+    /// When the table was created, in microseconds since the Unix epoch. Absent unless it was created with a window.
+    #[prost(int64, optional, tag = "24")]
+    pub created_micros: ::core::option::Option<i64>,
 }
 /// When a family's TTL was last changed, and how far its cells had expired under shorter TTLs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1240,11 +1266,10 @@ pub struct CreateTableRequest {
     /// Split keys: the first row of each tablet after the first, in ascending order. At most 1,023.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// See Table.max_future_ms. 0 = the default: ten minutes if the table has a series family, and otherwise one day.
+    /// See Table.max_future_ms. 0 = ten minutes.
     #[prost(uint64, tag = "4")]
     pub max_future_ms: u64,
-    /// Succeed if the table already exists with the same families and settings. If they differ, the error is
-    /// TABLE_MISMATCH.
+    /// Succeed if the table exists with these families and the settings named here. Otherwise: TABLE_MISMATCH.
     #[prost(bool, tag = "5")]
     pub if_not_exists: bool,
     /// Absent = microseconds, and any precision if the table exists.
@@ -1256,6 +1281,19 @@ pub struct CreateTableRequest {
     /// Makes the table this rollup, as AlterTableRequest.rollup does. A refused definition creates no table.
     #[prost(message, optional, tag = "8")]
     pub rollup: ::core::option::Option<Rollup>,
+    /// See Table.history_ms: from 1 second to 30 days, or 0 for none. Absent = 24 hours if the table has a series family,
+    /// except for a rollup, a benchmark and a restore. A window needs cluster version 4, and has no default before that.
+    #[prost(uint64, optional, tag = "9")]
+    pub history_ms: ::core::option::Option<u64>,
+    /// See Table.changes_ms: from 1 second to 7 days, or 0 for none. Absent = none. A log needs cluster version 4.
+    #[prost(uint64, optional, tag = "10")]
+    pub changes_ms: ::core::option::Option<u64>,
+    /// See Table.is_local. It has no effect on an existing table, or before cluster version 4.
+    #[prost(bool, tag = "11")]
+    pub is_local: bool,
+    /// See Table.is_benchmark. It has no effect on an existing table, or before cluster version 4.
+    #[prost(bool, tag = "12")]
+    pub is_benchmark: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTablesRequest {
@@ -1347,6 +1385,9 @@ pub struct AlterTableRequest {
     /// From 1 second to 7 days; 0 ends the change log. Absent = unchanged. It needs cluster version 2 in all regions.
     #[prost(uint64, optional, tag = "15")]
     pub changes_ms: ::core::option::Option<u64>,
+    /// See Table.is_local. Absent = unchanged. It needs cluster version 4, and a table without peers.
+    #[prost(bool, optional, tag = "16")]
+    pub is_local: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubTableRequest {
@@ -1409,10 +1450,10 @@ pub struct DropTableRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropTableResponse {
-    /// The grants on the table that were revoked with it.
+    /// The grants on the table that have stopped applying in this region.
     #[prost(uint32, tag = "1")]
     pub grants_revoked: u32,
-    /// Those that remain, because a peer region may still have the table or its restore did not finish.
+    /// Those that remain; 0 from cluster version 4 on.
     #[prost(uint32, tag = "2")]
     pub grants_kept: u32,
 }
@@ -1514,6 +1555,9 @@ pub struct LinkOptions {
     /// For EnableReplication only: merge copies whose link was disabled, even if that may undo increments or locks.
     #[prost(bool, tag = "4")]
     pub force: bool,
+    /// For EnableReplication only: accept the consequences that a dry run lists, instead of WOULD_LOSE_DATA.
+    #[prost(bool, tag = "5")]
+    pub confirmed: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnableReplicationRequest {
@@ -1523,6 +1567,9 @@ pub struct EnableReplicationRequest {
     pub peer: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub options: ::core::option::Option<LinkOptions>,
+    /// Return the response without changing anything.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnableReplicationResponse {
@@ -1538,6 +1585,9 @@ pub struct EnableReplicationResponse {
     /// The links that the table's mesh still lacks, each with the command that adds it.
     #[prost(string, repeated, tag = "4")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What the link merges or ends for good. If there is any, the request needs LinkOptions.confirmed.
+    #[prost(string, repeated, tag = "5")]
+    pub consequences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResyncReplicationRequest {
@@ -2616,8 +2666,7 @@ pub mod tables_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a table and waits up to 15 s for its tablets to become ready. Fails with TABLE_EXISTS if the name is in
-        /// use.
+        /// Creates a table and waits up to 15 s for its tablets to become ready. If the name is in use: TABLE_EXISTS.
         pub async fn create_table(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTableRequest>,
@@ -2782,7 +2831,7 @@ pub mod tables_client {
                 .insert(GrpcMethod::new("tidemark.v1.Tables", "EraseRows"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes a table and its data. Replication of the table must be disabled first.
+        /// Deletes a table and its data, whatever its history window. Replication of the table must be disabled first.
         pub async fn drop_table(
             &mut self,
             request: impl tonic::IntoRequest<super::DropTableRequest>,
@@ -2807,7 +2856,7 @@ pub mod tables_client {
                 .insert(GrpcMethod::new("tidemark.v1.Tables", "DropTable"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renames a table that has no replication links. Grants stay with the names. Safe to retry.
+        /// Renames a table that has no replication links. The grants on the old name end in this region. Safe to retry.
         pub async fn rename_table(
             &mut self,
             request: impl tonic::IntoRequest<super::RenameTableRequest>,
@@ -4717,6 +4766,11 @@ pub mod data_client {
     ///
     /// Every response and error except those of WriteStream has the header `tidemark-time`, unless the node's clock is not
     /// trusted: the time from which to compute commit deadlines, in milliseconds since the Unix epoch.
+    ///
+    /// Read, Scan, Aggregate and Count fail with COPY_INCOMPLETE if this region's copy of the table is incomplete. In a
+    /// stale region, they fail with COPY_STALE while a peer that responds has writes which the region lacks, unless the
+    /// request names at most 100 single rows. The request header `tidemark-allow-stale: true` turns both refusals off. A
+    /// response from such a copy has the header `tidemark-stale`, with the value `behind` or `incomplete`.
     #[derive(Debug, Clone)]
     pub struct DataClient<T> {
         inner: tonic::client::Grpc<T>,
