@@ -105,7 +105,7 @@ mod tests {
     fn batch(puts: &[(&str, i64)]) -> PackedBatch {
         let mut builder = BatchBuilder::new();
         for (family, ahead_micros) in puts {
-            let family = FamilySettings::new(*family, 0).id;
+            let family = FamilySettings::new(family, 0).id;
             builder.begin_row(b"pump").unwrap();
             builder.put(family, b"q", NOW + ahead_micros, b"v").unwrap();
             builder.end_row().unwrap();
