@@ -49,7 +49,7 @@ impl Fixture {
             .unwrap();
     }
 
-    fn allows(&self, principal: &str, permission: Permission) -> bool {
+    fn may(&self, principal: &str, permission: Permission) -> bool {
         let policy = &self.state.view.access;
         policy.allows(&principal.parse().unwrap(), permission, T)
     }
@@ -63,7 +63,7 @@ impl Fixture {
             "cert:late",
             "cert:own",
         ];
-        all.retain(|principal| self.allows(principal, Read));
+        all.retain(|principal| self.may(principal, Read));
         all
     }
 }
@@ -106,7 +106,7 @@ fn the_next_table_of_a_name_inherits_no_grant_and_the_peer_keeps_them() {
         east.pull(&west);
         west.pull(&east);
         assert_eq!(east.readers(), ["cert:early"]);
-        assert!(!east.allows("region:west", Replicate));
+        assert!(!east.may("region:west", Replicate));
         assert_eq!(
             west.readers(),
             ["cert:everywhere", "cert:imported", "cert:late", "cert:own"]
@@ -134,7 +134,7 @@ fn grants_return_with_their_table_unless_they_were_revoked_meanwhile() {
     east.drop_t();
     east.rename("old", "t");
     assert_eq!(east.readers(), READERS);
-    assert!(east.allows("region:west", Replicate));
+    assert!(east.may("region:west", Replicate));
 
     east.rename("t", "old");
     east.run(revoke("cert:own", Read, "t")).unwrap();
