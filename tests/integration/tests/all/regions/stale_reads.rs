@@ -2,22 +2,22 @@
 
 use super::{EAST, WEST, both_regions, eventually, expect_rows, put_rows};
 use anyhow::{Result, ensure};
-use arrow_flight::flight_service_client::FlightServiceClient;
 use arrow_flight::{FlightDescriptor, Ticket};
+use prost::Message;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 use tidemark_client::{Client, ClientOptions, CopyState, RowMutation, ScanRequest, Table, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
-use tidemark_proto::v1::data_client::DataClient;
 use tidemark_proto::{ALLOW_STALE_HEADER, STALE_HEADER, v1};
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tokio::net::TcpStream;
 
 /// With 8 KiB in each row, their copy at 8 KiB a second outlasts the test.
 const LARGE_ROWS: u64 = 500;
 const CURRENT: &str = "current";
+const DATA: &str = "tidemark.v1.Data";
+const FLIGHT: &str = "arrow.flight.protocol.FlightService";
 
 async fn put_large_rows(table: &Table, prefix: &str) -> Result<()> {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
@@ -38,48 +38,51 @@ async fn wait_state(cluster: &TestCluster, region: usize, state: CopyState) -> R
     .await
 }
 
-/// A client with only gRPC stubs. It describes each response by its header `tidemark-stale`, or by its error's reason.
+/// A gRPC client without Tidemark's library. It describes each response by its header `tidemark-stale`, or by its error.
 struct Plain {
-    channel: Channel,
+    address: String,
     allows_stale: bool,
 }
 
 impl Plain {
-    fn of(cluster: &TestCluster, region: usize, allows_stale: bool) -> Result<Plain> {
-        let address = format!("http://{}", cluster.world.regions[region].addresses()[0]);
-        let channel = Channel::from_shared(address)?.connect_lazy();
-        Ok(Plain { channel, allows_stale })
+    fn of(cluster: &TestCluster, region: usize, allows_stale: bool) -> Plain {
+        let address = cluster.world.regions[region].addresses()[0].clone();
+        Plain { address, allows_stale }
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
+    async fn call(&self, service: &str, method: &str, message: &impl Message) -> Result<String> {
+        let (sender, connection) = h2::client::handshake(TcpStream::connect(&self.address).await?).await?;
+        tokio::spawn(connection);
+        let mut request = http::Request::post(format!("http://{}/{service}/{method}", self.address))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
         if self.allows_stale {
-            request
-                .metadata_mut()
-                .insert(ALLOW_STALE_HEADER, "true".parse().unwrap());
+            request = request.header(ALLOW_STALE_HEADER, "true");
         }
-        request
+        let (response, mut body) = sender.ready().await?.send_request(request.body(())?, false)?;
+        let mut framed = vec![0];
+        framed.extend(u32::try_from(message.encoded_len())?.to_be_bytes());
+        message.encode(&mut framed)?;
+        body.send_data(framed.into(), true)?;
+        Ok(describe(response.await?.headers()))
     }
 
     /// Reads one row with `Read` and with Flight.
-    async fn read_one_row(&self) -> Vec<String> {
+    async fn read_one_row(&self) -> Result<Vec<String>> {
         let read = v1::ReadRequest {
             table: TABLE.into(),
             rows: vec!["row".into()],
             ..Default::default()
         };
         let ticket = Ticket::new(json!({"table": TABLE, "rows": ["row"], "form": "long"}).to_string());
-        let mut flight = FlightServiceClient::new(self.channel.clone());
-        vec![
-            describe(DataClient::new(self.channel.clone()).read(self.request(read)).await),
-            describe(flight.do_get(self.request(ticket)).await),
-        ]
+        Ok(vec![
+            self.call(DATA, "Read", &read).await?,
+            self.call(FLIGHT, "DoGet", &ticket).await?,
+        ])
     }
 
     /// Starts a read of the whole table with each RPC.
-    async fn read_all_rows(&self) -> Vec<String> {
-        let mut data = DataClient::new(self.channel.clone());
-        let mut flight = FlightServiceClient::new(self.channel.clone());
+    async fn read_all_rows(&self) -> Result<Vec<String>> {
         let scan = v1::ScanRequest {
             table: TABLE.into(),
             ..Default::default()
@@ -94,18 +97,19 @@ impl Plain {
         };
         let command = json!({"table": TABLE, "form": "long"}).to_string();
         let descriptor = FlightDescriptor::new_cmd(command.clone());
-        vec![
-            describe(data.scan(self.request(scan)).await),
-            describe(data.count(self.request(count)).await),
-            describe(data.aggregate(self.request(aggregate)).await),
-            describe(flight.get_schema(self.request(descriptor.clone())).await),
-            describe(flight.get_flight_info(self.request(descriptor)).await),
-            describe(flight.do_get(self.request(Ticket::new(command))).await),
-        ]
+        Ok(vec![
+            self.call(DATA, "Scan", &scan).await?,
+            self.call(DATA, "Count", &count).await?,
+            self.call(DATA, "Aggregate", &aggregate).await?,
+            self.call(FLIGHT, "GetSchema", &descriptor).await?,
+            self.call(FLIGHT, "GetFlightInfo", &descriptor).await?,
+            self.call(FLIGHT, "DoGet", &Ticket::new(command)).await?,
+        ])
     }
 
     async fn expect(&self, of_one_row: &str, of_all_rows: &str) -> Result<()> {
-        let (one, all) = (self.read_one_row().await, self.read_all_rows().await);
+        let one = self.read_one_row().await?;
+        let all = self.read_all_rows().await?;
         ensure!(one.iter().all(|it| it == of_one_row), "{one:?}, not {of_one_row}");
         ensure!(all.iter().all(|it| it == of_all_rows), "{all:?}, not {of_all_rows}");
         Ok(())
@@ -117,18 +121,15 @@ impl Plain {
     }
 }
 
-fn describe<T>(outcome: Result<Response<T>, Status>) -> String {
-    match outcome {
-        Ok(response) => match response.metadata().get(STALE_HEADER) {
-            Some(stale) => stale.to_str().unwrap().to_owned(),
-            None => CURRENT.to_owned(),
-        },
-        Err(status) => {
-            let details = String::from_utf8_lossy(status.details());
-            let mut reasons = ["COPY_STALE", "COPY_INCOMPLETE"].into_iter();
-            let reason = reasons.find(|reason| details.contains(reason));
-            reason.map_or_else(|| status.to_string(), str::to_owned)
-        }
+/// A refusal comes before the first message, so its status is among the headers.
+fn describe(headers: &http::HeaderMap) -> String {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let message = text("grpc-message").unwrap_or_default().replace("%20", " ");
+    match text("grpc-status") {
+        None => text(STALE_HEADER).unwrap_or(CURRENT).to_owned(),
+        Some("9") if message.contains("is incomplete") => "COPY_INCOMPLETE".to_owned(),
+        Some("14") if message.contains("lacks writes that region") => "COPY_STALE".to_owned(),
+        Some(code) => format!("status {code}: {message}"),
     }
 }
 
@@ -143,10 +144,10 @@ async fn a_region_that_is_being_filled_refuses_every_read() {
         eventually(&cluster.cli(EAST)?, &enable).await?;
         wait_state(&cluster, WEST, CopyState::Partial).await?;
 
-        Plain::of(&cluster, WEST, false)?
+        Plain::of(&cluster, WEST, false)
             .expect("COPY_INCOMPLETE", "COPY_INCOMPLETE")
             .await?;
-        Plain::of(&cluster, WEST, true)?
+        Plain::of(&cluster, WEST, true)
             .expect("incomplete", "incomplete")
             .await?;
         ensure!(cluster.table(WEST).is_stale().await?);
@@ -205,10 +206,10 @@ async fn a_merge_does_not_stop_the_reads_of_the_region_in_use() {
         for region in [EAST, WEST] {
             wait_state(&cluster, region, CopyState::Merging).await?;
         }
-        Plain::of(&cluster, EAST, false)?
+        Plain::of(&cluster, EAST, false)
             .expect("incomplete", "incomplete")
             .await?;
-        Plain::of(&cluster, WEST, false)?
+        Plain::of(&cluster, WEST, false)
             .expect("incomplete", "COPY_INCOMPLETE")
             .await?;
         let table = Client::connect(both_regions(&cluster).build()?).await?.table(TABLE);
@@ -233,9 +234,9 @@ async fn a_returning_region_refuses_reads_of_many_rows_while_its_peer_responds()
         .await?;
         cluster.world.start_all().await?;
 
-        let plain = Plain::of(&cluster, EAST, false)?;
+        let plain = Plain::of(&cluster, EAST, false);
         plain.wait_until("behind", "COPY_STALE").await?;
-        Plain::of(&cluster, EAST, true)?.expect("behind", "behind").await?;
+        Plain::of(&cluster, EAST, true).expect("behind", "behind").await?;
         let east = cluster.cli(EAST)?;
         east.rejected(
             &["export", TABLE, "--timeout", "3s"],
@@ -269,7 +270,7 @@ async fn a_peer_that_has_nothing_to_send_causes_no_refusal() {
         eventually(&cluster.cli(WEST)?, &["replication", "pause", TABLE]).await?;
         cluster.world.regions[EAST].kill_all()?;
         cluster.world.start_all().await?;
-        Plain::of(&cluster, EAST, false)?.wait_until("behind", "behind").await
+        Plain::of(&cluster, EAST, false).wait_until("behind", "behind").await
     })
     .await;
 }
