@@ -38,7 +38,7 @@ async fn wait_state(cluster: &TestCluster, region: usize, state: CopyState) -> R
     .await
 }
 
-/// A gRPC client without Tidemark's library. It describes each response by its header `tidemark-stale`, or by its error.
+/// A plain gRPC client. It describes each response by its header `tidemark-stale`, or by its error.
 struct Plain {
     address: String,
     allows_stale: bool,
