@@ -72,6 +72,8 @@ pub(crate) async fn for_each_chunk(
         let next = next.inspect_err(|_| progress.token = token.take().map(Vec::from));
         let Some(chunk) = next? else { return Ok(()) };
         each(&chunk.row)?;
+        // If the output is slower than the network, the stream never waits, and a signal would go unnoticed.
+        tokio::task::coop::consume_budget().await;
         progress.rows += u64::from(key.as_ref() != Some(&chunk.row.key));
         (key, token) = (Some(chunk.row.key), chunk.resume_token);
     }

@@ -95,6 +95,8 @@ impl WideScan {
             }
             visit_lines(&buffer.row.key, buffer.row.cells, each)?;
             *rows += 1;
+            // As in `for_each_chunk`, this lets the command notice a signal.
+            tokio::task::coop::consume_budget().await;
         }
         Ok(None)
     }

@@ -14,7 +14,9 @@ const SIGNS: [char; 12] = ['=', '+', '-', '@', '＝', '＋', '－', '＠', '﹦'
 pub(super) fn inert(text: &str) -> Cow<'_, str> {
     let text = printable_line(text);
     // Where the decimal mark is a comma, a spreadsheet starts a cell after each semicolon.
-    if !text.split(';').any(|cell| sign_of(cell).is_some()) || is_negative_number(&text) {
+    let is_ordinary =
+        matches!(text.as_bytes(), [b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z', ..]) && !text.as_bytes().contains(&b';');
+    if is_ordinary || !text.split(';').any(|cell| sign_of(cell).is_some()) || is_negative_number(&text) {
         return text;
     }
     let mut escaped = String::with_capacity(text.len());
