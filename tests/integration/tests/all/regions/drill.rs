@@ -45,7 +45,7 @@ async fn a_drill_reports_against_its_objectives_and_stops_safely() {
         put_rows(&cluster.table(EAST), "row-", 5).await?;
         cluster.wait_caught_up().await?;
         let found = families(&cluster).await?;
-        let before = Timestamp::from_micros(Timestamp::now().as_micros() + 2_000).to_string();
+        let before = format!("{}us", Timestamp::now().as_micros() + 2_000);
         let file = cluster.world.root().join("drill.json").display().to_string();
         let drill = |rto| {
             [

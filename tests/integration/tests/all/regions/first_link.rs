@@ -79,7 +79,7 @@ async fn a_link_that_fills_an_empty_copy_keeps_the_history_and_does_not_ask() {
             run(&cluster, EAST, &format!("put fleet {row} m:heat=20")).await?;
         }
         // A read as of a time succeeds once that time is closed, so the delete is later than it.
-        let before = Timestamp::from_micros(Timestamp::now().as_micros() + 2_000);
+        let before = format!("{}us", Timestamp::now().as_micros() + 2_000);
         run(&cluster, EAST, &format!("get fleet pump-1 --as-of {before}")).await?;
         run(&cluster, EAST, "delete fleet pump-1").await?;
 
