@@ -34,7 +34,7 @@ use crate::{error, sync};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CommitTs, FamilyId, Hlc, RegionId, TableSchema, VersionLimit};
+use tidemark_base::{ClusterVersion, CommitTs, FamilyId, Hlc, RegionId, TableSchema, VersionLimit};
 use tidemark_consensus::StateMachineFault;
 use tidemark_records::cold_command::{self, Operation};
 use tidemark_runtime::mutant;
@@ -113,7 +113,10 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
         let entries = &mut ctx.state.apply_state.entries;
         entries.older_hlc = entries.hlc;
     }
+    // A new table was empty before its creation, so an undo of the last hour works in its first minutes too.
+    let is_new = is_first && schema.peers.is_empty() && schema.versions.local >= ClusterVersion::SAFE_DEFAULTS;
     match (old.history_ms, schema.history_ms) {
+        (None, Some(_)) if is_new => ctx.state.apply_state.start_window(Hlc::MIN),
         (None, Some(_)) => ctx
             .state
             .apply_state

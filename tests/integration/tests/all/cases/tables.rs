@@ -27,6 +27,9 @@ async fn settings(cli: &Tidemark, table: &str) -> Result<Json> {
     for field in ["table", "revision", "history_id", "peers", "rollups"] {
         description[field] = Json::Null;
     }
+    if let Some(families) = description["families"].as_array_mut() {
+        families.sort_by_key(Json::to_string);
+    }
     Ok(description)
 }
 
