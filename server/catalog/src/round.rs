@@ -111,10 +111,13 @@ impl RoundPlan {
     }
 
     /// True if the round leaves the history window of `region` in place. The window of an empty table that `enable`
-    /// fills may be older than that of the rows, so it starts again (INV-116).
+    /// fills may be older than that of the rows, so it starts again (INV-116). So does the window of an empty table
+    /// that an operator has created in a rebuilt region.
     pub(crate) fn keeps_history_in(&self, region: RegionId) -> bool {
         let here = self.members.iter().find(|member| member.region == region);
-        self.keeps_history && (self.resync || here.is_some_and(|here| here.found.has_rows))
+        let has_rows = here.is_some_and(|here| here.found.has_rows);
+        let is_another = here.is_some_and(|here| !here.found.history.is_empty() && here.found.history != self.history);
+        self.keeps_history && (has_rows || (self.resync && !is_another))
     }
 
     /// True if a node of release 0.2.0 or earlier has made the plan of this round.
