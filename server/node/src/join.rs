@@ -57,6 +57,11 @@ pub(crate) fn check_may_start(settings: &Settings, has_init: bool) -> Result<()>
         return Ok(());
     }
     ensure!(
+        !(has_init && settings.seeds.is_empty()),
+        "--init founds a region of the seeds, but the settings list none; add the id and the address of each first node \
+         as [[seeds]], also if this node is the only one"
+    );
+    ensure!(
         !settings.seeds.is_empty(),
         "the data directory {dir} belongs to no region yet; to add this node to a region, pass --join with the address \
          of one of its nodes; to found a new region, list its first nodes as [[seeds]] in the settings, and pass --init"
@@ -301,7 +306,8 @@ mod tests {
 
         let mut alone = seed.clone();
         alone.seeds.clear();
-        assert!(refusal(&alone, true).contains("[[seeds]]"));
+        assert!(refusal(&alone, true).contains("the settings list none"));
+        assert!(refusal(&alone, false).contains("pass --join"));
 
         let identity = new_identity(&seed, &RngSource::from_seed(1));
         let data = DataDir::open(&seed.raw.node.data_dir, &identity, &tidemark_consensus::SystemDisk).unwrap();
