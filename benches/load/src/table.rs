@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ErrorKind, Family, Table, TableSpec, ValueType};
+use tidemark_client::{Admin, Client, ErrorKind, Family, Table, TableInfo, TableSpec, ValueType};
 
 /// The family that everything is written to.
 pub const FAMILY: &str = "m";
@@ -45,8 +45,8 @@ pub async fn create(client: &Client, name: &str, layout: Layout, split_at: Vec<V
     create_typed(client, name, layout, ValueType::Float64, split_at, fresh).await
 }
 
-/// Creates the table, and waits until every tablet has a leader. With `fresh`, it first drops the table of an earlier
-/// benchmark. Otherwise an existing table keeps its layout and tablets.
+/// Creates the table, and waits until every tablet has a leader. The table of an earlier benchmark is dropped first if
+/// `fresh`, and otherwise keeps its layout and tablets. Any other table of that name is an error.
 pub async fn create_typed(
     client: &Client,
     name: &str,
@@ -67,8 +67,15 @@ pub async fn create_with(
     fresh: bool,
 ) -> Result<Table> {
     let admin = client.admin().in_region_at(0)?;
-    if fresh {
-        drop_earlier(&admin, name).await?;
+    if let Some(earlier) = find(&admin, name).await? {
+        ensure!(
+            earlier.is_benchmark,
+            "table {name} was not created by a benchmark, and this run would drop it or write invented data to it; \
+             choose another --table, or drop it yourself: tidemark table drop {name}"
+        );
+        if fresh {
+            admin.drop_table(name).await?;
+        }
     }
     let spec = TableSpec::new(name, [family])
         .split_at(split_at)
@@ -79,20 +86,13 @@ pub async fn create_with(
     Ok(client.table(name))
 }
 
-/// Drops the table of an earlier run, if there is one. Any other table of that name is an error.
-async fn drop_earlier(admin: &Admin, name: &str) -> Result<()> {
-    let table = match admin.get_table(name).await {
-        Ok(table) => table,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error.into()),
-    };
-    ensure!(
-        table.is_benchmark,
-        "table {name} was not created by a benchmark, and this run would drop it; choose another --table, or drop it \
-         yourself: tidemark table drop {name}"
-    );
-    admin.drop_table(name).await?;
-    Ok(())
+/// The table of this name, if the region has one.
+pub(crate) async fn find(admin: &Admin, name: &str) -> Result<Option<TableInfo>> {
+    match admin.get_table(name).await {
+        Ok(table) => Ok(Some(table)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Opens a table that was loaded earlier.

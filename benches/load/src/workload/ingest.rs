@@ -30,10 +30,10 @@ pub struct Ingest {
     #[command(flatten)]
     #[serde(flatten)]
     pub load: Load,
-    /// Table name; created if it does not exist
+    /// Table name; an existing table must have been created by a benchmark
     #[arg(long, default_value = "bench")]
     pub table: String,
-    /// Drop the table first; refused unless a benchmark has created it
+    /// Drop the table first
     #[arg(long)]
     pub fresh: bool,
     /// Storage layout of a new table

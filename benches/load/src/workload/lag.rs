@@ -37,7 +37,7 @@ pub struct Lag {
     #[command(flatten)]
     #[serde(flatten)]
     pub load: Load,
-    /// Table name; created and replicated if it does not exist
+    /// Table name; created and replicated, unless an earlier benchmark has done so
     #[arg(long, default_value = "lag")]
     pub table: String,
     /// Storage layout of a new table
@@ -129,6 +129,13 @@ pub(super) async fn replicate(client: &Client, table: &str) -> Result<()> {
     let (here, there) = (client.admin().in_region_at(0)?, client.admin().in_region_at(1)?);
     let (this, other) = (as_peer(&here).await?, as_peer(&there).await?);
     let name = other.name.clone();
+    // The link would merge the invented rows into the peer's table. The copy from an earlier run has our history.
+    if let Some(theirs) = table::find(&there, table).await? {
+        ensure!(
+            theirs.is_benchmark || theirs.history == here.get_table(table).await?.history,
+            "table {table} in {name} was not created by this benchmark; choose another --table, or drop it there"
+        );
+    }
     here.add_peer(other).await?;
     there.add_peer(this).await?;
     here.enable_replication(table, &name).await?;

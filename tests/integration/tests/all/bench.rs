@@ -99,7 +99,7 @@ async fn every_ycsb_mix_reports_its_operations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_benchmark_drops_only_a_table_of_a_benchmark() {
+async fn a_benchmark_changes_only_a_table_of_a_benchmark() {
     run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         let (tidemark, client) = (cluster.cli(0)?, &cluster.clients[0]);
@@ -126,6 +126,8 @@ async fn a_benchmark_drops_only_a_table_of_a_benchmark() {
             .context("the node is not running")?;
         for line in [
             "bench ycsb --mix c --table mine",
+            "bench ycsb --mix a --loaded --table mine",
+            "bench ingest --table mine",
             "bench ingest --fresh --table mine",
             "bench fleet --table mine",
             &format!("bench idle --tablets 1 --server-pids {pid}"),
@@ -162,6 +164,14 @@ async fn lag_is_measured_between_two_regions() {
             "10",
         ];
         let options = [&["--region-addresses", &west, "lag"], &FLEET[..], &load[..]].concat();
+        for (region, name) in [(0, "here"), (1, "there")] {
+            let create = ["table", "create", name, "--family", "m:type=float64"];
+            cluster.cli(region)?.ok(&create).await?;
+            let line = [&["bench"], &options[..], &["--table", name]].concat();
+            tidemark.rejected(&line, 1, &["was not created by"]).await?;
+            let table = cluster.clients[region].admin().get_table(name).await?;
+            ensure!(table.peers.is_empty(), "{table:?}");
+        }
         let ran = report(&tidemark, &options).await?;
         ensure!(ran_schedule(&ran, 20) && ran["load_errors"] == 0, "{ran}");
         ensure!(
