@@ -15,6 +15,8 @@ use tidemark_client::{Family, Filter, Precision, ScanRequest, Table, TableChange
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The rows that it counts instead, if the table is too large for that time.
 const SAMPLE_ROWS: u64 = 200;
+/// From this `max-future` on, the nodes accept future timestamps in a family with a version limit (INV-176).
+const FUTURE_EXPECTED_FROM: Duration = Duration::from_secs(86_400);
 
 /// Add, change or drop column families, or change the table's settings
 #[derive(Debug, Args)]
@@ -125,6 +127,7 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
             losses.push("this cannot be undone, although the table has a history window".to_owned());
         }
     }
+    losses.extend(evictions_by_future_cells(&before, &change));
     if let Some(length) = change.history.filter(|length| loses_history(&before, *length)) {
         let age = length.map(|length| format!(" that are older than {}", format_duration(length)));
         losses.push(format!("deletes{} can no longer be undone", age.unwrap_or_default()));
@@ -149,6 +152,33 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         eprintln!("the change also goes to {peers}; to wait until it has arrived: tidemark replication wait {table}");
     }
     Ok(after)
+}
+
+/// Names the families in which the change lets a cell from the future evict later writes.
+fn evictions_by_future_cells(table: &TableInfo, change: &TableChange) -> Vec<String> {
+    let ends_check = table.max_future < FUTURE_EXPECTED_FROM && change.max_future >= Some(FUTURE_EXPECTED_FROM);
+    let mut lines = Vec::new();
+    for family in &table.families {
+        let name = &family.name;
+        let set = change.set_families.iter().find(|set| set.name == *name);
+        let limit = set.and_then(|set| set.max_versions).unwrap_or(family.max_versions);
+        if limit.is_none() || change.drop_families.contains(name) {
+            continue;
+        }
+        if ends_check {
+            lines.push(format!(
+                "family {name} then accepts timestamps from the future; until the time of such a cell has come, later \
+                 writes of its column can be acknowledged and discarded"
+            ));
+        } else if family.max_versions.is_none() {
+            lines.push(format!(
+                "family {name} may have cells that are up to {} ahead; until the time of such a cell has come, later \
+                 writes of its column can be acknowledged and discarded",
+                format_duration(table.max_future)
+            ));
+        }
+    }
+    lines
 }
 
 /// True if a window of this length could lack deletes that the table's present window has.

@@ -124,7 +124,18 @@ async fn a_clock_that_is_ahead_hides_no_later_write() {
             let timestamps = Vec::from_iter(stored.iter().flat_map(|row| &row.cells).map(|cell| cell.timestamp));
             ensure!(timestamps == [right], "{ahead_ms} ms ahead: {stored:?}");
         }
-        f.ok("table alter state --max-future 1d").await?;
+        f.ok("table alter state --max-future 23h --add-family later").await?;
+        for (change, warning) in [
+            (
+                "--set-family later:max-versions=1",
+                "later may have cells that are up to 23h ahead",
+            ),
+            ("--max-future 1d", "family s then accepts timestamps from the future"),
+        ] {
+            let asked = run(&f.cli, &format!("table alter state {change}")).await?;
+            ensure!(asked.code == 2 && asked.stderr.contains(warning), "{asked:?}");
+        }
+        f.ok("table alter state --max-future 1d --yes").await?;
         f.ok("put state forecast s:v=1 --timestamp +20h").await.map(drop)
     })
     .await;
