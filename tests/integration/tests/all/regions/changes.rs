@@ -225,7 +225,7 @@ async fn a_resync_or_a_new_link_gives_no_gap_in_a_region_that_has_not_changed() 
         let cluster = TestCluster::two(1).await?;
         cluster.add_peers().await?;
         let east = cluster.cli(EAST)?;
-        let enable = "replication enable t --peer west --mode active-passive";
+        let enable = "replication enable t --peer west --mode active-passive --yes";
         let wait = "replication wait t --max-lag 0ms";
         let create = "table create t --family m:type=float64 --family meta:max-versions=1 --history none";
         run(&east, &[create, enable, "table alter t --changes 1h"]).await?;

@@ -225,6 +225,7 @@ async fn an_increment_on_old_disks_does_not_undo_confirmed_ones() {
         west.rejected(&resync, 1, &["TABLE_MISMATCH", "table rename"]).await?;
         run(&cluster, &format!("replication disable {TABLE} --local-only --yes"), 0).await?;
         run(&cluster, &format!("table rename {TABLE} aside"), 0).await?;
+        run(&cluster, "table alter aside --local", 0).await?;
         west.ok(&resync).await?;
         ensure!(add(&cluster, 0).await? == 100);
         eventually(&cluster.cli(EAST)?, &["dr", "status"]).await.map(drop)
