@@ -138,6 +138,13 @@ async fn a_drill_returns_the_table_after_a_hangup_and_a_failback_does_after_a_ki
             .await?;
         east.ok(&["dr", "failback", "--all", "--yes"]).await?;
         ensure!(is_normal().await?);
+
+        // Neither command touches a family of that name that no drill has added.
+        east.ok(&["table", "alter", TABLE, "--add-family", "_drill"]).await?;
+        let drill = ["dr", "drill", TABLE, "--yes"];
+        east.rejected(&drill, 1, &["a family _drill of its own"]).await?;
+        eventually(&east, &["dr", "failback", "--all", "--yes"]).await?;
+        ensure!(families(&cluster).await?.iter().any(|family| family == "_drill"));
         Ok(())
     })
     .await;

@@ -87,6 +87,7 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
         );
         return Err(failed(message).hint(format!("tidemark dr failback {}", drill.table)));
     }
+    probes::check_name_is_free(&admin, &drill.table).await?;
     let pause = if drill.automatic {
         "for about 6 s"
     } else {

@@ -142,6 +142,19 @@ pub(crate) async fn remove_family(admin: &Admin, table: &str) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the table has a family of its own under the name of the probes' family.
+pub(super) async fn check_name_is_free(admin: &Admin, table: &str) -> Result<()> {
+    let families = admin.get_table(table).await?.families;
+    let existing = families.iter().find(|family| family.name == FAMILY);
+    if existing.is_none_or(is_of_drill) {
+        return Ok(());
+    }
+    let message = format!("table {table} has a family {FAMILY} of its own, and a drill needs that name for its probes");
+    Err(failed(message).hint(format!(
+        "move its cells to another family, and then run: tidemark table alter {table} --drop-family {FAMILY}"
+    )))
+}
+
 /// False for a family with other settings, which no drill has added.
 fn is_of_drill(family: &Family) -> bool {
     family.name == FAMILY && family.ttl == Some(TTL) && family.types.default == ValueType::Int64
