@@ -53,6 +53,7 @@ pub struct Created {
 
 /// Backs up a table of the client's first region. It fails once `cancel` completes, and if a family changes meanwhile.
 /// It fails with `COPY_INCOMPLETE` if the region's copy is incomplete at the start or the end, unless that is allowed.
+/// Like any read of many rows, it also fails with `COPY_STALE` unless that option or the client allows stale data.
 /// A failed backup leaves files, but no manifest. The next one with the same base resumes from those files.
 pub async fn create(
     client: &Client,
@@ -105,7 +106,7 @@ pub async fn create(
     let job = Job {
         holder: Holder::of_backup(store, &id),
         id,
-        table: client.table(name).in_region_at(0)?,
+        table: source_table(client, name, options.allow_incomplete)?,
         meter: Meter::new(parts.len(), progress),
         totals: RefCell::default(),
         interrupted: interrupted.ids,
@@ -132,6 +133,12 @@ pub async fn create(
     notes.extend(job.notes(&manifest));
     notes.extend(crate::report::report(&job.table, &stored, store.url(), lag.as_ref()).await);
     Ok(Created { manifest, notes, lag })
+}
+
+/// The handle with which a backup reads the table in the client's first region.
+fn source_table(client: &Client, name: &str, allow_incomplete: bool) -> Result<Table> {
+    let table = client.table(name).in_region_at(0)?;
+    Ok(if allow_incomplete { table.allow_stale() } else { table })
 }
 
 /// The settings that must not change during a backup. Columns may be added, because no stored value depends on that.

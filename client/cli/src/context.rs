@@ -93,8 +93,13 @@ impl Context {
     /// Connects with `timeout` as the retry deadline.
     pub(crate) async fn client_with_timeout(&self, timeout: Duration) -> Result<Client> {
         let client = self.connect(timeout, 1, self.regions()?).await?;
-        self.first_client.get_or_init(|| client.clone());
+        self.watch_reads(&client);
         Ok(client)
+    }
+
+    /// Makes this the client of [`Context::warn_of_stale_reads`], unless the command has one already.
+    pub(crate) fn watch_reads(&self, client: &Client) {
+        self.first_client.get_or_init(|| client.clone());
     }
 
     /// Connects with `connections` connections per node.

@@ -10,7 +10,7 @@
 //! A caller who allows stale data is never refused. [`TableRecord::served_reads`] has the exceptions for a copy that is
 //! merging. Only the node that the client has contacted decides.
 //!
-//! Backups, digests, undo, the change stream and rollups do not come here. Each has its own rule for missing writes.
+//! Undo, verification, the change stream and rollups do not come here. Each has its own rule for missing writes.
 
 use crate::context::{ServiceContext, TableView};
 use crate::rpc::call::{Call, RpcResult, handle};

@@ -392,7 +392,8 @@ impl Run {
 
     async fn digests(&self) -> Result<[Digest; 2]> {
         let now = Timestamp::now();
-        let [east, west] = [EAST, WEST].map(|region| self.cluster.region_clients[region].table(TABLE));
+        // The caller compares the digests to learn whether a region has caught up.
+        let [east, west] = [EAST, WEST].map(|region| self.cluster.region_clients[region].table(TABLE).allow_stale());
         let (east, west) = tokio::join!(east.digest(Vec::new(), Some(now)), west.digest(Vec::new(), Some(now)));
         Ok([east?, west?])
     }

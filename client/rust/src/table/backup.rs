@@ -210,9 +210,10 @@ impl Table {
             timeout: options.request_timeout.max(options.retry.deadline / 2),
             ..self.call(Some(&range.start[..]), Idempotency::ReadOnly)
         };
-        let attempt = |target: Target| {
+        let attempt = |mut target: Target| {
+            target.headers.allow_stale = self.allows_stale;
             let request = target.request(request.clone());
-            async move { Ok(target.data().read_backup_page(request).await?.into_inner()) }
+            async move { Ok(self.unwrap_read(target.data().read_backup_page(request).await?)) }
         };
         self.shared.call(call, attempt).await.map(page)
     }

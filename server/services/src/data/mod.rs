@@ -177,9 +177,13 @@ crate::service!(
             request: Request<v1::ReadBackupPageRequest>,
         ) -> RpcResult<v1::ReadBackupPageResponse> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { backup_page::read_backup_page(&self.context, &call, message).await };
-            let timeout = full_scan_timeout(&metadata);
-            handle(&self.context, "Data.ReadBackupPage", &metadata, timeout, work).await
+            let (context, metadata) = (&self.context, &metadata);
+            let work = |call| async move {
+                let stale = admit(context, &call, metadata, &message.table, Extent::ManyRows).await?;
+                Ok((stale, backup_page::read_backup_page(context, &call, message).await?))
+            };
+            let timeout = full_scan_timeout(metadata);
+            handle_read(context, "Data.ReadBackupPage", metadata, timeout, work).await
         }
 
         async fn load(&self, request: Request<v1::LoadRequest>) -> RpcResult<v1::LoadResponse> {
@@ -218,8 +222,13 @@ crate::service!(
 
         async fn digest_ranges(&self, request: Request<v1::DigestRequest>) -> RpcResult<Self::DigestRangesStream> {
             let (metadata, message) = authorize(request).await?;
-            let work = |call| async move { digest::digest(&self.context, &call, message).await };
-            handle(&self.context, digest::METHOD, &metadata, QUERY_TIMEOUT, work).await
+            let (context, metadata) = (&self.context, &metadata);
+            let work = |call| async move {
+                let extent = Extent::of_ranges(&message.ranges);
+                let stale = admit(context, &call, metadata, &message.table, extent).await?;
+                Ok((stale, digest::digest(context, &call, message).await?))
+            };
+            handle_read(context, digest::METHOD, metadata, QUERY_TIMEOUT, work).await
         }
     }
 );

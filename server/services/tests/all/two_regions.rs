@@ -34,6 +34,12 @@ async fn digest(node: &Node) -> v1::DigestResponse {
         now_micros: 1,
         ..v1::DigestRequest::default()
     };
+    // The tests watch a region while it catches up.
+    let mut request = tonic::Request::new(request);
+    let allowed = tonic::metadata::MetadataValue::from_static("true");
+    request
+        .metadata_mut()
+        .insert(tidemark_proto::ALLOW_STALE_HEADER, allowed);
     digest_total(node.data().digest_ranges(request).await).await.unwrap()
 }
 

@@ -22,9 +22,9 @@ impl Run<'_> {
         } else {
             self.shared.ledger.lock().stored_in(region)
         };
-        let output = self
-            .expect(region, &format!("backup create {TABLE} --to {LOCATION}"))
-            .await?;
+        // A region that lags must back up what it has. An incomplete copy is still refused.
+        let create = format!("backup create {TABLE} --to {LOCATION} --allow-stale");
+        let output = self.expect(region, &create).await?;
         if output.is_ok() && !(is_damaged && self.incident.is_replaced) {
             let id = output.field("backup").context("backup create printed no ID")?;
             self.backups.push(Backup { id, readings });

@@ -66,7 +66,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::syntax::time::time_arg)]
     #[arg(conflicts_with = "allow_incomplete")]
     as_of: Option<tidemark_client::Timestamp>,
-    /// Back up this region's copy even if it is incomplete, and mark the backup as partial
+    /// Back up this region's copy even if it is stale or incomplete; the backup of an incomplete copy is partial
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -361,6 +361,7 @@ fn warn_if_partial(manifest: &Manifest) {
 async fn create(create: Create, context: &Context) -> Result<()> {
     let store = Store::open(&create.to)?;
     let client = live_region::connect(context, context.timeout_or(TIMEOUT), Need::Copy(&create.table)).await?;
+    context.watch_reads(&client);
     let options = CreateOptions {
         chain_max: if create.full { 1 } else { create.max_chain.into() },
         parallel: create.parallel.get(),

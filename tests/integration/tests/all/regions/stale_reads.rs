@@ -95,12 +95,17 @@ impl Plain {
             table: TABLE.into(),
             ..Default::default()
         };
+        let digest = v1::DigestRequest {
+            table: TABLE.into(),
+            ..Default::default()
+        };
         let command = json!({"table": TABLE, "form": "long"}).to_string();
         let descriptor = FlightDescriptor::new_cmd(command.clone());
         Ok(vec![
             self.call(DATA, "Scan", &scan).await?,
             self.call(DATA, "Count", &count).await?,
             self.call(DATA, "Aggregate", &aggregate).await?,
+            self.call(DATA, "DigestRanges", &digest).await?,
             self.call(FLIGHT, "GetSchema", &descriptor).await?,
             self.call(FLIGHT, "GetFlightInfo", &descriptor).await?,
             self.call(FLIGHT, "DoGet", &Ticket::new(command)).await?,
@@ -248,6 +253,13 @@ async fn a_returning_region_refuses_reads_of_many_rows_while_its_peer_responds()
             .await?;
         east.rejected(&["count", TABLE, "--allow-stale"], 0, &["may lack recent writes"])
             .await?;
+        let directory = tempfile::tempdir()?;
+        let backups = directory.path().display().to_string();
+        let backup = |flag| ["backup", "create", TABLE, "--to", &backups, flag];
+        east.rejected(&backup("--timeout=3s"), 3, &["COPY_STALE"]).await?;
+        for flag in ["--allow-stale", "--allow-incomplete"] {
+            east.rejected(&backup(flag), 0, &["may lack recent writes"]).await?;
+        }
         let table = Client::connect(both_regions(&cluster).build()?).await?.table(TABLE);
         expect_rows(&table, "outage", 20).await?;
 

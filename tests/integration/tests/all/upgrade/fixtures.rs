@@ -17,7 +17,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// 2024-01-01.
 const READINGS_FROM_MICROS: i64 = 1_704_067_200_000_000;
 const CHECKPOINT: &str = "checkpoint";
-const DIGEST: &str = "digest telemetry --now 2070-01-01T00:00:00Z";
+const DIGEST: &str = "digest telemetry --now 2070-01-01T00:00:00Z --allow-stale";
 
 fn tar(arguments: &[&str], archive: &Path, dir: &Path) -> Result<()> {
     let status = Command::new("tar")
