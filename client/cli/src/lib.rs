@@ -2,6 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `advice` | Adding the connection flags to suggested commands |
 //! | `args` | The top-level clap definition |
 //! | `commands` | One module per command: arguments, help and implementation |
 //! | `confirm` | Asking before a command destroys something |
@@ -25,6 +26,7 @@
 #[macro_use]
 mod stderr;
 
+mod advice;
 mod args;
 mod columns;
 mod commands;

@@ -1,5 +1,6 @@
 //! Messages for the person who runs a command, as opposed to its records.
 
+use crate::advice::directed;
 use std::io::{self, Write};
 use tidemark_base::terminal::printable;
 
@@ -10,8 +11,8 @@ macro_rules! eprintln {
     }};
 }
 
-/// Prints a message to stderr, with its control characters escaped. It does not panic if the terminal or the pipe is
-/// gone, so that the command can finish its work.
+/// Prints a message to stderr, with its control characters escaped and its commands [`directed`]. It does not panic if
+/// the terminal or the pipe is gone, so that the command can finish its work.
 pub(crate) fn say(message: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{}", printable(&message.to_string()));
+    let _ = writeln!(io::stderr(), "{}", printable(&directed(&message.to_string())));
 }

@@ -1,5 +1,6 @@
 //! `tidemark cluster health`: lists the region's problems with their next steps, and succeeds only if there is none.
 
+use crate::advice::directed;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::{OutputFormat, Record, print_report};
@@ -91,7 +92,7 @@ fn print_text(report: &Report) -> Result<()> {
             out,
             "{}\n  next: {}",
             printable(&problem.to_string()),
-            printable(&problem.action)
+            printable(&directed(&problem.action))
         )?;
     }
     for operation in &report.operations {

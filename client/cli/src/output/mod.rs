@@ -17,6 +17,7 @@ use serde_json::Value;
 use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use tidemark_base::column_types::ColumnType;
+use tidemark_base::escape::push_hex;
 use tidemark_base::terminal::{printable, printable_json};
 use tidemark_client::{Cell, Family, Row};
 use tidemark_mapping::export::spells_value;
@@ -152,7 +153,7 @@ impl<W: Write> Printer<W> {
         let records = std::mem::take(&mut self.held)
             .into_iter()
             .map(|record| record.iter().map(table_text).collect());
-        let header: Vec<String> = self.columns.iter().map(|name| printable(name).into_owned()).collect();
+        let header: Vec<String> = self.columns.iter().map(|name| table_cell(name)).collect();
         let (table, omitted) = table::fitted(&header, records.collect(), table::width());
         if !omitted.is_empty() && self.records <= TABLE_ROWS as u64 {
             say(format!(
@@ -283,7 +284,20 @@ fn text(value: &Value) -> Cow<'_, str> {
 }
 
 fn table_text(value: &Value) -> String {
-    printable(&text(value)).into_owned()
+    table_cell(&text(value))
+}
+
+/// Also escapes the bidirectional overrides, with which one cell could reverse the digits of the cells after it.
+fn table_cell(text: &str) -> String {
+    let mut cell = String::with_capacity(text.len());
+    for c in printable(text).chars() {
+        if matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            push_hex(&mut cell, c.encode_utf8(&mut [0; 4]).as_bytes());
+        } else {
+            cell.push(c);
+        }
+    }
+    cell
 }
 
 #[cfg(test)]
@@ -322,6 +336,12 @@ mod tests {
         printer.push(vec![vec!["@x", "y"].into(), (-3.5).into()]).unwrap();
         printer.finish().unwrap();
         assert_eq!(String::from_utf8(out).unwrap(), "\\x3da,b\n\\x40x y,-3.5\n");
+    }
+
+    #[test]
+    fn a_table_has_no_bidirectional_override() {
+        let table = print(OutputFormat::Table, &[vec!["a\u{202e}b".into(), 12.into()]]);
+        assert!(table.contains(r"a\xe2\x80\xaeb"), "{table}");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use tidemark_base::shell::{self, option, quote};
 
 /// The options that choose the cluster and the credentials. Each has a value, which is no secret.
-const CONNECTION_OPTIONS: [&str; 9] = [
+pub(crate) const CONNECTION_OPTIONS: [&str; 9] = [
     "--address",
     "--region-addresses",
     "--expect-region",

@@ -110,6 +110,8 @@ async fn suggested_commands_work_in_a_shell() {
         f.fill(&["-hall 1;pump"]).await?;
         let check = ["check-put", "t", "--if-absent", "m:a", "--", "-hall 1;pump", "m:a=2"];
         ensure!(f.paste_advice(&check, "next:  ").await?.contains("-hall 1;pump"));
+        let drop = format!("next:  tidemark table drop t --yes --address {}\n", f.cli.address());
+        f.cli.rejected(&["table", "drop", "t"], 2, &[&drop]).await?;
         let create = "rollup create r --from t --every 1d --by-prefix 1 --separator ; --no-wait --column";
         let create: Vec<&str> = create.split(' ').chain(["m:Energy (kWh)"]).collect();
         f.cli.ok(&create).await?;

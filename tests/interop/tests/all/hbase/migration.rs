@@ -1,4 +1,4 @@
-//! A migration from a real HBase under load, as docs/guides/hbase.md describes it, with faults at every step.
+//! A migration from a real HBase under load, as docs/guides/hbase-migration.md describes it, with faults at each step.
 //!
 //! To interrupt a command at a known place, the test closes the table's last region, at which the command then waits.
 
