@@ -30,7 +30,7 @@ impl Tablet {
                 (
                     format!(
                         "the history of these rows begins at {start:.3}: it is limited by the table's --history, and \
-                         starts again with a new link or a repair"
+                         starts again with a merge of copies or a repair"
                     ),
                     "choose a later time, or use a backup: tidemark backup restore --help".to_owned(),
                 )
