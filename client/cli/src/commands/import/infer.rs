@@ -59,6 +59,8 @@ struct Evidence {
     has_binary: bool,
     /// Whether an export has a text such as `1.10`, which only a column of text leaves unescaped.
     has_spelled_values: bool,
+    /// Whether an export states that a value such as `1.10` is a string. A numeric column would store it as 1.1.
+    has_numerals_as_strings: bool,
     /// The first different words, up to one more than [`MARKERS_MAX`].
     examples: Vec<String>,
 }
@@ -70,6 +72,17 @@ fn is_exported_float(text: &str) -> bool {
             serde_json::Value::String(word) => word == text,
             numeral => numeral.to_string().as_bytes() == text.as_bytes(),
         })
+}
+
+/// Whether the file states that a value is a string, although it reads as a number.
+fn is_numeral_as_string(reading: &Reading<'_>) -> bool {
+    let text = match reading.notation {
+        Notation::Exported { is_string: true, .. } => unescape_field(reading.text).unwrap_or_default(),
+        Notation::Declared(ValueType::String) => reading.text.as_bytes().to_vec(),
+        _ => return false,
+    };
+    // A JSON export writes the numbers that are not finite as strings.
+    str::from_utf8(&text).is_ok_and(|text| text.parse().is_ok_and(f64::is_finite))
 }
 
 impl Evidence {
@@ -142,7 +155,7 @@ impl Evidence {
         self.has_leading_zeros && !is_time_part_name(name)
     }
 
-    /// The type of highest rank, if the file states several.
+    /// The column's type if the file states several: the type of highest rank that changes no value.
     fn mixed_type(&self) -> Option<ValueType> {
         let kinds = [self.numbers, self.booleans, self.words]
             .iter()
@@ -157,6 +170,7 @@ impl Evidence {
             _ => self.has_declared_strings || (self.has_declared_bools_or_bytes && self.has_binary),
         };
         (self.given.is_none() && kinds > 1 && is_stated).then_some(match self.numbers {
+            _ if self.has_numerals_as_strings => ValueType::String,
             0 => ValueType::Bool,
             _ if self.wants_int64 && !self.has_floats => ValueType::Int64,
             _ => ValueType::Float64,
@@ -317,9 +331,10 @@ impl<'a> Inference<'a> {
             .readings()
             .filter(|reading| reading.notation != Notation::Records)
         {
-            let added = self
-                .evidence(&reading)
-                .and_then(|evidence| evidence.add(&reading, numbers));
+            let added = self.evidence(&reading).and_then(|evidence| {
+                evidence.has_numerals_as_strings |= record.is_exported && is_numeral_as_string(&reading);
+                evidence.add(&reading, numbers)
+            });
             added.map_err(|error| source.locate(error.context(&reading.place()), record.line))?;
         }
         Ok(())

@@ -202,3 +202,15 @@ fn a_quoted_marker_is_kept_where_odd_values_are() {
     let family = inferred(&text, &[]).unwrap().remove(0);
     assert_lines(&read_into(family, &text, &[]), &["v=2.5", "v=N/A"]);
 }
+
+#[test]
+fn an_exported_version_number_stays_text_beside_numbers() {
+    let mut export = String::new();
+    for (row, value) in [r#""\\x31.10""#, "2.5", "7"].iter().enumerate() {
+        let place = format!(r#""row":"{row}","family":"m","qualifier":"fw","timestamp":"2024-01-05T00:00:00Z""#);
+        export += &format!("{{{place},\"value\":{value}}}\n");
+    }
+    let family = inferred(&export, &[]).unwrap().remove(0);
+    assert!(family.types.is_automatic && family.types.of(b"fw") == ValueType::String);
+    assert_lines(&read_into(family, &export, &[]), &["fw=1.10", "fw=2.5", "fw=7"]);
+}
