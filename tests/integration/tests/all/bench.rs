@@ -129,7 +129,7 @@ async fn a_benchmark_changes_only_a_table_of_a_benchmark() {
             "bench ycsb --mix a --loaded --table mine",
             "bench ingest --table mine",
             "bench ingest --fresh --table mine",
-            "bench fleet --table mine",
+            "bench fleet --shape wide --table mine",
             &format!("bench idle --tablets 1 --server-pids {pid}"),
         ] {
             let arguments = Vec::from_iter(line.split(' '));
