@@ -65,6 +65,9 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
         let mut cluster = TestCluster::start(options).await?;
         cluster.replicate(&[]).await?;
         let east = cluster.cli(EAST)?;
+        // A history window would keep the overwritten values too.
+        east.ok(&["table", "alter", TABLE, "--history", "none", "--yes"])
+            .await?;
         east.ok(&["replication", "set", TABLE, "--backlog-budget", "20MiB"])
             .await?;
 

@@ -137,8 +137,11 @@ async fn grants_return_with_a_refilled_copy_and_pass_to_no_other_table() {
         token.expect(&cluster, WEST, TABLE, None).await?;
 
         east.grant("region:west", &[Replicate], Some(TABLE)).await?;
-        let enable = ["replication", "enable", TABLE, "--peer", "east"];
-        super::eventually(&cluster.cli(WEST)?, &enable).await?;
+        wait_for("the link", TIMEOUT, || async {
+            Ok(Some(west.enable_replication(TABLE, "east").await?))
+        })
+        .await?;
+        cluster.wait_caught_up().await?;
         token.expect(&cluster, EAST, TABLE, None).await?;
 
         east.disable_replication(TABLE, "west", false).await?;
