@@ -249,8 +249,8 @@ async fn a_returning_region_refuses_reads_of_many_rows_while_its_peer_responds()
             &["COPY_STALE", "read in west"],
         )
         .await?;
-        east.rejected(&["get", TABLE, "outage0000"], 0, &["may lack recent writes"])
-            .await?;
+        let missing = ["may lack recent writes", "has no matching cells"];
+        east.rejected(&["get", TABLE, "outage0000"], 1, &missing).await?;
         east.rejected(&["count", TABLE, "--allow-stale"], 0, &["may lack recent writes"])
             .await?;
         let directory = tempfile::tempdir()?;
