@@ -89,6 +89,17 @@ pub(super) async fn run(set: SetWitness, context: &Context) -> Result<()> {
     conclude("change", tables.len(), failures).and(printed)
 }
 
+/// Waits until a table that has a witness would fail over by itself.
+pub(super) async fn wait_until_protected(admin: &Admin, table: &str, timeout: Duration) -> Result<()> {
+    for status in settled(admin, &[table], false, timeout).await? {
+        if let Some(cause) = pending(&status, false) {
+            let failure = Failure::new(ExitStatus::Rejected, format!("{table} is not protected: {cause}"));
+            return Err(failure.hint("protection returns by itself once that has cleared: tidemark dr status"));
+        }
+    }
+    Ok(())
+}
+
 /// Why the change has not taken effect.
 fn pending(status: &TableDrStatus, off: bool) -> Option<String> {
     match &status.protection {

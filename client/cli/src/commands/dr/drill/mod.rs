@@ -10,6 +10,7 @@ mod report;
 
 pub(super) use probes::remove_family as remove_probes;
 
+use super::witness::wait_until_protected;
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -117,6 +118,11 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
     };
     if let Some(client) = report.step("check", connected.await, |_| format!("{to} can take over")) {
         rehearse(&drill, &client, ownership.epoch, &mut report).await?;
+        let was_protected = status.protection.as_ref().is_some_and(|state| state.protected);
+        if was_protected && report.returned {
+            let protected = wait_until_protected(&admin, &drill.table, FAILOVER_TIMEOUT).await;
+            report.step("protect", protected, |()| format!("{to} would take over again"));
+        }
     }
     report.finish();
     let written = file.map_or(Ok(()), |file| report.write_json(file));
