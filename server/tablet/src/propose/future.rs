@@ -110,7 +110,8 @@ mod tests {
             builder.put(family, b"q", NOW + ahead_micros, b"v").unwrap();
             builder.end_row().unwrap();
         }
-        builder.finish().unwrap()
+        // Only a parsed batch, as a node gets it, knows its greatest timestamp.
+        PackedBatch::parse(builder.finish().unwrap().bytes().clone()).unwrap()
     }
 
     /// INV-176.
