@@ -14,7 +14,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from conftest import BIN_DIR, LIMIT, Node, cli, environment
+from conftest import BIN_DIR, LIMIT, Node, cli, environment, wait_for
 
 READINGS = """\
 row,timestamp,temperature,starts,on,state,raw
@@ -77,11 +77,26 @@ def test_a_long_export_survives_a_rewrite_by_duckdb(node: Node, source: str, tmp
     assert cells(node, "rewritten") == cells(node, source)
 
 
-def test_readers_fail_on_an_interrupted_export(node: Node, tmp_path: Path) -> None:
+def test_a_failed_export_leaves_no_file(node: Node, tmp_path: Path) -> None:
     readings = "row,timestamp,m:v\na,2024-01-01T00:00:00Z,1\n\\xff,2024-01-02T00:00:00Z,2\n"
-    cli(node, "import", "-", "--table", "interrupted", "--create", input=readings)
+    cli(node, "import", "-", "--table", "failed", "--create", input=readings)
     options = ["--partition-by", "day", "--row-type", "string"]
-    assert failure(node, "export", "interrupted", *options, "--to", tmp_path)[0] == 1
+    assert failure(node, "export", "failed", *options, "--to", tmp_path)[0] == 1
+    assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
+
+
+def test_readers_fail_on_a_killed_export(node: Node, tmp_path: Path) -> None:
+    # So many files that the kill comes long before the last one.
+    days = pd.date_range("2024-01-01", periods=700)
+    readings = "row,timestamp,m:v\n" + "".join(f"a,{day:%Y-%m-%d}T00:00:00Z,1\n" for day in days)
+    cli(node, "import", "-", "--table", "killed", "--create", input=readings)
+    command = [BIN_DIR / "tidemark", "--address", node.address, "export", "killed", "--partition-by", "day"]
+    with subprocess.Popen([*command, "--to", tmp_path], env=environment()) as export:
+        try:
+            wait_for("the first file", (tmp_path / "date=2024-01-01" / "part-00000.parquet").exists)
+        finally:
+            export.kill()
+    assert not (tmp_path / "_SUCCESS").exists()
     assert pq.read_table(tmp_path / "date=2024-01-01" / "part-00000.parquet").num_rows == 1
     for pattern in ["**/*.parquet", "*/*.parquet", "date=2024-01-01/*"]:
         with pytest.raises(duckdb.Error, match="INCOMPLETE"):
