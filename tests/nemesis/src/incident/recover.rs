@@ -51,9 +51,12 @@ impl Run<'_> {
             if !line.contains("--late-writes") {
                 line += &format!(" --late-writes {LATE_WRITES}");
             }
-            let others = self.peers_of(region).into_iter();
-            let other = others.min_by_key(|other| *other != self.incident.first_owner);
-            line += &format!(" --region-addresses {}", self.shell.addresses[other.unwrap_or(region)]);
+            // Advice repeats the connection flags of the command that has failed.
+            if !line.contains("--region-addresses") {
+                let others = self.peers_of(region).into_iter();
+                let other = others.min_by_key(|other| *other != self.incident.first_owner);
+                line += &format!(" --region-addresses {}", self.shell.addresses[other.unwrap_or(region)]);
+            }
         }
         if !line.contains("--timeout") {
             line += if self.has_outage() {
