@@ -76,7 +76,7 @@ Develop
            the long ones; prints the time of each stage, the slowest tests, and those skipped for lack of root
   test --group [NAME]
            one group of the longer checks, which take turns in CI; by default the group that the commit selects
-           NAME: simulation, faults, ingest, operations, sql, archive
+           NAME: simulation, nemesis, outages, storage, kafka, pipeline, operations, python, sql, archive, azure, longevity
   test --all
            all lints and Rust tests, rustdoc and the fast mutants; needs no other program
   test --release [PART]

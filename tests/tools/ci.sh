@@ -1,17 +1,24 @@
-# The part of ./x that divides the checks between every commit, six groups that take turns, and a release.
+# The part of ./x that divides the checks between every commit, groups that take turns, and a release.
 # It runs in the root of the repository. docs/TESTING.md has the times.
 
-TEST_GROUPS=(simulation faults ingest operations sql archive)
+# The checks of every commit take most of CI's 75 minutes, so a group should take at most 12.
+TEST_GROUPS=(simulation nemesis outages storage kafka pipeline operations python sql archive azure longevity)
 
 # Prints the checks of a group. `run_group` explains the names.
 checks_of_group() {
     case "$1" in
-        simulation) echo long-simulations s3 ;;
-        faults) echo long-faults outages mutants rustdoc shipped-features ;;
-        ingest) echo kafka pipeline hbase::client_2_1_3 full-nodes ;;
-        operations) echo grpcurl console prometheus haproxy helm systemd python spark ;;
+        simulation) echo long-simulations ;;
+        nemesis) echo long-faults ;;
+        outages) echo outages mutants ;;
+        storage) echo s3 rustdoc shipped-features ;;
+        kafka) echo kafka hbase::client_2_1_3 ;;
+        pipeline) echo pipeline full-nodes ;;
+        operations) echo grpcurl console prometheus haproxy helm systemd ;;
+        python) echo python spark ;;
         sql) echo sql ;;
-        archive) echo archive azure spark3 longevity ;;
+        archive) echo archive ;;
+        azure) echo azure spark3 ;;
+        longevity) echo longevity ;;
         *) die "there is no group '$1'; choose from: ${TEST_GROUPS[*]}" ;;
     esac
 }
@@ -42,11 +49,12 @@ selected_group() {
     echo "${TEST_GROUPS[16#${commit:0:8} % ${#TEST_GROUPS[@]}]}"
 }
 
-# All combinations of outages take half an hour of CPU time, so other digits of the hash select one of eight shards.
+# The outages and the long simulations each take half an hour of CPU time, so other digits of the hash select a shard.
+# Argument: the number of shards. Prints a number from 0.
 selected_shard() {
     local commit
     commit="$(git rev-parse HEAD 2>/dev/null)" || commit=0000000000
-    echo $((16#${commit:8:2} % 8))
+    echo $((16#${commit:8:2} % $1))
 }
 
 # Checks that every check of `./x interop` is in a group or in HEAVY_CHECKS.
@@ -94,11 +102,13 @@ finish_tests() {
 # Runs a command, and keeps its output for `finish_tests`.
 logged() { "$@" 2>&1 | tee -a "$TEST_LOGS/tests.log"; }
 
-# Argument: a nextest filter.
+# Arguments: a nextest filter, and further options of nextest.
 run_rust_tests() {
     SKIPPED_TESTS_FILE="$TEST_LOGS/skipped.log" logged cargo nextest run "${TEST_BUILD[@]}" --tests \
-        --config-file tests/nextest.toml --color never --filterset "$1"
+        --config-file tests/nextest.toml --color never --filterset "$@"
 }
+
+run_long_simulations() { run_rust_tests "$LONG_SIMULATIONS_FILTER" --partition "count:$(($(selected_shard 4) + 1))/4"; }
 
 run_longevity_test() { build_archiver debug && run_rust_tests "$LONGEVITY_FILTER"; }
 
@@ -160,8 +170,8 @@ run_group() {
     build_tests
     for check in $checks; do
         case "$check" in
-            long-simulations) try_stage "$check" run_rust_tests "$LONG_SIMULATIONS_FILTER" ;;
-            outages) try_stage "$check" run_rust_tests "test(outages::extended::shard_$(selected_shard))" ;;
+            long-simulations) try_stage "$check" run_long_simulations ;;
+            outages) try_stage "$check" run_rust_tests "test(outages::extended::shard_$(selected_shard 8))" ;;
             long-faults) try_stage "$check" run_rust_tests "$LONG_FAULTS_FILTER" ;;
             full-nodes) try_stage "$check" run_rust_tests "$FULL_NODES_FILTER" ;;
             longevity) try_stage "$check" run_longevity_test ;;
