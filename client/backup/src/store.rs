@@ -9,7 +9,7 @@ use crate::manifest::{FileRef, encode_checked, open};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
@@ -62,7 +62,7 @@ impl Store {
     /// Opens a URL or a directory path, with the credentials in the environment. Sends no request. A URL with a
     /// password or a query is rejected, so that no message can repeat a secret.
     pub fn open(url: &str) -> Result<Store> {
-        let opened = Location::open(url, RetryConfig::default()).map_err(|error| match &error {
+        let opened = Location::open(url).map_err(|error| match &error {
             OpenError::Secret => BackupError::rejected(error.to_string(), error.action()),
             OpenError::Url(_) => BackupError::rejected(format!("cannot use the location: {error}"), error.action()),
             OpenError::Settings(_) => failed_at(url.to_owned(), &error),

@@ -3,7 +3,7 @@
 use crate::error::{ParquetError, Result};
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tidemark_location::{OpenError, describe, is_immutable};
@@ -33,7 +33,7 @@ pub fn check_location(text: &str) -> Result<()> {
 impl Location {
     /// Opens a path or a URL. Sends no request.
     pub(crate) fn open(url: &str) -> Result<Location> {
-        let opened = tidemark_location::Location::open(url, RetryConfig::default());
+        let opened = tidemark_location::Location::open(url);
         let opened = opened.map_err(|error| match &error {
             OpenError::Secret => ParquetError::rejected(error.to_string(), error.action()),
             OpenError::Url(_) => ParquetError::rejected(format!("cannot use the location: {error}"), error.action()),

@@ -9,14 +9,17 @@
 //! |---|---|
 //! | `azure` | the `AZURE_*` variables, including the connection string |
 //! | `message` | the errors of a store as text without secrets |
+//! | `retry` | when a request is repeated, and when it times out |
 
 mod azure;
 mod message;
+mod retry;
 
 pub use azure::azure_signature_expiry;
 pub use message::{describe, is_immutable};
 
 use object_store::aws::AmazonS3Builder;
+use object_store::client::{HttpConnector, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -86,7 +89,23 @@ impl From<object_store::Error> for OpenError {
 impl Location {
     /// Opens a URL or a path, with the credentials in the environment. Sends no request, and touches the file system
     /// only for a path.
-    pub fn open(url: &str, retry: RetryConfig) -> Result<Location, OpenError> {
+    ///
+    /// A request is retried for four minutes, and times out after 30 s of silence. If the store has never responded,
+    /// the request fails after a few attempts.
+    pub fn open(url: &str) -> Result<Location, OpenError> {
+        Location::open_with(url, retry::config(), retry::Connector::default())
+    }
+
+    /// Like [`Location::open`], but a request is retried only once: the witness's callers retry, and have only seconds.
+    pub fn open_witness(url: &str) -> Result<Location, OpenError> {
+        let retry = RetryConfig {
+            max_retries: 1,
+            ..RetryConfig::default()
+        };
+        Location::open_with(url, retry, ReqwestConnector::default())
+    }
+
+    fn open_with(url: &str, retry: RetryConfig, http: impl HttpConnector) -> Result<Location, OpenError> {
         check_location(url)?;
         if !url.contains("://") {
             return Location::local(&resolved(url.as_ref()));
@@ -100,15 +119,16 @@ impl Location {
         let objects: Arc<dyn ObjectStore> = match scheme {
             // Only Azure has a use for the part before an `@`: the container.
             ObjectStoreScheme::MicrosoftAzure => {
-                let builder = azure::builder(&parsed, &azure::variables())?;
+                let builder = azure::builder(&parsed, &azure::variables())?.with_http_connector(http);
                 Arc::new(builder.with_url(url).with_retry(retry).build()?)
             }
             _ if !parsed.username().is_empty() => return Err(OpenError::Secret),
             ObjectStoreScheme::AmazonS3 => {
-                Arc::new(AmazonS3Builder::from_env().with_url(url).with_retry(retry).build()?)
+                let builder = AmazonS3Builder::from_env().with_http_connector(http);
+                Arc::new(builder.with_url(url).with_retry(retry).build()?)
             }
             ObjectStoreScheme::GoogleCloudStorage => {
-                let builder = GoogleCloudStorageBuilder::from_env();
+                let builder = GoogleCloudStorageBuilder::from_env().with_http_connector(http);
                 Arc::new(builder.with_url(url).with_retry(retry).build()?)
             }
             _ => return Err(unsupported()),
@@ -187,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_new_file_may_be_in_the_parent_directory() {
-        let location = Location::open("../new/x.parquet", RetryConfig::default()).unwrap();
+        let location = Location::open("../new/x.parquet").unwrap();
         let parent = std::fs::canonicalize("..").unwrap();
         assert_eq!(location.directory, Some(parent.join("new/x.parquet")));
     }
@@ -220,7 +240,7 @@ mod tests {
             "~/backups",
             "$URL/backups",
         ] {
-            let error = Location::open(text, RetryConfig::default()).unwrap_err();
+            let error = Location::open(text).unwrap_err();
             assert!(!error.to_string().contains("SECRET"), "{text}");
         }
     }
@@ -232,7 +252,7 @@ mod tests {
             "az://lake@plant.blob.core.windows.net/a/b/",
             "https://plant.blob.core.windows.net/lake/a/b",
         ] {
-            let location = Location::open(url, RetryConfig::default()).unwrap();
+            let location = Location::open(url).unwrap();
             assert_eq!(location.root.as_ref(), "a/b", "{url}");
         }
     }

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 use std::fs::{File, TryLockError};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,12 +35,7 @@ pub(crate) fn open(url: &str) -> Result<Arc<dyn WitnessStore>, String> {
     if !url.contains("://") {
         return Err("it must be a URL, such as az://CONTAINER/PREFIX, s3://BUCKET/PREFIX or file:///PATH".to_owned());
     }
-    // The callers retry, and have only seconds.
-    let retry = RetryConfig {
-        max_retries: 1,
-        ..RetryConfig::default()
-    };
-    let opened = tidemark_location::Location::open(url, retry);
+    let opened = tidemark_location::Location::open_witness(url);
     let opened = opened.map_err(|error| format!("{error}; {}", error.action()))?;
     Ok(Arc::new(Location {
         objects: opened.objects,
