@@ -4,6 +4,7 @@
 //! stream is not read during a write, so HTTP/2 flow control pushes back on the client.
 
 pub(crate) mod incoming;
+mod rejected;
 
 use arrow_flight::flight_descriptor::DescriptorType;
 use arrow_flight::{FlightData, FlightDescriptor, PutResult};
@@ -11,7 +12,8 @@ use arrow_schema::Schema;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt};
 use incoming::{Incoming, Payload, receive_error};
-use serde::Deserialize;
+use rejected::Rejected;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_arrow::decode::{Decoder, Records};
@@ -25,6 +27,9 @@ use tidemark_services::rpc::memory::StreamMemory;
 use tidemark_services::{Failure, ServiceContext};
 use tonic::{Request, Status, Streaming};
 
+/// Asks to skip invalid records, and to list them in the result. It is no key of [`Target`], because a node of release
+/// 0.3.0 refuses unknown keys.
+const SKIP_INVALID_HEADER: &str = "tidemark-skip-invalid";
 /// Other tasks get the thread after this many records and fields.
 const YIELD_INTERVAL: usize = 16_384;
 /// The texts of a record exist as cells, in the open row and in its batch.
@@ -65,15 +70,25 @@ impl Target {
     }
 }
 
-/// Handles `DoPut`. The only result is sent when every record is written.
+/// The result of a stream.
+#[derive(Serialize)]
+struct Outcome {
+    records: u64,
+    cells: u64,
+    #[serde(skip_serializing_if = "Rejected::is_empty")]
+    rejected: Rejected,
+}
+
+/// Handles `DoPut`. The only result is sent when every record is written or skipped.
 pub(crate) async fn do_put(
     context: &ServiceContext,
     request: Request<Streaming<FlightData>>,
 ) -> RpcResult<BoxStream<'static, std::result::Result<PutResult, Status>>> {
     let memory = request.extensions().get().cloned().unwrap_or_default();
     let (metadata, authorization, messages) = authorize_later(request);
+    let skips_invalid = metadata.get(SKIP_INVALID_HEADER).is_some_and(|value| value == "true");
     let work = |call| async move {
-        put(context, call, &authorization, memory, messages)
+        put(context, call, &authorization, memory, skips_invalid, messages)
             .await
             .map_err(Failure::from)
     };
@@ -86,6 +101,7 @@ async fn put(
     call: tidemark_services::rpc::call::Call,
     authorization: &Authorization,
     memory: StreamMemory,
+    skips_invalid: bool,
     mut messages: Streaming<FlightData>,
 ) -> Result<PutResult> {
     let first = tokio::time::timeout(STALL_TIMEOUT, messages.message()).await;
@@ -103,6 +119,8 @@ async fn put(
         ingest: Ingest::new(context.clone(), call.principal, target.table, target.epoch.unwrap_or(0)),
         family: target.family,
         allow_1970: target.allow_1970,
+        skips_invalid,
+        rejected: Rejected::default(),
         batcher: Batcher::default(),
         incoming: Incoming::default(),
         memory,
@@ -120,9 +138,14 @@ async fn put(
             .wait_for_peers(Duration::from_millis(timeout_ms.into()))
             .await?;
     }
-    let result = serde_json::json!({"records": put.written, "cells": put.cells});
+    let result = Outcome {
+        records: put.written - put.rejected.count(),
+        cells: put.cells,
+        rejected: put.rejected,
+    };
+    let json = serde_json::to_vec(&result).expect("numbers and strings are valid JSON");
     Ok(PutResult {
-        app_metadata: result.to_string().into(),
+        app_metadata: json.into(),
     })
 }
 
@@ -132,12 +155,14 @@ struct Put {
     ingest: Ingest,
     family: Option<String>,
     allow_1970: bool,
+    skips_invalid: bool,
+    rejected: Rejected,
     batcher: Batcher,
     incoming: Incoming,
     memory: StreamMemory,
     /// The number of the next record.
     received: u64,
-    /// Every record before this one is written.
+    /// Every record before this one is written or skipped.
     written: u64,
     cells: u64,
 }
@@ -210,8 +235,10 @@ impl Put {
                 Ok(None) => {}
                 Ok(Some(full)) => self.write(full).await?,
                 Err(error) => {
-                    self.flush().await?;
-                    return Err(at_record(&error, self.received));
+                    if !self.skip(self.received, &error) {
+                        self.flush().await?;
+                        return Err(at_record(&error, self.received));
+                    }
                 }
             }
             self.received += 1;
@@ -235,13 +262,20 @@ impl Put {
     /// Writes the batch that ends before the next record.
     async fn write(&mut self, batch: NumberedBatch) -> Result<()> {
         let written = self.ingest.write(batch, DATA_TIMEOUT).await?;
-        if let Some((number, error)) = written.rejected.first() {
-            self.written = *number;
-            return Err(at_record(error, *number));
+        for (number, error) in &written.rejected {
+            if !self.skip(*number, error) {
+                self.written = *number;
+                return Err(at_record(error, *number));
+            }
         }
         self.written = self.received;
         self.cells += written.cells;
         Ok(())
+    }
+
+    /// Returns whether the stream continues after a record with this error.
+    fn skip(&mut self, number: u64, error: &Error) -> bool {
+        self.skips_invalid && self.rejected.add(number, error)
     }
 }
 
