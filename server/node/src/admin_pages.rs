@@ -68,7 +68,7 @@ impl Backend for NodeBackend {
             Query::Tables => console.tables().await,
             Query::Rows { table, prefix } => console.rows(&table, &prefix).await,
             Query::BusiestRows { table } => console.busiest_rows(&table).await,
-            Query::Row { table, row } => console.row(&table, &row).await,
+            Query::Row { table, row, columns } => console.row(&table, &row, &columns).await,
             Query::Readings {
                 table,
                 row,

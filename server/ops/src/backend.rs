@@ -66,6 +66,8 @@ pub enum Query {
         table: String,
         /// The row key.
         row: String,
+        /// A prefix of the qualifiers, which may follow `FAMILY:`; may be empty.
+        columns: String,
     },
     /// The rows that are written most often.
     BusiestRows {
@@ -111,6 +113,7 @@ impl Query {
             "row" => Query::Row {
                 table: table()?,
                 row: parameters.get("row")?,
+                columns: parameters.get("columns").unwrap_or_default(),
             },
             "readings" => Query::Readings {
                 table: table()?,

@@ -148,7 +148,7 @@ async fn parameters_are_decoded_and_validated() {
     // The table that is authorized is the table that is read, also if it is given twice.
     let path = "/api/row?table=other&table=t&row=a%26b+c";
     let (_, _, body) = get(true, path, &[("authorization", "Bearer t")]).await;
-    let expected = json!({"caller": "t", "query": r#"Row { table: "t", row: "a&b c" }"#});
+    let expected = json!({"caller": "t", "query": r#"Row { table: "t", row: "a&b c", columns: "" }"#});
     assert_eq!(serde_json::from_str::<Value>(&body).unwrap(), expected);
     for path in [
         "/api/history?seconds=-1",

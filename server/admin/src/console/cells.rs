@@ -1,7 +1,7 @@
 //! Reads cells for the console through `Scan` and `Aggregate`. Every response is bounded, whatever the row holds.
 
 use super::Console;
-use super::text::{escape, unescape};
+use super::text::{escape, excerpt, unescape};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use std::ops::Range;
@@ -25,9 +25,6 @@ const ROWS_MAX: usize = 50;
 /// Columns in a response.
 const COLUMNS_MAX: usize = 100;
 
-/// Longer values are truncated.
-const VALUE_BYTES_MAX: usize = 200;
-
 /// Buckets in a plot, not counting a partial one.
 const BUCKETS_MAX: i64 = 400;
 
@@ -50,15 +47,16 @@ impl Console {
         Ok(json!({"stale": stale, "more": keys.len() > ROWS_MAX, "rows": &keys[..keys.len().min(ROWS_MAX)]}))
     }
 
-    /// The newest cell of each of the first columns of a row.
-    pub async fn row(&self, table: &str, row: &str) -> Result<Value> {
+    /// The newest cell of each of the first columns of a row. `columns` is a prefix of their qualifiers, which may
+    /// follow `FAMILY:`.
+    pub async fn row(&self, table: &str, row: &str, columns: &str) -> Result<Value> {
         let request = v1::ScanRequest {
             table: table.to_owned(),
             ranges: vec![single_row(row)?],
             filter: Some(v1::Filter {
                 latest: Some(1),
                 cells_per_row: Some(COLUMNS_MAX as u32 + 1),
-                ..Default::default()
+                ..column_filter(columns)?
             }),
             ..Default::default()
         };
@@ -143,6 +141,21 @@ fn single_row(row: &str) -> Result<v1::RowRange> {
     })
 }
 
+fn column_filter(columns: &str) -> Result<v1::Filter> {
+    let mut filter = v1::Filter::default();
+    let mut prefix = columns;
+    if let Some((family, rest)) = columns.split_once(':') {
+        filter.families.push(family.to_owned());
+        prefix = rest;
+    }
+    if !prefix.is_empty() {
+        filter.qualifier = Some(v1::QualifierFilter {
+            filter: Some(v1::qualifier_filter::Filter::Prefix(unescape(prefix)?.into())),
+        });
+    }
+    Ok(filter)
+}
+
 /// The shortest round length that divides `time` into at most [`BUCKETS_MAX`] buckets.
 fn bucket_micros(time: &Range<i64>) -> Result<i64> {
     const ROUND_SECONDS: [i64; 14] = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1_800, 3_600, 7_200, 21_600, 86_400];
@@ -156,13 +169,6 @@ fn bucket_micros(time: &Range<i64>) -> Result<i64> {
 /// Values are text, because JSON numbers hold neither every int64 nor NaN.
 fn cell(cell: &v1::Cell) -> Value {
     use v1::cell::Data;
-    let excerpt = |bytes: &[u8]| {
-        if bytes.len() > VALUE_BYTES_MAX {
-            format!("{}… ({} bytes)", escape(&bytes[..VALUE_BYTES_MAX]), bytes.len())
-        } else {
-            escape(bytes)
-        }
-    };
     let (value_type, value) = match &cell.data {
         Some(Data::Float64Value(number)) => ("float64", format!("{number:?}")),
         Some(Data::Int64Value(number)) => ("int64", number.to_string()),
@@ -180,11 +186,14 @@ fn cell(cell: &v1::Cell) -> Value {
     })
 }
 
-/// A statistic is null if the bucket has no numbers, or if it is not finite.
+/// A statistic is null if the bucket has no numbers, or if it is not finite. The times of the oldest and the newest
+/// reading are null if the bucket has neither numbers nor strings.
 fn bucket(group: &v1::AggregateGroup) -> Value {
     let value = |number: &Option<v1::Number>| number.as_ref().map(|number| number.value);
     json!({
         "micros": group.bucket,
+        "first_micros": group.first.as_ref().map(|sample| sample.timestamp),
+        "last_micros": group.last.as_ref().map(|sample| sample.timestamp),
         "cells": group.count + group.nan + group.non_numeric,
         "min": value(&group.min),
         "max": value(&group.max),

@@ -120,6 +120,27 @@ mod tests {
     }
 
     #[test]
+    fn a_full_day_is_shown_without_gaps_and_an_incident_keeps_its_place() {
+        let mut history = History::default();
+        let end = Duration::from_secs(25 * 3_600);
+        let incident = 5 * 3_600..6 * 3_600;
+        for second in (0..=end.as_secs()).step_by(12) {
+            let state = if incident.contains(&second) { Blocked } else { Streaming };
+            history.record(Duration::from_secs(second), &[link("a", "west", state, 1)]);
+        }
+        let shown = history.to_json(end, RETENTION);
+        let step_ms = shown["step_ms"].as_u64().unwrap();
+        let mut previous_ms = RETENTION.as_millis() as u64;
+        for point in shown["peers"][0]["points"].as_array().unwrap() {
+            let age_ms = point["age_ms"].as_u64().unwrap();
+            assert!(previous_ms - age_ms <= step_ms, "{point}");
+            assert_eq!(point["disturbed"], age_ms > 19 * 3_600_000 && age_ms <= 20 * 3_600_000);
+            previous_ms = age_ms;
+        }
+        assert_eq!(previous_ms, 0);
+    }
+
+    #[test]
     fn memory_and_responses_are_bounded_and_keep_peaks() {
         let (mut history, end) = (History::default(), 2 * RETENTION.as_secs());
         history.record(Duration::ZERO, &[link("a", "removed", Streaming, 1)]);
