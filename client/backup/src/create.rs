@@ -5,7 +5,7 @@ use crate::days::day_end;
 use crate::error::{BackupError, Result, blocking};
 use crate::id::BackupId;
 use crate::index::{Count, Piece};
-use crate::inventory::{Backup, State, list_at, origin};
+use crate::inventory::{Backup, State, Survey, origin, survey};
 use crate::lease::{Holder, LEASE, Lease, PartRows, RENEWAL};
 use crate::manifest::{Manifest, Part, Source, Span, StoredFamily, StoredManifest, encode_checked};
 use crate::page::{PageWriter, Replaced};
@@ -72,7 +72,7 @@ pub async fn create(
         history: info.history.clone(),
     };
     let Coverage { gap, lag } = Coverage::check(&admin, &info, &source.region, options.allow_incomplete).await?;
-    let backups = list_at(store, Some(name), Some(&source.history), now_ms()).await?;
+    let Survey { backups, opaque } = survey(store, Some(name), Some(&source.history), now_ms()).await?;
     let (previous, mut notes) = (
         previous_backup(&backups, &source).filter(|_| options.as_of.is_none()),
         Vec::new(),
@@ -80,13 +80,10 @@ pub async fn create(
     let is_resumable = gap.is_none() && options.as_of.is_none();
     let chain_max = if gap.is_some() { 1 } else { options.chain_max };
     let base = choose_base(previous, chain_max, &mut notes);
-    let of_history = backups
-        .iter()
-        .filter(|backup| backup.history() == Some(&source.history));
     let previous = previous.and_then(|backup| backup.manifest.as_ref());
     let chain = base.iter().flat_map(|base| base.chain.iter().chain([&base.id]));
     let mut lease = Lease {
-        sequence: of_history.map(|backup| backup.sequence).max().unwrap_or(0) + 1,
+        sequence: next_sequence(&backups, &opaque, &source.history),
         chain: chain.cloned().collect(),
         previous: previous.map(|manifest| manifest.id.clone()),
         parts: if is_resumable { tablets(&info) } else { Vec::new() },
@@ -151,6 +148,19 @@ fn tablets(info: &TableInfo) -> Vec<PartRows> {
     let starts = [Bytes::new()].into_iter().chain(keys());
     let bounds = starts.zip(keys().map(Some).chain([None]));
     bounds.map(|(start, end)| PartRows(RowRange { start, end })).collect()
+}
+
+/// The [`Manifest::sequence`] of a new backup. If an opaque backup may be the history's newest, the sequence jumps to
+/// the time in seconds. That exceeds the unknown one, so the order is still right after a rehydration.
+pub(crate) fn next_sequence(backups: &[Backup], opaque: &[BackupId], history: &str) -> u64 {
+    let of_history = backups.iter().filter(|backup| backup.history() == Some(history));
+    let newest = of_history.max_by_key(|backup| backup.sequence);
+    let next = newest.map_or(0, |backup| backup.sequence) + 1;
+    let newest_ms = newest.map(|backup| backup.id.started_ms());
+    if opaque.iter().any(|id| Some(id.started_ms()) >= newest_ms) {
+        return next.max((now_ms() / 1_000).unsigned_abs());
+    }
+    next
 }
 
 /// The newest backup of the same history and region that has a manifest, and is not as of a time.

@@ -22,6 +22,14 @@ pub enum BackupError {
         /// The file's URL or path.
         file: String,
     },
+    /// The location lists a file, but refuses to return it, as in an archive tier. The file may be intact.
+    #[error("backup file {file} is offline: {cause}")]
+    Offline {
+        /// The file's URL or path.
+        file: String,
+        /// The store's error.
+        cause: String,
+    },
     /// The location could not be read or written. This says nothing about the backups in it.
     #[error("cannot access {file}: {cause}")]
     Store {
@@ -74,6 +82,10 @@ impl BackupError {
                  take a new one with tidemark backup create"
             }
             BackupError::Unsupported { .. } => "keep the backup, and use the release of tidemark that took it",
+            BackupError::Offline { .. } => {
+                "if the backup is in an archive tier, rehydrate it and the backups that it builds on; otherwise check \
+                 the credentials and the file's permissions"
+            }
             BackupError::Store { .. } => tidemark_location::ACCESS_ACTION,
             BackupError::Immutable { .. } => "wait until the container's retention policy or legal hold has ended",
             BackupError::Rejected { action, .. } | BackupError::Unfinished { action, .. } => action,

@@ -5,7 +5,7 @@ use crate::id::BackupId;
 use crate::lease::{Lease, is_being_restored};
 use crate::manifest::{MANIFEST, Manifest, Source};
 use crate::now_ms;
-use crate::store::{Store, sizes_of};
+use crate::store::{Files, Store, sizes_of};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::shell::quote;
@@ -29,6 +29,13 @@ pub enum State {
         /// The file that this release cannot read.
         file: String,
     },
+    /// The location refuses to return a file, as in an archive tier. The backup can be restored once that ends.
+    Offline {
+        /// The first such file. It may belong to an earlier backup of the chain.
+        file: String,
+        /// The store's error.
+        cause: String,
+    },
     /// The backup has a manifest, but cannot be restored.
     Damaged {
         /// The first file that is missing or damaged. It may belong to an earlier backup of the chain.
@@ -47,6 +54,7 @@ impl State {
             State::Running => "running",
             State::Incomplete => "incomplete",
             State::Unsupported { .. } => "unsupported",
+            State::Offline { .. } => "offline",
             State::Damaged { .. } => "damaged",
         }
     }
@@ -77,11 +85,20 @@ impl Backup {
         self.source.as_ref().map(|source| source.history.as_str())
     }
 
+    /// Whether neither its manifest nor its lease can be read for now, so that only its ID is known (INV-185).
+    pub fn is_opaque(&self) -> bool {
+        self.source.is_none() && matches!(self.state, State::Offline { .. } | State::Running)
+    }
+
     /// The manifest of a complete or partial backup, or else the reason why it cannot be used.
     pub fn complete(&self) -> Result<&Manifest> {
         match (&self.state, &self.manifest) {
             (State::Complete | State::Partial, Some(manifest)) => Ok(manifest),
             (State::Unsupported { file }, _) => Err(BackupError::Unsupported { file: file.clone() }),
+            (State::Offline { file, cause }, _) => Err(BackupError::Offline {
+                file: file.clone(),
+                cause: cause.clone(),
+            }),
             (State::Damaged { file, problem }, _) => Err(BackupError::Damaged {
                 file: file.clone(),
                 problem: problem.clone(),
@@ -99,6 +116,7 @@ fn damage(error: BackupError) -> Result<State> {
     match error {
         BackupError::Damaged { file, problem } => Ok(State::Damaged { file, problem }),
         BackupError::Unsupported { file } => Ok(State::Unsupported { file }),
+        BackupError::Offline { file, cause } => Ok(State::Offline { file, cause }),
         other => Err(other),
     }
 }
@@ -116,32 +134,63 @@ pub(crate) async fn list_at(
     history: Option<&str>,
     now_ms: i64,
 ) -> Result<Vec<Backup>> {
+    Ok(survey(store, table, history, now_ms).await?.backups)
+}
+
+/// The result of [`survey`].
+pub(crate) struct Survey {
+    pub(crate) backups: Vec<Backup>,
+    /// The opaque backups of all tables, since any of them may be of a renamed one.
+    pub(crate) opaque: Vec<BackupId>,
+}
+
+/// Like [`list_at`], and also finds the backups whose history is unknown for now.
+pub(crate) async fn survey(store: &Store, table: Option<&str>, history: Option<&str>, now_ms: i64) -> Result<Survey> {
     let has_name = |id: &BackupId| table.is_none_or(|table| id.table() == table);
     let (named, others): (Vec<BackupId>, Vec<BackupId>) = store.ids().await?.into_iter().partition(has_name);
     let mut backups = inspect_all(store, named, now_ms).await?;
     let histories: BTreeSet<&str> = backups.iter().filter_map(Backup::history).chain(history).collect();
     let found = stream::iter(&others).map(|id| history_of(store, id));
-    let found: Vec<Option<String>> = found.buffered(CONCURRENCY).try_collect().await?;
-    let is_renamed = |history: &Option<String>| history.as_deref().is_some_and(|history| histories.contains(history));
-    let renamed = others.into_iter().zip(found).filter(|(_, history)| is_renamed(history));
-    let renamed = renamed.map(|(id, _)| id).collect();
+    let found: Vec<Result<Option<String>>> = found.buffered(CONCURRENCY).collect().await;
+    let opaque = backups.iter().filter(|backup| backup.is_opaque());
+    let mut opaque: Vec<BackupId> = opaque.map(|backup| backup.id.clone()).collect();
+    let mut renamed = Vec::new();
+    for (id, history) in others.into_iter().zip(found) {
+        match history {
+            Ok(Some(history)) if histories.contains(history.as_str()) => renamed.push(id),
+            Ok(_) => {}
+            Err(BackupError::Offline { .. }) => opaque.push(id),
+            Err(error) => _ = damage(error)?,
+        }
+    }
     backups.extend(inspect_all(store, renamed, now_ms).await?);
     sort(&mut backups);
     for at in 0..backups.len() {
-        if !matches!(backups[at].state, State::Complete | State::Partial) {
+        if !matches!(
+            backups[at].state,
+            State::Complete | State::Partial | State::Offline { .. }
+        ) {
             continue;
         }
         let flaw = |id: &BackupId| match backups.iter().find(|other| other.id == *id).map(|other| &other.state) {
             Some(State::Complete) => None,
-            Some(flawed @ (State::Damaged { .. } | State::Unsupported { .. })) => Some(Ok(flawed.clone())),
+            Some(flawed @ (State::Damaged { .. } | State::Unsupported { .. } | State::Offline { .. })) => {
+                Some(Ok(flawed.clone()))
+            }
+            None if opaque.contains(id) => Some(Ok(State::Offline {
+                file: format!("{}/{id}/{MANIFEST}", store.url()),
+                cause: "the location refuses to return it".to_owned(),
+            })),
             _ => Some(damage(store.damaged(id, MANIFEST, "is missing"))),
         };
-        let found = backups[at].chain.iter().find_map(flaw);
+        // Damage counts first, because it remains after a rehydration.
+        let flaws = backups[at].chain.iter().filter_map(flaw);
+        let found = flaws.min_by_key(|state| matches!(state, Ok(State::Offline { .. })));
         if let Some(state) = found {
             backups[at].state = state?;
         }
     }
-    Ok(backups)
+    Ok(Survey { backups, opaque })
 }
 
 /// IDs only arrange the histories, and backups that started at the same time (INV-93).
@@ -164,15 +213,11 @@ fn sort(backups: &mut [Backup]) {
 
 /// Prefers the lease, which is small.
 async fn history_of(store: &Store, id: &BackupId) -> Result<Option<String>> {
-    match Lease::load(store, id).await {
-        Ok(Some(lease)) => return Ok(Some(lease.source.history)),
-        Ok(_) => {}
-        Err(error) => return damage(error).map(|_| None),
+    if let Some(lease) = Lease::load(store, id).await? {
+        return Ok(Some(lease.source.history));
     }
-    match Manifest::load(store, id).await {
-        Ok(manifest) => Ok(manifest.map(|manifest| manifest.source.history)),
-        Err(error) => damage(error).map(|_| None),
-    }
+    let manifest = Manifest::load(store, id).await?;
+    Ok(manifest.map(|manifest| manifest.source.history))
 }
 
 async fn inspect_all(store: &Store, ids: Vec<BackupId>, now_ms: i64) -> Result<Vec<Backup>> {
@@ -184,14 +229,21 @@ async fn inspect_all(store: &Store, ids: Vec<BackupId>, now_ms: i64) -> Result<V
 /// The state of a backup's own files; `None` if it has none. Some object stores keep listing an emptied directory.
 async fn inspect(store: &Store, id: BackupId, now_ms: i64) -> Result<Option<Backup>> {
     let loaded = Manifest::load(store, &id).await;
-    let files = store.files(&id).await?;
+    let files = match store.files(&id).await {
+        // A local directory that belongs to another user.
+        Err(BackupError::Offline { .. }) if matches!(loaded, Err(BackupError::Offline { .. })) => Files::new(),
+        listed => listed?,
+    };
     let (mut state, manifest) = match loaded {
         Ok(Some(manifest)) => {
             let intact = match manifest.partial {
                 Some(_) => State::Partial,
                 None => State::Complete,
             };
-            let checked = manifest.check_files(store, &sizes_of(&files)).await;
+            let mut checked = manifest.check_files(store, &sizes_of(&files)).await;
+            if checked.is_ok() {
+                checked = store.check_online(&id, &files).await;
+            }
             (checked.map(|()| intact).or_else(damage)?, Some(manifest))
         }
         Ok(None) if files.is_empty() => return Ok(None),
@@ -262,7 +314,8 @@ pub fn select<'a>(
         let is_elsewhere = origin(backup)
             .zip(region)
             .is_some_and(|((_, its), region)| its != region);
-        if is_elsewhere || matches!(backup.state, State::Running | State::Incomplete) {
+        if is_elsewhere || is_superseded(backup, backups) || matches!(backup.state, State::Running | State::Incomplete)
+        {
             continue;
         }
         match choices.iter_mut().find(|choice| origin(choice) == origin(backup)) {
@@ -280,6 +333,15 @@ pub fn select<'a>(
         }
         _ => Err(ambiguous(url, &choices)),
     }
+}
+
+/// Whether this is an opaque backup, and a finished one of the same table name started later.
+fn is_superseded(backup: &Backup, backups: &[Backup]) -> bool {
+    backup.is_opaque()
+        && backups.iter().any(|other| {
+            let is_later = other.id.started_ms() > backup.id.started_ms();
+            is_later && other.manifest.is_some() && other.id.table() == backup.id.table()
+        })
 }
 
 /// The history and the region.

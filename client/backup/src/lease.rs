@@ -3,7 +3,7 @@
 //! An immutable container lets no file change, so a lease is a group of files: `NAME`, an empty `NAME.N` for each
 //! renewal, and an empty `NAME.end` once it is released (ADR 99).
 
-use crate::error::Result;
+use crate::error::{BackupError, Result};
 use crate::id::{BackupId, random_suffix};
 use crate::manifest::{Source, hex_range, open};
 use crate::store::{Files, Store};
@@ -52,15 +52,19 @@ impl Lease {
         files: &Files,
         now_ms: i64,
     ) -> Result<(Option<Lease>, bool)> {
-        let Some((bytes, modified_ms)) = store.get(id, LEASE).await? else {
-            return Ok((None, false));
+        let is_recent = recent(files, now_ms).any(|name| name == LEASE);
+        let (bytes, modified_ms) = match store.get(id, LEASE).await {
+            Ok(Some(found)) => found,
+            Ok(None) => return Ok((None, false)),
+            Err(BackupError::Offline { .. }) => return Ok((None, is_recent && !has_ended(files, LEASE))),
+            Err(error) => return Err(error),
         };
         let lease = match open::<Lease>(&bytes) {
             Err(why @ crate::manifest::Unreadable::Unsupported) => return Err(why.of_file(store, id, LEASE)),
             opened => opened.ok(),
         };
         let is_released = has_ended(files, LEASE) || lease.as_ref().is_some_and(|lease| lease.released);
-        let is_renewed = now_ms - modified_ms < LEASE_MS || recent(files, now_ms).any(|name| name == LEASE);
+        let is_renewed = now_ms - modified_ms < LEASE_MS || is_recent;
         Ok((lease, is_renewed && !is_released))
     }
 }

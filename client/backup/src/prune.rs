@@ -56,10 +56,16 @@ fn lineage_of(backup: &Backup) -> Option<(&str, &str, u64)> {
 /// Decides what to remove from a listing. Fails if a named backup is absent, in use, or needed by another.
 pub fn plan_prune(backups: &[Backup], retention: &Retention) -> Result<PrunePlan> {
     check_supported(backups)?;
-    let wanted = match retention {
+    let mut wanted = match retention {
         Retention::Policy { newest, since_ms } => by_policy(backups, (*newest).max(1), *since_ms),
         Retention::AllExcept(ids) => all_except(backups, ids)?,
     };
+    let opaque: Vec<&Backup> = wanted.iter().copied().filter(|backup| backup.is_opaque()).collect();
+    wanted.extend(
+        backups
+            .iter()
+            .filter(|backup| may_be_base_of(backup, &opaque, backups).is_some()),
+    );
     let restorable = wanted.iter().filter(|backup| backup.state != State::Incomplete);
     let mut kept: BTreeSet<&BackupId> = restorable.flat_map(|backup| &backup.chain).collect();
     kept.extend(wanted.iter().map(|backup| &backup.id));
@@ -94,20 +100,43 @@ fn check_supported(backups: &[Backup]) -> Result<()> {
     unsupported.map_or(Ok(()), |backup| backup.complete().map(drop))
 }
 
+/// INV-185: one of the `opaque` backups that may build on `backup`. It started later, and has a name that the table
+/// has had. Any name is possible after the table's last known backup, because the table may have been renamed.
+fn may_be_base_of<'a>(backup: &Backup, opaque: &[&'a Backup], all: &[Backup]) -> Option<&'a Backup> {
+    if opaque.is_empty() || backup.state == State::Incomplete {
+        return None;
+    }
+    let mut names = BTreeSet::new();
+    let mut last_ms = i64::MIN;
+    for other in all {
+        let has_same_history = other.history().is_some() && other.history() == backup.history();
+        if has_same_history || other.id.table() == backup.id.table() {
+            names.insert(other.id.table());
+            last_ms = last_ms.max(other.id.started_ms());
+        }
+    }
+    opaque.iter().copied().find(|later| {
+        let started_ms = later.id.started_ms();
+        started_ms > backup.id.started_ms() && (names.contains(later.id.table()) || started_ms > last_ms)
+    })
+}
+
 fn by_policy(backups: &[Backup], newest: usize, since_ms: Option<i64>) -> Vec<&Backup> {
     let mut newer_complete: BTreeMap<_, usize> = BTreeMap::new();
     let mut wanted = Vec::new();
     for backup in backups.iter().rev() {
         // A damaged backup may be repairable, so it stays until enough complete ones follow it. One with an unreadable
         // manifest has no lineage, so it stays until it is named. A partial one may have the only copy of some
-        // writes, so it stays as long as a damaged one.
+        // writes, so it stays as long as a damaged one. So does an offline one.
         let newer = newer_complete.entry(lineage_of(backup)).or_default();
         let is_recent = *newer < newest || since_ms.is_some_and(|since| backup.id.started_ms() >= since);
         *newer += usize::from(backup.state == State::Complete);
         match backup.state {
             _ if backup.is_being_restored => wanted.push(backup),
             State::Running => wanted.push(backup),
-            State::Complete | State::Partial | State::Damaged { .. } if is_recent => wanted.push(backup),
+            State::Complete | State::Partial | State::Damaged { .. } | State::Offline { .. } if is_recent => {
+                wanted.push(backup)
+            }
             _ => {}
         }
     }
@@ -116,8 +145,14 @@ fn by_policy(backups: &[Backup], newest: usize, since_ms: Option<i64>) -> Vec<&B
 
 fn all_except<'a>(backups: &'a [Backup], ids: &[BackupId]) -> Result<Vec<&'a Backup>> {
     let is_wanted = |backup: &&Backup| !ids.contains(&backup.id);
+    let opaque: Vec<&Backup> = backups.iter().filter(is_wanted).filter(|it| it.is_opaque()).collect();
     for id in ids {
         let named = backups.iter().find(|backup| backup.id == *id);
+        if let Some(other) = named.and_then(|backup| may_be_base_of(backup, &opaque, backups)) {
+            let message = format!("backup {} cannot be read, and may build on {id}", other.id);
+            let action = "name that backup too, or make its manifest readable, as by a rehydration";
+            return Err(BackupError::rejected(message, action));
+        }
         let needs_it = |backup: &&Backup| backup.state != State::Incomplete && backup.chain.contains(id);
         let (message, action) = match (named, backups.iter().filter(is_wanted).find(needs_it)) {
             (None, _) => (format!("there is no backup {id}"), "tidemark backup list --from URL"),
@@ -151,8 +186,8 @@ pub async fn prune(
     let is_relied_on = |backup: &&Backup| plan.relies_on.contains(&backup.id);
     let all = list(store, table).await?;
     let kept: Vec<&Backup> = all.iter().filter(is_relied_on).collect();
-    for Verified { id, problems } in verify(store, &all, &kept, PARALLEL_DEFAULT, progress).await? {
-        if let Some(problem) = problems.first() {
+    for Verified { id, problems, offline } in verify(store, &all, &kept, PARALLEL_DEFAULT, progress).await? {
+        if let Some(problem) = problems.first().or(offline.as_ref()) {
             let message = format!("nothing was removed, because backup {id} cannot be restored: {problem}");
             let action = "replace the file from a copy, or take a new backup with tidemark backup create";
             return Err(BackupError::rejected(message, action));
@@ -166,11 +201,17 @@ pub async fn prune(
         let message = "nothing was removed, because a backup that was to remain has been removed or damaged";
         return Err(BackupError::rejected(message, "run it again"));
     }
+    let mut allowed = plan_prune(&all, retention)?.remove;
     if table.is_some() {
         // The table may have had another name.
-        check_supported(&list_at(store, None, None, now_ms).await?)?;
+        let whole = list_at(store, None, None, now_ms).await?;
+        check_supported(&whole)?;
+        let opaque = whole.iter().filter(|it| it.is_opaque() && !allowed.contains(&it.id));
+        let opaque: Vec<&Backup> = opaque.collect();
+        for base in all.iter().filter(|it| may_be_base_of(it, &opaque, &whole).is_some()) {
+            allowed.retain(|id| *id != base.id && !base.chain.contains(id));
+        }
     }
-    let allowed = plan_prune(&all, retention)?.remove;
     let is_doomed = |backup: &&Backup| allowed.contains(&backup.id) && plan.remove.contains(&backup.id);
     remove(store, all.iter().rev().filter(is_doomed).collect(), now_ms).await
 }
@@ -204,7 +245,11 @@ async fn remove(store: &Store, doomed: Vec<&Backup>, now_ms: i64) -> Result<Prun
 /// Removes the manifest, unless a restore has started since the listing. A restore writes its lease and then reads the
 /// manifest, and this does the reverse, so one of them sees the other.
 pub(crate) async fn withdraw(store: &Store, id: &BackupId, now_ms: i64) -> Result<bool> {
-    let manifest = store.get(id, MANIFEST).await?;
+    let manifest = match store.get(id, MANIFEST).await {
+        // No restore can start from it.
+        Err(BackupError::Offline { .. }) => None,
+        read => read?,
+    };
     for name in REMOVED_FIRST {
         store.delete(id, vec![name.to_owned()]).await?;
     }

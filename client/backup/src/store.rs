@@ -58,6 +58,21 @@ fn failed_at(file: String, cause: &dyn std::error::Error) -> BackupError {
     BackupError::Store { file, cause }
 }
 
+/// Whether a read was refused for good. For an archive tier, Azure responds with 409 and S3 with 403.
+fn is_refusal(error: &object_store::Error) -> bool {
+    let mut cause = std::error::Error::source(error);
+    while let Some(next) = cause {
+        if let Some(local) = next.downcast_ref::<std::io::Error>() {
+            return local.kind() == std::io::ErrorKind::PermissionDenied;
+        }
+        cause = next.source();
+    }
+    matches!(
+        error,
+        object_store::Error::AlreadyExists { .. } | object_store::Error::PermissionDenied { .. }
+    )
+}
+
 impl Store {
     /// Opens a URL or a directory path, with the credentials in the environment. Sends no request. A URL with a
     /// password or a query is rejected, so that no message can repeat a secret.
@@ -125,6 +140,29 @@ impl Store {
         failed_at(format!("{}/{id}/{name}", self.url), &cause)
     }
 
+    fn read_failed(&self, id: &BackupId, name: &str, error: object_store::Error) -> BackupError {
+        if !is_refusal(&error) {
+            return self.failed(id, name, error);
+        }
+        // The library words every 409 as "already exists".
+        let cause = std::error::Error::source(&error).unwrap_or(&error);
+        BackupError::Offline {
+            file: format!("{}/{id}/{name}", self.url),
+            cause: describe(cause),
+        }
+    }
+
+    /// Fails if the largest file of a backup is offline. An archive tier may leave the small files, as S3's does.
+    pub(crate) async fn check_online(&self, id: &BackupId, files: &Files) -> Result<()> {
+        let Some((name, _)) = files.iter().max_by_key(|(_, file)| file.bytes) else {
+            return Ok(());
+        };
+        match self.objects.get_range(&self.prefix(id).join(name.as_str()), 0..1).await {
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.read_failed(id, name, error)),
+        }
+    }
+
     /// Writes a file atomically and durably.
     pub(crate) async fn put(&self, id: &BackupId, name: &str, bytes: Vec<u8>) -> Result<FileRef> {
         let file = FileRef {
@@ -189,7 +227,7 @@ impl Store {
         let found = match self.objects.get(&self.prefix(id).join(name)).await {
             Ok(found) => found,
             Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            Err(error) => return Err(self.failed(id, name, error)),
+            Err(error) => return Err(self.read_failed(id, name, error)),
         };
         let modified_ms = found.meta.last_modified.timestamp_millis();
         let bytes = found.bytes().await.map_err(|error| self.failed(id, name, error))?;
@@ -263,6 +301,9 @@ impl Store {
         if matches!(&read, Ok(bytes) if bytes.len() as u64 == range.end - range.start) {
             return Ok(read.ok());
         }
+        if read.as_ref().is_err_and(is_refusal) {
+            return read.map(Some).map_err(|error| self.read_failed(id, name, error));
+        }
         // Stores differ in how they report a range beyond the end, so the size tells damage from a failure.
         match self.size(id, name).await? {
             Some(size) if size < range.end => Err(self.damaged(id, name, "is too short")),
@@ -300,7 +341,10 @@ impl Store {
             let name = file.location.filename().unwrap_or_default().to_owned();
             (name, Listed { bytes, modified_ms })
         });
-        files.try_collect().await.map_err(|error| self.failed(id, "", error))
+        files
+            .try_collect()
+            .await
+            .map_err(|error| self.read_failed(id, "", error))
     }
 
     /// Deletes files. Missing ones are skipped, and an immutable one does not keep the others.

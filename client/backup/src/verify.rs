@@ -7,7 +7,7 @@ use crate::manifest::{FileRef, Manifest, Part};
 use crate::page::Page;
 use crate::store::Store;
 use crate::{Meter, Progress};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;
 
@@ -16,8 +16,10 @@ use tidemark_base::codec::Malformed;
 pub struct Verified {
     /// The backup.
     pub id: BackupId,
-    /// One sentence for each damaged or missing file of the backup and its chain. Empty if it can be restored.
+    /// One sentence for each damaged or missing file of the backup and its chain.
     pub problems: Vec<String>,
+    /// Why some of those files could not be checked, if they are offline.
+    pub offline: Option<String>,
 }
 
 /// Separates damage, which is a finding, from errors that prevent the check.
@@ -47,21 +49,34 @@ pub async fn verify(
     let manifests: Vec<&Manifest> = needed.filter_map(|backup| backup.manifest.as_ref()).collect();
     let meter = Meter::new(manifests.iter().map(|manifest| manifest.parts.len()).sum(), progress);
     let mut found: BTreeMap<&BackupId, Vec<String>> = BTreeMap::new();
+    let mut unchecked: BTreeMap<&BackupId, String> = BTreeMap::new();
     for manifest in manifests {
         let sizes = store.sizes(&manifest.id).await?;
         let checks = stream::iter(&manifest.parts).map(|part| verify_part(store, manifest, part, &sizes, &meter));
-        let problems: Vec<Vec<String>> = checks.buffer_unordered(parallel.max(1)).try_collect().await?;
-        found.insert(&manifest.id, problems.concat());
+        let mut checks = checks.buffer_unordered(parallel.max(1));
+        while let Some(checked) = checks.next().await {
+            match checked {
+                Err(error @ BackupError::Offline { .. }) => _ = unchecked.insert(&manifest.id, error.to_string()),
+                checked => found.entry(&manifest.id).or_default().extend(checked?),
+            }
+        }
     }
     let mut results = Vec::new();
     for backup in chosen {
         let of_chain = found.iter().filter(|(id, _)| needs(backup, id));
         let mut problems: Vec<String> = of_chain.flat_map(|(_, problems)| problems.clone()).collect();
-        finding(backup.complete(), &mut problems)?;
+        let offline = match backup.complete() {
+            Err(error @ BackupError::Offline { .. }) => Some(error.to_string()),
+            state => {
+                finding(state, &mut problems)?;
+                let of_chain = unchecked.iter().find(|(id, _)| needs(backup, id));
+                of_chain.map(|(_, why)| why.clone())
+            }
+        };
         problems.sort();
         problems.dedup();
         let id = backup.id.clone();
-        results.push(Verified { id, problems });
+        results.push(Verified { id, problems, offline });
     }
     Ok(results)
 }

@@ -38,7 +38,7 @@ impl Counted {
             return eprintln!("warning: cannot list {}, so the console was not updated", store.url());
         };
         let is_intact = |id: &BackupId| {
-            let is_complete = |backup: &Backup| backup.id == *id && backup.state == State::Complete;
+            let is_complete = |backup: &Backup| backup.id == *id && is_kept(backup);
             !damaged.contains(&id) && after.iter().any(is_complete)
         };
         let counted = match self.0 {
@@ -69,6 +69,11 @@ impl Counted {
             }
         }
     }
+}
+
+/// An offline backup is not lost, although its restore must wait.
+fn is_kept(backup: &Backup) -> bool {
+    matches!(backup.state, State::Complete | State::Offline { .. })
 }
 
 fn was_complete(backup: &Backup) -> bool {

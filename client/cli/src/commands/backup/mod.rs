@@ -110,8 +110,8 @@ impl Location {
 #[command(
     before_help = "Examples:\n  tidemark backup list --from s3://backups/tidemark",
     after_help = "\
-A backup is complete, partial, running, incomplete or damaged. This checks that files exist and have the right size; \
-tidemark backup verify reads them. It needs no cluster."
+A backup is complete, partial, running, incomplete, offline or damaged. This checks that files exist and have the \
+right size; tidemark backup verify reads them. It needs no cluster."
 )]
 pub(crate) struct List {
     #[command(flatten)]
@@ -122,7 +122,9 @@ pub(crate) struct List {
 #[derive(Debug, Args)]
 #[command(
     before_help = "Examples:\n  tidemark backup verify --from s3://backups/tidemark",
-    after_help = "Exits 1 if a file is damaged or missing, or if there is nothing to verify. It needs no cluster."
+    after_help = "\
+Exits 1 if a file is damaged or missing, if the newest backup is offline, or if there is nothing to verify. It needs \
+no cluster."
 )]
 pub(crate) struct Verify {
     #[command(flatten)]
@@ -257,7 +259,7 @@ impl From<BackupError> for Failure {
         let code = match error {
             BackupError::Client(error) => return error.into(),
             BackupError::Unfinished { cause, action } => return Failure::from(*cause).replace_hint(action),
-            BackupError::Store { .. } => ExitStatus::Unavailable,
+            BackupError::Store { .. } | BackupError::Offline { .. } => ExitStatus::Unavailable,
             BackupError::Damaged { .. }
             | BackupError::Immutable { .. }
             | BackupError::Unsupported { .. }
@@ -395,6 +397,10 @@ async fn create(create: Create, context: &Context) -> Result<()> {
     print_record(context.format, &fields)
 }
 
+fn is_offline(backup: &Backup) -> bool {
+    matches!(backup.state, State::Offline { .. })
+}
+
 async fn list(list: List, context: &Context) -> Result<()> {
     let (store, all) = list.location.list().await?;
     if all.is_empty() {
@@ -414,6 +420,9 @@ async fn list(list: List, context: &Context) -> Result<()> {
         "table_cells",
         "bytes",
     ];
+    if let Some(Err(error)) = all.iter().rfind(|backup| is_offline(backup)).map(Backup::complete) {
+        eprintln!("note: {error}");
+    }
     let mut printer = Printer::stdout(context.format, &columns)?;
     for backup in &all {
         if let State::Damaged { file, problem } = &backup.state {
@@ -455,7 +464,13 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
     let results = backups::verify(&store, &all, &chosen, verify.parallel.get(), &progress).await?;
     let mut printer = Printer::stdout(context.format, &["backup", "result", "problem"])?;
     for result in &results {
-        if result.problems.is_empty() {
+        if let Some(why) = &result.offline {
+            printer.push(vec![
+                result.id.to_string().into(),
+                "offline".into(),
+                why.as_str().into(),
+            ])?;
+        } else if result.problems.is_empty() {
             printer.push(vec![result.id.to_string().into(), "intact".into(), Value::Null])?;
         }
         for problem in &result.problems {
@@ -470,7 +485,23 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
     let damaged = results.iter().filter(|result| !result.problems.is_empty());
     let damaged: Vec<&BackupId> = damaged.map(|result| &result.id).collect();
     counted.report_lost(context, &store, &all, &damaged).await;
-    require_intact(&results)
+    require_intact(&results)?;
+    require_newest_online(&results)
+}
+
+/// Older backups may be in an archive tier on purpose.
+fn require_newest_online(results: &[backups::Verified]) -> Result<()> {
+    let newest = results.iter().max_by_key(|result| result.id.started_ms());
+    let Some(backups::Verified {
+        id, offline: Some(why), ..
+    }) = newest
+    else {
+        return Ok(());
+    };
+    Err(
+        Failure::new(ExitStatus::Rejected, format!("backup {id} cannot be verified: {why}"))
+            .hint("rehydrate it or check the permissions, or take a new backup with tidemark backup create --full"),
+    )
 }
 
 fn require_intact(results: &[backups::Verified]) -> Result<()> {
@@ -557,6 +588,16 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
         } else if precedes_rollback(&all, backup) {
             eprintln!("note: {id} stays: it is the last backup from before a rollback or a rebuild of its region");
         }
+    }
+    let opaque = all
+        .iter()
+        .filter(|it| it.is_opaque() && !removed.contains(&it.id))
+        .count();
+    if opaque > 0 {
+        eprintln!(
+            "note: {opaque} backups with unreadable manifests stay until you name them with --backup, and so do the \
+             backups that they may build on"
+        );
     }
     let verb = if prune.dry_run { "would remove" } else { "removed" };
     eprintln!("{verb} {} of {} backups", removed.len(), all.len());
