@@ -43,7 +43,7 @@ pub mod row_cache;
 pub mod series;
 
 pub use api::{
-    Access, BlockFiles, BuiltFile, CancelCheck, CellCursor, CellVisitor, Changes, Engine, EngineError, Feed,
+    Access, BlockFiles, BuiltFile, CancelCheck, CellCursor, CellVisitor, Changes, DiskRatio, Engine, EngineError, Feed,
     FeedRecord, GcReport, GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, Origins, RangeDigest, RowReader,
     RowRequest, RowSet, Verified, WriteBatch, WriteSize,
 };

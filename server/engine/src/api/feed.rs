@@ -2,6 +2,11 @@
 
 use super::EngineError;
 use bytes::Bytes;
+use std::ops::Range;
+
+/// Files are measured in whole blocks, and a block may also hold trimmed records. For fewer bytes of records than this,
+/// that error would be more than an eighth.
+const MEASURED_BYTES_MIN: u64 = 1 << 20;
 
 /// One record of the feed (R13) or of the change log (R28). The state machine numbers records from 1, without gaps.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,6 +15,31 @@ pub struct FeedRecord {
     pub seq: u64,
     /// Opaque to the engine.
     pub bytes: Bytes,
+}
+
+/// The disk space that a log takes for each byte of its records. The default is 1, as without compression.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct DiskRatio(pub(crate) f64);
+
+impl Default for DiskRatio {
+    fn default() -> DiskRatio {
+        DiskRatio(1.0)
+    }
+}
+
+impl DiskRatio {
+    /// The ratio of records that take `disk_bytes` in files; `None` if they are too few to tell.
+    pub fn of_files(disk_bytes: u64, record_bytes: u64) -> Option<DiskRatio> {
+        if record_bytes < MEASURED_BYTES_MIN || disk_bytes == 0 {
+            return None;
+        }
+        Some(DiskRatio(disk_bytes as f64 / record_bytes as f64))
+    }
+
+    /// The disk space of `record_bytes`. It is 0 only if they are.
+    pub fn disk_bytes(self, record_bytes: u64) -> u64 {
+        (record_bytes as f64 * self.0).ceil() as u64
+    }
 }
 
 /// Reads and compacts the feed. A [`WriteBatch`](super::WriteBatch) appends to it and trims it.
@@ -25,6 +55,12 @@ pub trait Feed {
 
     /// Returns the size like [`Self::feed_bytes`], but only of the records from `seq` on. The call may read from disk.
     fn feed_bytes_from(&self, seq: u64) -> u64;
+
+    /// Measures the disk space of the untrimmed records, relative to [`Self::feed_bytes`]. While few of them are in
+    /// files, it predicts that space instead. `None` if the feed is too short, or was trimmed meanwhile. Blocks.
+    fn feed_disk_ratio(&self) -> Option<DiskRatio> {
+        None
+    }
 
     /// The disk space of the feed's files. Does not block.
     fn feed_disk_bytes(&self) -> u64 {
@@ -49,6 +85,11 @@ pub trait Changes {
 
     /// The disk space of the log's files. Does not block.
     fn changes_disk_bytes(&self) -> u64 {
+        0
+    }
+
+    /// The part of it that the records with these sequence numbers take, to within a block. May read from disk.
+    fn changes_disk_bytes_in(&self, _sequences: Range<u64>) -> u64 {
         0
     }
 

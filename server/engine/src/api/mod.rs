@@ -26,7 +26,7 @@ pub(crate) mod write_batch;
 pub use cursor::{CancelCheck, CellCursor, CellVisitor, RangeDigest};
 pub use erase::{OldFiles, RowSet};
 pub use error::EngineError;
-pub use feed::{Changes, Feed, FeedRecord};
+pub use feed::{Changes, DiskRatio, Feed, FeedRecord};
 pub use files::{BlockFiles, BuiltFile, InlineCheck, Origins};
 pub use maintenance::{GcReport, GcSafePoint, Maintenance, OnVerified, Verified};
 pub use rows::{Access, RowReader};

@@ -7,6 +7,7 @@ use crate::api::{Changes, EngineError, FeedRecord};
 use bytes::Bytes;
 use rocksdb::properties::TOTAL_SST_FILES_SIZE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, ReadOptions};
+use std::ops::Range;
 
 impl Changes for RocksEngine {
     fn changes(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
@@ -34,6 +35,10 @@ impl Changes for RocksEngine {
 
     fn changes_disk_bytes(&self) -> u64 {
         self.db.property(self.db.changes_cf(), TOTAL_SST_FILES_SIZE.as_c_str())
+    }
+
+    fn changes_disk_bytes_in(&self, sequences: Range<u64>) -> u64 {
+        self.log_disk_bytes(self.db.changes_cf(), sequences)
     }
 
     fn drop_changes(&self, through_seq: u64, all: bool) -> Result<(), EngineError> {

@@ -19,8 +19,8 @@ use super::tablet::RocksEngine;
 use super::tablet_iterator::TabletIterator;
 use super::view::ReadMode;
 use crate::api::{
-    Access, BlockFiles, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport,
-    GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, RowReader, RowRequest, RowSet, WriteBatch,
+    Access, BlockFiles, CancelCheck, CellCursor, CellVisitor, DiskRatio, Engine, EngineError, Feed, FeedRecord,
+    GcReport, GcSafePoint, InlineCheck, Maintenance, OldFiles, OnVerified, RowReader, RowRequest, RowSet, WriteBatch,
     is_durable_key,
 };
 use crate::entry_batch::{EntryBatch, EntryPage, EntrySpec};
@@ -362,6 +362,10 @@ impl Feed for RocksEngine {
 
     fn feed_bytes_from(&self, seq: u64) -> u64 {
         self.measure_feed_from(seq)
+    }
+
+    fn feed_disk_ratio(&self) -> Option<DiskRatio> {
+        self.measure_feed_ratio()
     }
 
     fn feed_disk_bytes(&self) -> u64 {

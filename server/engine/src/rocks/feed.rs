@@ -3,15 +3,20 @@
 //! ```text
 //! value := offset u64 little endian | the record
 //! ```
-//! The offset is the total size of the records before this one. The size of any suffix of the feed therefore takes one
-//! lookup, also after a restart. The bounds are kept in memory: they are queried often, and a RocksDB seek would have
-//! to step over the deletions left by trims.
+//! The offset is the total size of the records before this one, before compression. The size of any suffix of the feed
+//! therefore takes one lookup, also after a restart. The bounds are kept in memory: they are queried often, and a
+//! RocksDB seek would have to step over the deletions left by trims.
 
 use super::db::FEED_FLOOR_KEY;
 use super::feed_meter::FeedMeter;
+use super::shared::{LOG_BLOCK_BYTES, LOG_ZSTD_LEVEL};
 use super::tablet::RocksEngine;
-use crate::api::{Engine, EngineError};
-use rocksdb::{BottommostLevelCompaction, CompactOptions};
+use crate::api::{DiskRatio, Engine, EngineError, Feed};
+use rocksdb::{AsColumnFamilyRef, BottommostLevelCompaction, CompactOptions, ReadTier};
+use std::ops::Range;
+
+/// A shorter sample says little about how a whole block compresses.
+const SAMPLE_BYTES_MIN: usize = 4 << 10;
 
 /// A change to the feed.
 pub(super) enum FeedChange {
@@ -118,12 +123,54 @@ impl RocksEngine {
 
     /// Implements [`crate::Feed::trimmed_feed_bytes`].
     pub(super) fn measure_trimmed_feed(&self) -> u64 {
-        let floor = self.db.writer.lock().feed.floor.to_be_bytes();
-        let trimmed = rocksdb::Range::new(&[0; 8], &floor);
-        self.db
-            .get_approximate_sizes_cf(self.db.feed_cf(), &[trimmed])
-            .iter()
-            .sum()
+        let floor = self.db.writer.lock().feed.floor;
+        self.log_disk_bytes(self.db.feed_cf(), 0..floor)
+    }
+
+    /// The space that these records of the feed or of the change log take in files, to within a block.
+    pub(super) fn log_disk_bytes(&self, log: &impl AsColumnFamilyRef, sequences: Range<u64>) -> u64 {
+        let start = sequences.start.to_be_bytes();
+        let end = sequences.end.to_be_bytes();
+        let keys = rocksdb::Range::new(&start, &end);
+        self.db.get_approximate_sizes_cf(log, &[keys]).iter().sum()
+    }
+
+    /// Implements [`crate::Feed::feed_disk_ratio`].
+    pub(super) fn measure_feed_ratio(&self) -> Option<DiskRatio> {
+        let meter = self.db.writer.lock().feed;
+        let (first, last) = meter.bounds?;
+        let (end_seq, end_offset) = self.first_unflushed_feed(first).unwrap_or((last + 1, meter.end));
+        let disk_bytes = self.log_disk_bytes(self.db.feed_cf(), first..end_seq);
+        // Records that a trim has just deleted from a memtable would pass for flushed ones that take no space.
+        if self.db.writer.lock().feed.floor != meter.floor {
+            return None;
+        }
+        DiskRatio::of_files(disk_bytes, end_offset.saturating_sub(meter.start)).or_else(|| self.predict_feed_ratio())
+    }
+
+    /// The sequence number and the offset of the first record from `seq` on that is in a memtable.
+    fn first_unflushed_feed(&self, seq: u64) -> Option<(u64, u64)> {
+        let mut options = rocksdb::ReadOptions::default();
+        options.set_read_tier(ReadTier::Memtable);
+        let mut memtables = self.db.raw_iterator_cf_opt(self.db.feed_cf(), options);
+        memtables.seek(seq.to_be_bytes());
+        let (key, value) = memtables.item()?;
+        let (seq, offset, _) = self.parse_feed_item(key, value).ok()?;
+        Some((seq, offset))
+    }
+
+    /// Compresses the first block of the feed as a flush would. The feed of a healthy link hardly reaches a file, and
+    /// the node must still tell how long an outage its budget covers.
+    fn predict_feed_ratio(&self) -> Option<DiskRatio> {
+        let mut block = Vec::new();
+        for record in self.feed(0, LOG_BLOCK_BYTES).ok()? {
+            block.extend_from_slice(&record.bytes[..record.bytes.len().min(LOG_BLOCK_BYTES)]);
+        }
+        if block.len() < SAMPLE_BYTES_MIN {
+            return None;
+        }
+        let compressed = zstd::bulk::compress(&block, LOG_ZSTD_LEVEL).ok()?;
+        Some(DiskRatio(compressed.len() as f64 / block.len() as f64))
     }
 
     /// Implements [`crate::Feed::compact_feed`].
@@ -155,7 +202,7 @@ impl RocksEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Feed, Maintenance};
+    use crate::api::Maintenance;
     use crate::rocks::{RocksSettings, RocksShared};
     use std::path::Path;
     use tidemark_runtime::ManualClock;
@@ -169,7 +216,7 @@ mod tests {
     }
 
     /// Appends incompressible records, and flushes.
-    fn append(engine: &RocksEngine, sequences: std::ops::Range<u64>) {
+    fn append(engine: &RocksEngine, sequences: Range<u64>) {
         let mut batch = engine.write_batch();
         for seq in sequences {
             let words = (0..512).flat_map(|n: u64| xxh3_64(&(seq * 512 + n).to_le_bytes()).to_le_bytes());

@@ -13,8 +13,9 @@
 //! changes         the change log by sequence number         appends; whole files are deleted
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
-//! family, so entries have one per codec. An empty one costs only a manifest record, and reads never open it. Data
-//! outside any family (state, feed, row tombstones) uses LZ4.
+//! family, so entries have one per codec. An empty one costs only a manifest record, and reads never open it. The
+//! feed and the change log use zstd, and the state and row tombstones LZ4. Each block names its own codec, so files that
+//! were written with another one stay readable.
 
 use super::error;
 use super::filter::{FilterFactory, FilterState};
@@ -52,6 +53,11 @@ pub(super) const SERIES_CF_INDEX: usize = ENTRY_CF_COUNT;
 pub(super) const MEMTABLE_BLOCK_BYTES_MAX: usize = 64 << 10;
 /// Higher levels cost several times the time for a few per cent.
 const ZSTD_LEVEL: i32 = 1;
+/// The zstd level of the feed and the change log. Their values are not encoded, and mostly repeat in runs of a few
+/// bytes, which lower levels do not search for.
+pub(super) const LOG_ZSTD_LEVEL: i32 = 3;
+/// The block size of the feed and the change log. Both are read in sequence, and a larger block repeats more values.
+pub(super) const LOG_BLOCK_BYTES: usize = 128 << 10;
 /// The column family of the time index.
 pub(super) const TIMES: &str = "entries.times";
 /// The column family of feed records.
@@ -320,13 +326,11 @@ impl RocksShared {
     ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
         let mut state_blocks = self.blocks();
         state_blocks.set_bloom_filter(10.0, false);
-        let lz4 = Compression::Lz4;
-        let log = || self.column_family(self.settings.memtable_bytes, self.blocks(), lz4);
         let times = self.column_family(self.settings.memtable_bytes, self.blocks(), Compression::Zstd);
         let mut all = vec![
-            ColumnFamilyDescriptor::new(STATE, self.column_family(4 << 20, state_blocks, lz4)),
-            ColumnFamilyDescriptor::new(FEED, log()),
-            ColumnFamilyDescriptor::new(CHANGES, log()),
+            ColumnFamilyDescriptor::new(STATE, self.column_family(4 << 20, state_blocks, Compression::Lz4)),
+            ColumnFamilyDescriptor::new(FEED, self.log()),
+            ColumnFamilyDescriptor::new(CHANGES, self.log()),
             ColumnFamilyDescriptor::new(TIMES, times),
         ];
         all.extend(ENTRY_CFS.map(|(name, compression)| {
@@ -341,6 +345,15 @@ impl RocksShared {
         };
         all.extend(column_families(series, self.settings.block_file_bytes, filter)?);
         Ok(all)
+    }
+
+    /// The options of the feed and the change log. A feed record that is trimmed before a flush is never compressed.
+    fn log(&self) -> Options {
+        let mut blocks = self.blocks();
+        blocks.set_block_size(LOG_BLOCK_BYTES);
+        let mut options = self.column_family(self.settings.memtable_bytes, blocks, Compression::Zstd);
+        options.set_compression_options(-14, LOG_ZSTD_LEVEL, 0, 0);
+        options
     }
 
     /// Indexes are partitioned and stored in the block cache, so that open tablets do not pin memory.
