@@ -21,6 +21,7 @@
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
 //! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, retention, the GC safe point (R12) |
 //! | `changes` | the change log, and the positions of its readers (R28) |
+//! | `log_space` | the disk space of the feed and of the change log |
 //! | `sync` | copies between regions: the freeze, the summary of purged deletes, salvage (R18) |
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, quarantine replay and garbage collection |
@@ -74,6 +75,7 @@ mod erase;
 mod error;
 mod expiry;
 mod fence;
+mod log_space;
 mod maintenance;
 mod mutants;
 pub mod peer;
@@ -104,6 +106,7 @@ pub use command::response::{OwnedCell, Unchanged};
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
 pub use erase::Rewritten;
+pub use log_space::DiskRatios;
 pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;

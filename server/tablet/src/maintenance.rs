@@ -31,6 +31,7 @@ impl Tablet {
         self.seal_head_if_due().await;
         self.drop_expired().await;
         self.merge_small_files().await;
+        self.measure_logs_if_due().await;
         self.compact_feed_if_due().await;
         self.collect_garbage_if_due().await;
     }

@@ -4,6 +4,7 @@
 use crate::apply::log_clock::log_micros;
 use crate::apply::state::{ApplyState, TabletState};
 use crate::descriptor::TabletDescriptor;
+use crate::log_space::LogSpace;
 use crate::peer::progress::Progress;
 use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
@@ -74,6 +75,8 @@ pub(crate) struct Shared {
     pub(crate) changes_age_ms_max: AtomicU64,
     /// The bytes appended to the feed since this replica started. They only measure a rate, and are not replicated.
     pub(crate) feed_appended_bytes: AtomicU64,
+    /// How well the feed and the change log compress on this replica.
+    pub(crate) log_space: Mutex<LogSpace>,
     /// The last local write of a large backlog, until garbage collection has followed it.
     pub(crate) backlog_end: Mutex<Option<CommitTs>>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
@@ -186,6 +189,7 @@ impl Shared {
             changes_dropped_seq: AtomicU64::new(0),
             changes_age_ms_max: AtomicU64::new(u64::MAX),
             feed_appended_bytes: AtomicU64::new(0),
+            log_space: Mutex::default(),
             backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
             expedited_seq: AtomicU64::new(0),

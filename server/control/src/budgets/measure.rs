@@ -10,7 +10,7 @@ use tidemark_base::{Hlc, TableId, TabletId};
 use tidemark_catalog::CatalogView;
 use tidemark_consensus::{LogSize, RetentionLimit};
 use tidemark_runtime::SharedClock;
-use tidemark_tablet::Tablet;
+use tidemark_tablet::{DiskRatios, Tablet};
 
 /// A replica that applies older entries is catching up, at a multiple of the rate at which they were written.
 const CATCH_UP_LAG: Duration = Duration::from_secs(10);
@@ -60,9 +60,11 @@ struct TabletCounters {
     hlc: Hlc,
     feed_bytes: u64,
     changes_bytes: Option<u64>,
+    /// Turns the growth of those two counters into disk space.
+    ratios: DiskRatios,
 }
 
-/// The bytes that a table's logs have grown by between two measurements.
+/// The disk space that a table's logs have grown by between two measurements.
 #[derive(Default)]
 struct Growth {
     feed: u64,
@@ -90,6 +92,7 @@ impl BudgetMonitor {
             hlc: tablet.replication_state().hlc_max,
             feed_bytes: tablet.feed_appended_bytes(),
             changes_bytes: tablet.change_log_size().map(|size| size.appended_bytes),
+            ratios: tablet.disk_ratios(),
         };
         let tablets = tablets.iter().map(|tablet| (tablet.descriptor().tablet, count(tablet)));
         let current = Counters {
@@ -116,9 +119,10 @@ impl BudgetMonitor {
             if now.hlc > before.hlc && now.hlc.ms() < current_from_ms {
                 return;
             }
-            table.feed += now.feed_bytes.saturating_sub(before.feed_bytes);
+            let ratios = now.ratios;
+            table.feed += ratios.feed.disk_bytes(now.feed_bytes.saturating_sub(before.feed_bytes));
             if let (Some(now), Some(before)) = (now.changes_bytes, before.changes_bytes) {
-                table.changes += now.saturating_sub(before);
+                table.changes += ratios.changes.disk_bytes(now.saturating_sub(before));
             }
         }
         self.measured += elapsed;
@@ -164,7 +168,7 @@ impl BudgetMonitor {
             if let Some(budget_bytes) = link_budgets.min() {
                 usage.feeds.push(Feed {
                     table: table.name.clone(),
-                    bytes: tablets.iter().map(|tablet| tablet.replication_state().feed_bytes).sum(),
+                    bytes: tablets.iter().map(|tablet| tablet.feed_disk_bytes()).sum(),
                     bytes_rate: rates.feed.per_second(),
                     budget_bytes,
                 });

@@ -57,8 +57,7 @@ impl Splitter {
                 if request.is_some() || (change.is_none() && !is_size_due) {
                     continue;
                 }
-                let feed_bytes = tablet.replication_state().feed_bytes;
-                if !is_ready(&view, record, &tablet.group().status(), feed_bytes) {
+                if !is_ready(&view, record, &tablet.group().status(), tablet.feed_disk_bytes()) {
                     continue;
                 }
                 if change.is_none() {

@@ -14,8 +14,8 @@
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
 //! family, so entries have one per codec. An empty one costs only a manifest record, and reads never open it. The
-//! feed and the change log use zstd, and the state and row tombstones LZ4. Each block names its own codec, so files that
-//! were written with another one stay readable.
+//! feed and the change log use zstd, and the state and row tombstones LZ4. Each block names its own codec, so files
+//! that were written with another one stay readable.
 
 use super::error;
 use super::filter::{FilterFactory, FilterState};

@@ -5,7 +5,7 @@
 //! tablets           every second   waits for proposals: due flushes, quarantine, request IDs
 //! seals             every second   encodes finished series blocks, one tablet per four cores
 //! small files       every 30 s     merges those of restores and copies, one tablet per four cores
-//! feeds             every 3 s      compacts one trimmed feed at a time
+//! feeds             every 3 s      measures the logs of one tablet at a time, and compacts its trimmed feed
 //! expiry            every second   deletes the files of expired partitions
 //! GC                when due       collects one tablet at a time, which may take hours
 //! ```
@@ -121,9 +121,12 @@ pub(crate) async fn merge_small_files(registry: Arc<TabletRegistry>, shutdown: C
     for_each_tablet(registry, shutdown, MERGE_INTERVAL, cores().div_ceil(4), job).await;
 }
 
-/// Returns the disk space of trimmed feeds.
+/// Measures the disk space of feeds and change logs, and returns that of their trimmed records.
 pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
-    let job = |tablet: Tablet| async move { tablet.compact_feed_if_due().await };
+    let job = |tablet: Tablet| async move {
+        tablet.measure_logs_if_due().await;
+        tablet.compact_feed_if_due().await;
+    };
     for_each_tablet(registry, shutdown, FEED_INTERVAL, 1, job).await;
 }
 

@@ -74,7 +74,7 @@ impl BacklogGuard {
             gauges: Gauges {
                 bytes: gauge(
                     "tidemark_replication_backlog_bytes",
-                    "Bytes of feed that this node's replicas keep for the peer, before compression.",
+                    "Disk space of the feed that this node's replicas keep for the peer.",
                 ),
                 budget_bytes: gauge(
                     "tidemark_replication_backlog_budget_bytes",

@@ -132,7 +132,7 @@ impl Shipper {
         let running = self.running.lock();
         let current = |stream: &RunningStream| {
             let view = stream.view.lock().clone();
-            view.with_feed(&stream.feed.borrow())
+            view.with_feed(&stream.feed.borrow(), stream.tablet.disk_ratios())
         };
         // INV-43: a retired tablet knows nothing of its children's writes.
         let not_retired = running.values().filter(|stream| !stream.tablet.is_retired());

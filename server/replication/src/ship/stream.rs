@@ -119,7 +119,7 @@ pub async fn run(deps: StreamDeps) {
             return;
         }
         let wait = start_steps(&deps, &mut core, &mut running);
-        publish_view(&deps, &core, &feed);
+        publish_view(&deps, &core);
         report_progress(&deps, &core);
         let tick = until_refresh(&deps, &core);
         let sleep = wait.map_or(tick, |wait| wait.clamp(Duration::from_millis(1), tick));
@@ -128,7 +128,7 @@ pub async fn run(deps: StreamDeps) {
             Some((first_seq, response)) = running.sends.next(), if !running.sends.is_empty() => {
                 if let Some(side) = rollback::detect(&deps.tablet, core.last_seq(), &response).await {
                     core.halt(Cause::rolled_back(side, &deps.from.name, &deps.peer));
-                    publish_view(&deps, &core, &feed);
+                    publish_view(&deps, &core);
                     return record_rollback(&deps, side).await;
                 }
                 on_send_finished(&deps, &mut core, first_seq, response);
@@ -456,8 +456,7 @@ fn report_progress(deps: &StreamDeps, core: &StreamCore) {
         .report_progress(deps.peer_region, deps.link_number, progress);
 }
 
-fn publish_view(deps: &StreamDeps, core: &StreamCore, feed: &watch::Receiver<Arc<ReplicationState>>) {
-    let state = feed.borrow().clone();
+fn publish_view(deps: &StreamDeps, core: &StreamCore) {
     let acked_seq = core.window().acked_seq();
 
     let mut view = deps.view.lock();
@@ -469,6 +468,5 @@ fn publish_view(deps: &StreamDeps, core: &StreamCore, feed: &watch::Receiver<Arc
     view.last_seq = core.last_seq();
     view.acknowledged_ms = core.acknowledged_ms();
     view.has_response = core.has_response();
-    view.feed_bytes = state.feed_bytes;
     view.updated_at = deps.clock.monotonic();
 }

@@ -6,7 +6,7 @@ use crate::status::lag::{Lag, LagState, millis};
 use crate::status::leaders::LeaderSample;
 use crate::status::report::{StreamState, StreamStatus};
 use std::time::Duration;
-use tidemark_tablet::{ReplicationState, Tablet};
+use tidemark_tablet::{DiskRatios, ReplicationState, Tablet};
 
 /// A stream whose status is older than this is reported as stalled.
 const STALLED_MS: u64 = 5_000;
@@ -38,7 +38,7 @@ pub struct StreamView {
     pub acknowledged_ms: u64,
     /// The peer has responded since the stream started.
     pub has_response: bool,
-    /// Bytes in the feed.
+    /// The disk space of the feed, as of [`StreamView::with_feed`].
     pub feed_bytes: u64,
     /// When the stream last published its status, on the monotonic clock.
     pub updated_at: Duration,
@@ -67,11 +67,11 @@ impl StreamView {
 
     /// Accounts for records that the tablet has applied since the view was published. The tablet publishes a write
     /// before it acknowledges it, so the result includes every acknowledged write (INV-43).
-    pub fn with_feed(self, feed: &ReplicationState) -> StreamView {
+    pub fn with_feed(self, feed: &ReplicationState, ratios: DiskRatios) -> StreamView {
         StreamView {
             lag_state: self.lag_state.with_feed(feed.last_rows_seq),
             last_seq: self.last_seq.max(feed.feed_last_seq),
-            feed_bytes: feed.feed_bytes,
+            feed_bytes: ratios.feed.disk_bytes(feed.feed_bytes),
             ..self
         }
     }

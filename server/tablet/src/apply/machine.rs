@@ -47,6 +47,7 @@ impl TabletStateMachine {
         let engine = shared.engine().map_err(fault)?;
         let state = TabletState::load(&*engine, shared.descriptor.range.clone())?;
         shared.advance_log_clock(&*engine);
+        shared.measure_logs(&*engine);
         shared.publish(&state, &*engine);
         Ok(TabletStateMachine {
             shared,
@@ -278,6 +279,7 @@ impl StateMachine for TabletStateMachine {
         self.shared.no_space.store(false, Ordering::Relaxed);
         self.shared.replace_engine(Some(self.engine.clone()));
         self.shared.advance_log_clock(&*self.engine);
+        self.shared.measure_logs(&*self.engine);
         self.shared.publish(&self.state, &*self.engine);
         Ok(self.state.applied.clone())
     }

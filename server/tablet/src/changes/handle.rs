@@ -16,8 +16,6 @@ use tidemark_base::{Error, Hlc, Reason, Result};
 use tidemark_engine::{Engine, EngineError, RowSet};
 use tidemark_records::ChangeMark;
 
-/// The approximate size of a record's mark, which [`ChangeMark::bytes`] does not count.
-const MARK_BYTES: u64 = 80;
 /// A trim waits until it can remove this part of the log, so that trims are rare.
 const TRIM_DIVISOR: u64 = 8;
 const TRIM_DELAY_MS_MAX: u64 = 600_000;
@@ -26,14 +24,14 @@ const IDLE_CLOSE_MS: u64 = 60_000;
 /// The records that an erasure searches at a time.
 const SEARCH_BYTES: usize = 4 << 20;
 
-/// The size of a tablet's change log. Its bytes are counted before compression.
+/// The size of a tablet's change log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeLogSize {
-    /// The bytes of the records that have not been trimmed.
+    /// The disk space of the records that have not been trimmed, including what those in memory will take.
     pub kept_bytes: u64,
     /// The age of the oldest of those records.
     pub age: Duration,
-    /// The bytes of all records since the log was turned on.
+    /// The bytes of all records since the log was turned on, before compression.
     pub appended_bytes: u64,
     /// How long the table's setting asks to keep a record.
     pub length: Duration,
@@ -104,11 +102,10 @@ impl Tablet {
     pub fn change_log_size(&self) -> Option<ChangeLogSize> {
         let length_ms = self.schema()?.changes_ms?;
         let log = self.replication_state().changes.clone()?;
-        let bytes_through = |mark: &ChangeMark| mark.bytes + mark.seq * MARK_BYTES;
         Some(ChangeLogSize {
-            kept_bytes: bytes_through(&log.last) - bytes_through(&log.trimmed),
+            kept_bytes: self.disk_ratios().changes.disk_bytes(log.kept_bytes()),
             age: Duration::from_millis(self.trim_time_ms().saturating_sub(log.oldest_hlc.ms())),
-            appended_bytes: bytes_through(&log.last),
+            appended_bytes: log.appended_bytes(),
             length: Duration::from_millis(length_ms.get()),
         })
     }
@@ -203,7 +200,8 @@ pub(crate) fn trim_delay_ms(length_ms: u64) -> u64 {
     TRIM_DELAY_MS_MAX.min(length_ms / TRIM_DIVISOR)
 }
 
-fn durable_log(engine: &dyn Engine) -> Option<ChangeLog> {
+/// The bounds of the log as of the last flush.
+pub(crate) fn durable_log(engine: &dyn Engine) -> Option<ChangeLog> {
     ChangeLog::decode(&engine.durable_state(KEY_CHANGES)?).ok()
 }
 

@@ -23,6 +23,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The records within one such period share their frontier. An older frontier is still true, and saves the work.
 const FRONTIER_PERIOD_MS: u64 = 100;
+/// The approximate size of a record's mark, which [`ChangeMark::bytes`] does not count.
+const MARK_BYTES: u64 = 80;
 
 /// The bounds of a tablet's change log.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,6 +45,16 @@ impl ChangeLog {
         self.trimmed.seq == self.last.seq
     }
 
+    /// The size of the records that have not been trimmed, before compression.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        bytes_through(&self.last) - bytes_through(&self.trimmed)
+    }
+
+    /// The size of all records since the log was turned on, before compression.
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        bytes_through(&self.last)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         records::encode(&records::ChangeLog {
             trimmed: Some(self.trimmed.clone()),
@@ -60,6 +72,10 @@ impl ChangeLog {
             oldest_hlc: Hlc(record.oldest_hlc),
         })
     }
+}
+
+fn bytes_through(mark: &ChangeMark) -> u64 {
+    mark.bytes + mark.seq * MARK_BYTES
 }
 
 impl ReplicationState {

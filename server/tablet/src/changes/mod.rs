@@ -21,7 +21,7 @@ pub(crate) mod record;
 mod snapshot;
 
 pub use handle::ChangeLogSize;
-pub(crate) use handle::trim_delay_ms;
+pub(crate) use handle::{durable_log, trim_delay_ms};
 pub use position::{ChangePosition, ChangeToken};
 pub use reader::{ChangeGap, ChangePage, ChangeRead, LoggedRows};
 pub use snapshot::SnapshotPage;

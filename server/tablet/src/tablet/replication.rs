@@ -125,7 +125,7 @@ impl Tablet {
             .map(drop)
     }
 
-    /// Bytes of feed that this replica keeps for `peer` over `link`; 0 if it has not applied that link.
+    /// The disk space of the feed that this replica keeps for `peer` over `link`; 0 if it has not applied that link.
     pub fn backlog_bytes(&self, peer: RegionId, link: u64) -> BoxFuture<'_, u64> {
         Box::pin(async move {
             let state = self.replication_state();
@@ -138,15 +138,16 @@ impl Tablet {
                 return 0;
             }
             if from_seq <= state.feed_first_seq {
-                return state.feed_bytes;
+                return self.feed_disk_bytes();
             }
             let Ok(engine) = self.engine() else { return 0 };
             let measuring = tidemark_runtime::spawn_blocking(move || engine.feed_bytes_from(from_seq));
-            measuring.await.unwrap_or(0)
+            let record_bytes = measuring.await.unwrap_or(0);
+            self.disk_ratios().feed.disk_bytes(record_bytes)
         })
     }
 
-    /// The bytes that this replica has appended to its feed since it last started.
+    /// The bytes that this replica has appended to its feed since it last started, before compression.
     pub fn feed_appended_bytes(&self) -> u64 {
         let appended = &self.shared().feed_appended_bytes;
         appended.load(std::sync::atomic::Ordering::Relaxed)
