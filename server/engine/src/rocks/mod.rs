@@ -38,6 +38,8 @@ mod erase;
 mod error;
 mod feed;
 mod feed_meter;
+#[cfg(test)]
+mod feed_tests;
 mod filter;
 mod flush;
 mod garbage;

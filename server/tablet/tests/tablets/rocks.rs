@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +19,7 @@ use tidemark_runtime::{Clock, ClockVerdict, Metrics, SharedClock, SystemClock, T
 use tidemark_tablet::{
     EngineFactory, Note, RocksFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings, WriteOutcome,
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 const TABLET: TabletId = TabletId(7);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -247,6 +249,53 @@ async fn a_tablet_restarts_from_its_files_and_log() {
         // A remaining handle must not keep the engine open.
         handles.push(tablet);
     }
+    host.shutdown(Duration::from_secs(1)).await;
+}
+
+/// INV-191: a restart must not make a backlog or a change log look larger than it is.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_feed_and_the_change_log_count_their_disk_space_from_the_start() {
+    const PEER: RegionId = RegionId(2);
+    let root = tempfile::tempdir().unwrap();
+    let factory: Arc<dyn EngineFactory> = Arc::new(factory(&root.path().join("tablets")));
+    let network = MemoryNetwork::new();
+    let host = open_host(root.path(), &network).await;
+    let family = FamilySettings::new("f", 0);
+    let tablet = start(&host, factory.clone(), family.clone(), SystemClock::shared()).await;
+    let mut schema = TableSchema::clone(&tablet.schema().unwrap());
+    schema.revision += 1;
+    schema.peers = vec![PEER];
+    schema.changes_ms = NonZeroU64::new(3_600_000);
+    tablet.set_schema(Arc::new(schema)).await.unwrap();
+    for row in 0..16u64 {
+        // A quarter of each value is incompressible.
+        let words = (row * 4_096..(row + 1) * 4_096).map(|word| xxh3_64(&word.to_le_bytes()));
+        let mut value = Vec::from_iter(words.flat_map(u64::to_le_bytes));
+        value.resize(128 << 10, 0);
+        let mut builder = BatchBuilder::new();
+        builder.begin_row(&row.to_be_bytes()).unwrap();
+        builder.put(family.id, b"q", 5, &value).unwrap();
+        builder.end_row().unwrap();
+        assert_eq!(write(&tablet, builder.finish().unwrap()).await.rows_written, 1);
+    }
+    tablet.read_index().await.unwrap();
+    tablet.engine().unwrap().flush().unwrap();
+    tablet.measure_logs_if_due().await;
+    let on_disk = (512 << 10)..(600 << 10);
+    assert!(
+        on_disk.contains(&tablet.feed_disk_bytes()),
+        "{:?}",
+        tablet.disk_ratios()
+    );
+    tablet.stop().await;
+
+    let tablet = start(&host, factory, family, SystemClock::shared()).await;
+    assert!(tablet.replication_state().feed_bytes > 2 << 20);
+    let backlog_bytes = tablet.backlog_bytes(PEER, 0).await;
+    let changes_bytes = tablet.change_log_size().unwrap().kept_bytes;
+    assert!(on_disk.contains(&backlog_bytes), "{backlog_bytes}");
+    assert!(on_disk.contains(&changes_bytes), "{changes_bytes}");
+    tablet.stop().await;
     host.shutdown(Duration::from_secs(1)).await;
 }
 

@@ -2,12 +2,23 @@
 
 use crate::disk_full::{MIB, SETTINGS, mount_or_skip};
 use anyhow::{Context, Result, ensure};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_client::Timestamp;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::{World, WorldOptions};
 use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
+
+/// An incompressible value, because budgets count disk space. Repeats of one value would compress.
+fn noise(bytes: u64) -> Vec<u8> {
+    static SEED: AtomicU64 = AtomicU64::new(0);
+    let mut value = vec![0; bytes as usize];
+    ChaCha8Rng::seed_from_u64(SEED.fetch_add(1, Ordering::Relaxed)).fill_bytes(&mut value);
+    value
+}
 
 /// The budget of that kind in `tidemark cluster status --budgets`.
 async fn budget(cli: &Tidemark, absent: &str) -> Result<Value> {
@@ -31,7 +42,7 @@ async fn status_and_metrics_show_how_long_a_node_a_peer_and_a_reader_may_be_away
         let table = cluster.clients[0].table("t");
         let admin = &cluster.world.regions[0].nodes[0].spec().admin;
         wait_for("all three budgets", TIMEOUT, || async {
-            table.put("row", "m", "q", Timestamp::now(), vec![7; 64 << 10]).await?;
+            table.put("row", "m", "q", Timestamp::now(), noise(64 << 10)).await?;
             let (_, metrics) = http_get(admin, "/metrics").await?;
             for (absent, log) in [("node", "raft_log"), ("peer", "replication"), ("reader", "changes")] {
                 ensure!(budget(&cli, absent).await?["seconds"].as_u64() > Some(0));
@@ -82,12 +93,9 @@ async fn a_small_disk_is_reported_before_it_shortens_the_change_log() {
             ensure!(read_from(name).await?.code == 0);
         }
         table.put("pump-1", "m", "q", Timestamp::now(), "v").await?;
-        // The values take next to no space on disk, but count with their full size.
         let write = async |mebibytes: u64| {
             for _ in 0..mebibytes {
-                table
-                    .put("filler", "m", "q", Timestamp::now(), vec![0; MIB as usize])
-                    .await?;
+                table.put("filler", "m", "q", Timestamp::now(), noise(MIB)).await?;
             }
             anyhow::Ok(())
         };
@@ -95,7 +103,7 @@ async fn a_small_disk_is_reported_before_it_shortens_the_change_log() {
         write(24).await?;
         wait_for("the warning", TIMEOUT, || async {
             // A rate needs growth between two measurements, and the writes above can end before the first.
-            let value = vec![0; 16 << 10];
+            let value = noise(16 << 10);
             table.put("filler", "m", "q", Timestamp::now(), value).await?;
             let health = cli.run(&["cluster", "health"]).await?;
             ensure!(health.code != 0 && health.stdout.contains("BUDGET_SHORT"), "{health:?}");
@@ -105,8 +113,10 @@ async fn a_small_disk_is_reported_before_it_shortens_the_change_log() {
         let early = read_from("early").await?;
         ensure!(early.stdout.contains("pump-1"), "{early:?}");
 
-        write(128).await?;
+        // The table and the Raft log take as much again each, so the limit is reached at about 70 MiB.
+        write(32).await?;
         wait_for("the trim", TIMEOUT, || async {
+            write(1).await?;
             std::fs::copy(format!("{checkpoint}-late"), format!("{checkpoint}-copy"))?;
             let late = read_from("copy").await?;
             ensure!(late.code != 0 && late.stderr.contains("CHANGES_GAP"), "{late:?}");
