@@ -1,7 +1,7 @@
 //! The poll loop of a run, and the callbacks of librdkafka, which are called from within a poll.
 
 use crate::client_log::Log;
-use crate::failure::{Failure, Positions, is_corrupt};
+use crate::failure::{Failure, Positions, is_about_connection, is_corrupt};
 use crate::oauth;
 use crate::offsets::start;
 use crate::pipeline::{Pipeline, Watermarks};
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Offset, Statistics, TopicPartitionList};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -128,17 +128,6 @@ fn read_failure(consumer: &BaseConsumer<Member>, error: &KafkaError) -> Failure 
             _ => starts.get(&key).map(|start| (key, *start)),
         });
     Failure::Corrupt(positions.collect())
-}
-
-/// librdkafka reconnects after these errors by itself.
-fn is_about_connection(error: &KafkaError) -> bool {
-    use RDKafkaErrorCode::{AllBrokersDown, Authentication, BrokerTransportFailure, OperationTimedOut, Resolve, SSL};
-    matches!(
-        error,
-        KafkaError::MessageConsumption(
-            AllBrokersDown | Authentication | BrokerTransportFailure | OperationTimedOut | Resolve | SSL
-        )
-    )
 }
 
 enum State {

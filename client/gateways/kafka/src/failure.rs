@@ -64,3 +64,14 @@ pub(crate) fn is_corrupt(error: &KafkaError) -> bool {
         KafkaError::MessageConsumption(BadCompression | BadMessage | InvalidMessage | NotImplemented)
     )
 }
+
+/// librdkafka reconnects after these errors by itself.
+pub(crate) fn is_about_connection(error: &KafkaError) -> bool {
+    use RDKafkaErrorCode::{AllBrokersDown, Authentication, BrokerTransportFailure, OperationTimedOut, Resolve, SSL};
+    matches!(
+        error,
+        KafkaError::MessageConsumption(
+            AllBrokersDown | Authentication | BrokerTransportFailure | OperationTimedOut | Resolve | SSL
+        )
+    )
+}

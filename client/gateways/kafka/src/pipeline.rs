@@ -8,6 +8,7 @@ use crate::offsets::committer::{COMMIT_INTERVAL, Committer, WARN_INTERVAL};
 use crate::offsets::ledger::Offsets;
 use crate::offsets::metadata::Position;
 use crate::offsets::start::Start;
+use crate::offsets::trail::MARK_STRIDE;
 use crate::offsets::until::Until;
 use crate::reader::MessageReader;
 use crate::run::Run;
@@ -89,6 +90,10 @@ impl Pipeline {
     }
 
     fn add(&mut self, message: OwnedMessage, end: Position) -> Result<(), Failure> {
+        if let Some(mark) = end.last.filter(|mark| mark.0 % MARK_STRIDE == 0) {
+            let partition = (message.topic().to_owned(), message.partition());
+            self.committer.mark(&partition, mark);
+        }
         let (chunk, offsets) = &mut self.open;
         offsets.add(message.topic(), message.partition(), end);
         let headers = message.headers().map_or(0, Headers::count);

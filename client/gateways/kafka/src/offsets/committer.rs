@@ -4,6 +4,7 @@ use super::Partition;
 use super::ledger::{Ledger, Offsets};
 use super::metadata::{LocalPosition, Metadata, Position};
 use super::start::Start;
+use super::trail::{Mark, Trail};
 use crate::arguments::Commit;
 use crate::failure::{Failure, panicked};
 use crate::run::Run;
@@ -37,12 +38,23 @@ struct Progress {
     written: Position,
     /// An earlier value of `written` with its proof, while that is beyond `confirmed`.
     saved: Option<LocalPosition>,
+    trail: Trail,
 }
 
 impl Progress {
     fn is_saved(&self) -> bool {
         let saved = self.saved.as_ref().map_or(self.confirmed, |saved| saved.position);
         self.written.next <= saved.next
+    }
+
+    fn confirm(&mut self, position: Position) {
+        if position.next < self.confirmed.next {
+            self.trail.truncate(position.next);
+        }
+        if let Some(time_ms) = position.time_ms {
+            self.trail.record_time(time_ms, jiff::Timestamp::now().as_millisecond());
+        }
+        self.confirmed.advance(position);
     }
 
     /// Forgets a local position that the peers have reached, or that a reset has put beyond the messages read.
@@ -90,6 +102,7 @@ impl Committer {
             confirmed: start.confirmed,
             written: start.position(),
             saved: start.local.clone(),
+            trail: start.trail.clone(),
         };
         if progress.saved.is_some() {
             let messages = progress.written.next.abs_diff(progress.confirmed.next);
@@ -107,6 +120,15 @@ impl Committer {
         self.ledger.revoke(&partition.0, partition.1);
         self.partitions.remove(partition);
         self.changed.remove(partition);
+    }
+
+    /// Records a message that has been read, for the partition's trail.
+    pub(crate) fn mark(&mut self, partition: &Partition, mark: Mark) {
+        if let Some(progress) = self.partitions.get_mut(partition)
+            && mark.0 >= progress.written.next
+        {
+            progress.trail.add(mark);
+        }
     }
 
     /// Records a chunk whose writes have been started.
@@ -213,7 +235,7 @@ impl Committer {
         for (topic, number, position) in self.ledger.confirmed().iter() {
             let partition = (topic.to_owned(), number);
             if let Some(progress) = self.partitions.get_mut(&partition) {
-                progress.confirmed.advance(position);
+                progress.confirm(position);
                 self.changed.insert(partition);
             }
         }
@@ -297,6 +319,7 @@ impl Committer {
                 table: self.run.destination.history.clone(),
                 committed: progress.confirmed,
                 local: progress.saved.clone(),
+                trail: progress.trail.before(progress.confirmed.next),
             };
             let mut element = list.add_partition(&partition.0, partition.1);
             element.set_offset(Offset::Offset(progress.confirmed.next))?;

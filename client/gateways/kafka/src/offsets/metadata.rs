@@ -1,5 +1,6 @@
 //! The metadata of a commit, and what it says about the offset that it is found with. MirrorMaker copies it unchanged.
 
+use super::trail::{Mark, Trail};
 use rdkafka::Message;
 use serde::{Deserialize, Serialize};
 
@@ -9,12 +10,25 @@ pub(crate) struct Position {
     /// The offset to read next.
     pub(crate) next: i64,
     /// The offset and the CRC-32C of the last message before it, if that is known.
-    pub(crate) last: Option<(i64, u32)>,
+    pub(crate) last: Option<Mark>,
+    /// That message's timestamp, if it is known. It tells the messages of a device that repeats its value apart.
+    pub(crate) time_ms: Option<i64>,
 }
 
 impl Position {
     pub(crate) fn at(next: i64) -> Position {
-        Position { next, last: None }
+        Position {
+            next,
+            ..Position::default()
+        }
+    }
+
+    pub(crate) fn after_mark(mark: Mark) -> Position {
+        Position {
+            next: mark.0 + 1,
+            last: Some(mark),
+            time_ms: None,
+        }
     }
 
     pub(crate) fn after(message: &impl Message) -> Position {
@@ -23,13 +37,22 @@ impl Position {
         Position {
             next: message.offset() + 1,
             last: Some((message.offset(), checksum)),
+            time_ms: message.timestamp().to_millis(),
         }
+    }
+
+    /// Whether `message` is the last one before this position.
+    pub(crate) fn ends_with(&self, message: &impl Message) -> bool {
+        let found = Position::after(message);
+        found.last == self.last && (self.time_ms.is_none() || found.time_ms == self.time_ms)
     }
 
     /// Moves to `later`, whose offset is lower if the partition was reset.
     pub(crate) fn advance(&mut self, later: Position) {
-        self.next = later.next;
-        self.last = later.last.or(self.last);
+        match later.last {
+            Some(_) => *self = later,
+            None => self.next = later.next,
+        }
     }
 }
 
@@ -57,6 +80,9 @@ pub(crate) struct Metadata {
     pub(crate) table: String,
     pub(crate) committed: Position,
     pub(crate) local: Option<LocalPosition>,
+    /// Messages before `committed`.
+    #[serde(default)]
+    pub(crate) trail: Trail,
 }
 
 /// Where an offset comes from.
@@ -122,6 +148,7 @@ mod tests {
             table: "t".to_owned(),
             committed: Position::at(10),
             local: None,
+            trail: Trail::default(),
         };
         let metadata = Metadata::parse(&metadata.encode()).unwrap();
         for (offset, topic, table, origin) in [
@@ -137,5 +164,45 @@ mod tests {
             assert_eq!(metadata.origin(offset, &topic, table), origin, "{topic:?}");
         }
         assert_eq!(Metadata::parse(""), None);
+    }
+
+    #[test]
+    fn a_commit_of_release_0_3_still_names_its_message() {
+        let time = rdkafka::Timestamp::CreateTime(5);
+        let message =
+            rdkafka::message::OwnedMessage::new(Some(b"123456789".to_vec()), None, "in".into(), time, 0, 9, None);
+        let text = r#"{"topic":{"name":"in"},"table":"t","committed":{"next":10,"last":[9,3808858755]},"local":null}"#;
+        let committed = Metadata::parse(text).unwrap().committed;
+        assert!(committed.ends_with(&message));
+        let earlier = Position {
+            time_ms: Some(4),
+            ..committed
+        };
+        assert!(!earlier.ends_with(&message));
+    }
+
+    #[test]
+    fn a_large_commit_fits_into_the_metadata_of_event_hubs() {
+        let mut trail = Trail::default();
+        for offset in 0..100 {
+            trail.add(((1 << 40) + offset, u32::MAX));
+        }
+        trail.time_ms = Some(1 << 41);
+        let position = Position {
+            time_ms: trail.time_ms,
+            ..Position::after_mark((1 << 41, u32::MAX))
+        };
+        let metadata = Metadata {
+            topic: topic(&"c".repeat(75), &"n".repeat(100), Some(&"i".repeat(22))),
+            table: "t".repeat(32),
+            committed: position,
+            local: Some(LocalPosition {
+                position,
+                region: "r".repeat(20),
+                bookmark: "b".repeat(128),
+            }),
+            trail: trail.before(position.next),
+        };
+        assert!(metadata.encode().len() <= 1_024, "{}", metadata.encode().len());
     }
 }

@@ -1,33 +1,39 @@
 //! What a mirror knows about the offsets of its source. Every call blocks.
 
 use super::Partition;
-use super::metadata::{Metadata, Position};
+use super::metadata::Metadata;
+use super::probe::TIMED_OUT;
 use super::start::Commits;
+use crate::client_log::Log;
 use crate::peek;
 use crate::topics::REQUEST_TIMEOUT;
 use bytes::Buf;
-use rdkafka::consumer::Consumer;
+use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
 use std::time::{Duration, Instant};
 
 /// MirrorMaker 2 names its topics of checkpoints after the source cluster and this.
 const CHECKPOINTS_SUFFIX: &str = ".checkpoints.internal";
+const LIST_ATTEMPTS: usize = 2;
 /// How long to read checkpoints. An older one is safe, and only repeats more messages.
 const CHECKPOINTS_TIME_MAX: Duration = Duration::from_secs(60);
-const TIMED_OUT: KafkaError = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
 
 /// The group's translated offsets. By default MirrorMaker writes them to a topic (KIP-382), and does not commit them.
-pub(super) fn checkpoints(config: &ClientConfig, group: &str) -> KafkaResult<Commits> {
+/// `topic` is one that the client may read.
+pub(super) fn checkpoints(config: &ClientConfig, group: &str, topic: &str) -> KafkaResult<Commits> {
     let consumer = peek::connect(config)?;
     let mut list = TopicPartitionList::new();
-    for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
-        if topic.name().ends_with(CHECKPOINTS_SUFFIX) {
-            list.add_partition_offset(topic.name(), 0, Offset::Beginning)?;
+    for name in list_topics(&consumer, topic)? {
+        if name.ends_with(CHECKPOINTS_SUFFIX) {
+            list.add_partition_offset(&name, 0, Offset::Beginning)?;
         }
     }
-    consumer.assign(&list)?;
     let mut commits = Commits::new();
+    if list.count() == 0 {
+        return Ok(commits);
+    }
+    consumer.assign(&list)?;
     let mut unfinished = list.count();
     let deadline = Instant::now() + CHECKPOINTS_TIME_MAX;
     while unfinished > 0 && Instant::now() < deadline {
@@ -49,6 +55,19 @@ pub(super) fn checkpoints(config: &ClientConfig, group: &str) -> KafkaResult<Com
     Ok(commits)
 }
 
+/// The names of all topics, or none if the brokers refuse the list. Event Hubs closes the connection if the client's
+/// role covers only one event hub. That differs from an outage in that a request for `topic` succeeds in between.
+fn list_topics(consumer: &BaseConsumer<Log>, topic: &str) -> KafkaResult<Vec<String>> {
+    for _ in 0..LIST_ATTEMPTS {
+        if let Ok(all) = consumer.fetch_metadata(None, REQUEST_TIMEOUT) {
+            return Ok(all.topics().iter().map(|topic| topic.name().to_owned()).collect());
+        }
+        consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+    }
+    tracing::warn!("the brokers do not list their topics for this client, so MirrorMaker's checkpoints are not used");
+    Ok(Vec::new())
+}
+
 /// Decodes a checkpoint of one of our commits in `group`. Numbers are big-endian, and a text has a 16-bit length.
 ///
 /// ```text
@@ -68,27 +87,6 @@ fn parse(group: &str, mut key: &[u8], mut value: &[u8]) -> Option<(Partition, i6
 fn text<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
     let length = usize::from(bytes.try_get_u16().ok()?);
     std::str::from_utf8(bytes.split_off(..length)?).ok()
-}
-
-/// Whether the partition has the last message before `position`, at the same offset as the topic that was read.
-pub(super) fn has_message(config: &ClientConfig, partition: &Partition, position: Position) -> KafkaResult<bool> {
-    let Some((offset, _)) = position.last else {
-        return Ok(position.next == 0);
-    };
-    let consumer = peek::connect(
-        config
-            .clone()
-            .set("queued.min.messages", "1")
-            .set("fetch.wait.max.ms", "10"),
-    )?;
-    let mut list = TopicPartitionList::new();
-    list.add_partition_offset(&partition.0, partition.1, Offset::Offset(offset))?;
-    consumer.assign(&list)?;
-    match consumer.poll(REQUEST_TIMEOUT).ok_or(TIMED_OUT)? {
-        Ok(message) => Ok(Position::after(&message).last == position.last),
-        Err(KafkaError::PartitionEOF(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
 }
 
 #[cfg(test)]

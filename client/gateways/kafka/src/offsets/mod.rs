@@ -12,7 +12,9 @@ pub(crate) mod committer;
 pub(crate) mod ledger;
 pub(crate) mod metadata;
 mod mirror;
+mod probe;
 pub(crate) mod start;
+pub(crate) mod trail;
 pub(crate) mod until;
 
 /// A topic's name and a partition's number.

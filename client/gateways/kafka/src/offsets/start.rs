@@ -2,11 +2,14 @@
 //!
 //! ```text
 //! the group's offset, else MirrorMaker's checkpoint, else the oldest message
+//!   ─▶ an earlier position, if the partition has lost messages that were read
 //!   ─▶ the local position, if its bookmark holds
 //!   ─▶ --since, if that is later
 //! ```
 
 use super::metadata::{LocalPosition, Metadata, Origin, Position};
+use super::probe::{Found, Probe};
+use super::trail::Trail;
 use super::{Partition, mirror};
 use crate::failure::Failure;
 use crate::run::Run;
@@ -32,6 +35,7 @@ pub(crate) struct Start {
     /// Every region has the messages before it. Offset 0 stands for the oldest message.
     pub(crate) confirmed: Position,
     pub(crate) local: Option<LocalPosition>,
+    pub(crate) trail: Trail,
     /// The group's commit says something else.
     pub(crate) needs_commit: bool,
     /// Whether the start comes from the group. If so, a message that retention has removed since is a loss to report.
@@ -43,9 +47,19 @@ impl Start {
         Start {
             confirmed,
             local: None,
+            trail: Trail::default(),
             needs_commit: true,
             is_exact: true,
         }
+    }
+
+    /// Moves within the same partition, whose earlier messages stay known.
+    fn move_to(&mut self, confirmed: Position) {
+        let trail = self.trail.before(confirmed.next);
+        *self = Start {
+            trail,
+            ..Start::moved_to(confirmed)
+        };
     }
 
     pub(crate) fn position(&self) -> Position {
@@ -107,14 +121,15 @@ fn from_commits<C: ConsumerContext>(
         }
         starts.insert(partition, Start::default());
     }
-    if commits.len() < starts.len() {
-        for (partition, checkpoint) in mirror::checkpoints(&run.config, &run.arguments.group)? {
+    if let Some((topic, _)) = starts.keys().find(|partition| !commits.contains_key(*partition)) {
+        for (partition, checkpoint) in mirror::checkpoints(&run.config, &run.arguments.group, topic)? {
             commits.entry(partition).or_insert(checkpoint);
         }
     }
+    let probe = Probe::connect(&run.config)?;
     for (partition, start) in &mut starts {
         match commits.remove(partition) {
-            Some((offset, Some(metadata))) => *start = from_metadata(run, partition, offset, metadata)?,
+            Some((offset, Some(metadata))) => *start = from_metadata(run, &probe, partition, offset, metadata)?,
             Some((offset, None)) => {
                 let (topic, number) = partition;
                 report_unverified(run, topic, *number, offset);
@@ -130,32 +145,28 @@ fn from_commits<C: ConsumerContext>(
     Ok(starts)
 }
 
-fn from_metadata(run: &Run, partition: &Partition, offset: i64, metadata: Metadata) -> KafkaResult<Start> {
+fn from_metadata(
+    run: &Run,
+    probe: &Probe,
+    partition: &Partition,
+    offset: i64,
+    metadata: Metadata,
+) -> KafkaResult<Start> {
     let (topic, number) = partition;
     let origin = metadata.origin(offset, &run.topic_ids.identity(topic), &run.destination.history);
     let source = &metadata.topic.name;
     let cause = match origin {
-        Origin::Own => {
-            return Ok(Start {
-                confirmed: metadata.committed,
-                local: metadata.local,
-                needs_commit: false,
-                is_exact: true,
-            });
-        }
+        Origin::Own => return from_own_commit(run, probe, partition, metadata),
         Origin::DeletedTopic => "it belongs to a deleted topic of the same name".to_owned(),
         Origin::OtherTable => format!("the group that read {source} up to there has filled another table"),
-        Origin::Copied if !mirror::has_message(&run.config, partition, metadata.committed)? => {
+        Origin::Copied if !is_exact_copy(probe, partition, metadata.committed)? => {
             format!("it was copied from {source}, which has other messages at these offsets")
         }
         Origin::Moved | Origin::Copied | Origin::Translated => {
             let mut position = Position::at(offset);
-            if let (Origin::Copied, Some((last, _))) = (origin, metadata.committed.last) {
+            if let (Origin::Copied, Some(last)) = (origin, metadata.committed.last) {
                 // The source may have had transaction markers after that message, where the mirror has readings.
-                position = Position {
-                    next: last + 1,
-                    ..metadata.committed
-                };
+                position = Position::after_mark(last);
             }
             let offset = position.next;
             if origin != Origin::Moved {
@@ -172,6 +183,54 @@ fn from_metadata(run: &Run, partition: &Partition, offset: i64, metadata: Metada
     };
     report_discarded(run, topic, *number, offset, &format!("{cause}; {FROM_OLDEST}"));
     Ok(Start::default())
+}
+
+/// Whether a mirror has the last message before `position` at the same offset. It may have another timestamp.
+fn is_exact_copy(probe: &Probe, partition: &Partition, position: Position) -> KafkaResult<bool> {
+    match position.last {
+        Some(last) => Ok(probe.find(partition, Position::after_mark(last))? == Found::Same),
+        None => Ok(position.next == 0),
+    }
+}
+
+/// INV-186: a position is used only if the partition has not lost the message before it.
+fn from_own_commit(run: &Run, probe: &Probe, partition: &Partition, metadata: Metadata) -> KafkaResult<Start> {
+    let (topic, number) = partition;
+    let mut start = Start {
+        confirmed: metadata.committed,
+        local: metadata.local,
+        trail: metadata.trail,
+        needs_commit: false,
+        is_exact: true,
+    };
+    let used = start.position();
+    let mut found = probe.find(partition, used)?;
+    if found != Found::Other && start.local.is_some() {
+        return Ok(start);
+    }
+    let is_lost = found == Found::Other;
+    if start.local.is_some() {
+        start.move_to(start.confirmed);
+        found = probe.find(partition, start.confirmed)?;
+    }
+    match (found, start.confirmed.last) {
+        (Found::Other, _) => match probe.find_restart(partition, start.confirmed, &start.trail)? {
+            Some(position) => start.move_to(position),
+            None => start = Start::default(),
+        },
+        // The offsets after it had transaction markers, and may now have readings.
+        (Found::Same, Some((last, _))) => start.confirmed.next = last + 1,
+        _ => {}
+    }
+    if is_lost {
+        let cause = format!(
+            "the partition no longer has the message before it, as after the promotion of a replica that was behind; \
+             reading again from offset {}",
+            start.confirmed.next
+        );
+        report_discarded(run, topic, *number, used.next, &cause);
+    }
+    Ok(start)
 }
 
 /// What the run's region has of a bookmark's writes.
@@ -195,7 +254,7 @@ async fn check_bookmarks(run: &Run, starts: &mut Starts) -> Result<(), Failure> 
     for ((topic, number), start) in starts {
         let Some(local) = start.local.take() else { continue };
         match &verdicts[&key(&local)] {
-            Verdict::Everywhere => *start = Start::moved_to(local.position),
+            Verdict::Everywhere => start.move_to(local.position),
             Verdict::Here => start.local = Some(local),
             Verdict::Unproven(cause) => {
                 let cause = format!("{cause}; reading again from offset {}", start.confirmed.next);
