@@ -2,6 +2,7 @@
 
 mod immutable;
 mod layers;
+mod offline;
 mod resume;
 mod retention;
 

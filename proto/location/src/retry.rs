@@ -105,3 +105,6 @@ impl HttpService for Service {
         Err(HttpError::new(HttpErrorKind::Unknown, error))
     }
 }
+
+#[cfg(test)]
+mod tests;

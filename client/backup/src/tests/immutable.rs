@@ -14,10 +14,26 @@ use std::sync::Mutex;
 type Outcome<T> = object_store::Result<T>;
 
 #[derive(Clone, Debug, Default)]
-struct Immutable {
+pub(super) struct Container {
     objects: Arc<InMemory>,
     /// The retention has ended for the files whose paths contain one of these.
-    expired: Arc<Mutex<Vec<String>>>,
+    pub(super) expired: Arc<Mutex<Vec<String>>>,
+    /// The files whose paths contain one of these are in the archive tier.
+    pub(super) archived: Arc<Mutex<Vec<String>>>,
+}
+
+impl Container {
+    pub(super) fn archive(&self, part: String) {
+        self.archived.lock().unwrap().push(part);
+    }
+
+    fn is_archived(&self, path: &Path) -> bool {
+        self.archived
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|part| path.as_ref().contains(part))
+    }
 }
 
 fn refused() -> object_store::Error {
@@ -25,14 +41,14 @@ fn refused() -> object_store::Error {
     object_store::Error::Generic { store, source }
 }
 
-impl std::fmt::Display for Immutable {
+impl std::fmt::Display for Container {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("immutable")
     }
 }
 
 #[async_trait::async_trait]
-impl ObjectStore for Immutable {
+impl ObjectStore for Container {
     async fn put_opts(&self, path: &Path, payload: PutPayload, _: PutOptions) -> Outcome<PutResult> {
         let created = self.objects.put_opts(path, payload, PutMode::Create.into()).await;
         created.map_err(|_| refused())
@@ -43,7 +59,16 @@ impl ObjectStore for Immutable {
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Outcome<GetResult> {
-        self.objects.get_opts(path, options).await
+        let is_download = !options.head;
+        let found = self.objects.get_opts(path, options).await?;
+        if is_download && self.is_archived(path) {
+            // That is how the library reports Azure's status 409.
+            return Err(object_store::Error::AlreadyExists {
+                path: path.to_string(),
+                source: "BlobArchived".into(),
+            });
+        }
+        Ok(found)
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Outcome<Path>>) -> BoxStream<'static, Outcome<Path>> {
@@ -69,8 +94,8 @@ impl ObjectStore for Immutable {
     }
 }
 
-fn immutable() -> (Immutable, Store) {
-    let objects = Immutable::default();
+fn immutable() -> (Container, Store) {
+    let objects = Container::default();
     (objects.clone(), Store::new(Arc::new(objects), "root".into(), "test"))
 }
 

@@ -24,7 +24,7 @@ const CHECKPOINTS_TIME_MAX: Duration = Duration::from_secs(60);
 pub(super) fn checkpoints(config: &ClientConfig, group: &str, topic: &str) -> KafkaResult<Commits> {
     let consumer = peek::connect(config)?;
     let mut list = TopicPartitionList::new();
-    for name in list_topics(&consumer, topic)? {
+    for name in list_topics(topic, |wanted| fetch_names(&consumer, wanted))? {
         if name.ends_with(CHECKPOINTS_SUFFIX) {
             list.add_partition_offset(&name, 0, Offset::Beginning)?;
         }
@@ -57,15 +57,23 @@ pub(super) fn checkpoints(config: &ClientConfig, group: &str, topic: &str) -> Ka
 
 /// The names of all topics, or none if the brokers refuse the list. Event Hubs closes the connection if the client's
 /// role covers only one event hub. That differs from an outage in that a request for `topic` succeeds in between.
-fn list_topics(consumer: &BaseConsumer<Log>, topic: &str) -> KafkaResult<Vec<String>> {
+fn list_topics(
+    topic: &str,
+    mut fetch: impl FnMut(Option<&str>) -> KafkaResult<Vec<String>>,
+) -> KafkaResult<Vec<String>> {
     for _ in 0..LIST_ATTEMPTS {
-        if let Ok(all) = consumer.fetch_metadata(None, REQUEST_TIMEOUT) {
-            return Ok(all.topics().iter().map(|topic| topic.name().to_owned()).collect());
+        if let Ok(all) = fetch(None) {
+            return Ok(all);
         }
-        consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+        fetch(Some(topic))?;
     }
     tracing::warn!("the brokers do not list their topics for this client, so MirrorMaker's checkpoints are not used");
     Ok(Vec::new())
+}
+
+fn fetch_names(consumer: &BaseConsumer<Log>, topic: Option<&str>) -> KafkaResult<Vec<String>> {
+    let metadata = consumer.fetch_metadata(topic, REQUEST_TIMEOUT)?;
+    Ok(metadata.topics().iter().map(|it| it.name().to_owned()).collect())
 }
 
 /// Decodes a checkpoint of one of our commits in `group`. Numbers are big-endian, and a text has a 16-bit length.
@@ -115,6 +123,24 @@ mod tests {
         let (partition, offset, _) = parse("g", KEY, &value()).unwrap();
         assert_eq!((partition, offset), (("east.in".to_owned(), 3), 40));
         assert_eq!(parse("other", KEY, &value()), None);
+    }
+
+    /// How many topics are found if the requests succeed or fail in this order.
+    fn count_topics(successes: &[bool]) -> Option<usize> {
+        let mut successes = successes.iter();
+        let names = list_topics("in", |_| match successes.next() {
+            Some(true) => Ok(vec!["in".to_owned()]),
+            _ => Err(TIMED_OUT),
+        });
+        names.ok().map(|names| names.len())
+    }
+
+    #[test]
+    fn a_refused_list_of_topics_differs_from_an_outage() {
+        assert_eq!(count_topics(&[false, true, false, true]), Some(0));
+        assert_eq!(count_topics(&[false, true, true]), Some(1));
+        assert_eq!(count_topics(&[false, false]), None);
+        assert_eq!(count_topics(&[false, true, false, false]), None);
     }
 
     proptest! {

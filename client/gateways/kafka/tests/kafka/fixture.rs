@@ -111,6 +111,22 @@ impl Broker {
         Ok(self.observer.commit(&list, CommitMode::Sync)?)
     }
 
+    /// Takes over the group's offsets, like a replica of `source`.
+    pub fn replicate_commits(&self, source: &Broker) -> Result<()> {
+        let mut partitions = TopicPartitionList::new();
+        partitions.add_partition_range(TOPIC, 0, PARTITIONS - 1);
+        let mut list = TopicPartitionList::new();
+        for commit in source.observer.committed_offsets(partitions, TIMEOUT)?.elements() {
+            let mut metadata: serde_json::Value = serde_json::from_str(commit.metadata())?;
+            // Each mock has its own IDs, which a replica would share.
+            metadata["topic"] = serde_json::json!({"name": TOPIC});
+            let mut element = list.add_partition(TOPIC, commit.partition());
+            element.set_offset(commit.offset())?;
+            element.set_metadata(metadata.to_string());
+        }
+        Ok(self.observer.commit(&list, CommitMode::Sync)?)
+    }
+
     pub fn dead_letters(&self) -> Result<Vec<OwnedMessage>> {
         let reader: BaseConsumer = self.config.clone().set("group.id", "reader").create()?;
         let (_, end) = reader.fetch_watermarks(DEAD_LETTERS, 0, TIMEOUT)?;

@@ -3,4 +3,5 @@
 mod fixture;
 mod messages;
 mod paths;
+mod promotion;
 mod regions;
