@@ -26,9 +26,10 @@ export function backupViews(link) {
     fill(top, answer('Am I backed up?', isCurrent && survey, link));
     const levels = survey?.level === 'excused' ? { ...LEVELS, never: 'excused' } : LEVELS;
     const rows = survey?.tables.map((one) => row(one, isCurrent ? levels : {})) ?? [];
-    fill(list, error && error.status !== 0 && failure(error), rows.length
+    if (!survey) return fill(list, error ? failure(error) : empty('Loading…'));
+    return fill(list, error && error.status !== 0 && failure(error), rows.length
       ? table(['Table', 'State', '>Age of its data', 'Taken in', 'Backup', 'Location'], rows)
-      : empty(survey ? 'No table is known.' : 'Loading…'));
+      : empty('No table is known.'));
   }
 
   async function load() {

@@ -1,15 +1,18 @@
 // Builds elements. Strings always become text nodes, so no name or row key is ever parsed as markup.
 
 import { sentence } from './format.js';
+import { listen, patchChildren } from './patch.js';
 
 const present = (children) => children.flat(Infinity).filter((child) => child || child === 0);
 
 function build(element, classes, attributes, children) {
   if (classes.length) element.classList.add(...classes);
+  const listeners = {};
   for (const [name, value] of Object.entries(attributes ?? {})) {
-    if (typeof value === 'function') element.addEventListener(name, value);
+    if (typeof value === 'function') listeners[name] = value;
     else if (value !== false && value !== undefined) element.setAttribute(name, value);
   }
+  listen(element, listeners);
   element.append(...present(children));
   return element;
 }
@@ -25,11 +28,17 @@ export function svg(selector, attributes, ...children) {
   return build(document.createElementNS('http://www.w3.org/2000/svg', tag), classes, attributes, children);
 }
 
-// Replaces the children unless they are unchanged, which preserves a text selection across refreshes.
+// Makes the children look like the given ones. Existing elements are reused, so keep no reference to a given one.
 export function fill(parent, ...children) {
   const next = parent.cloneNode(false);
   next.append(...present(children));
-  if (!next.isEqualNode(parent)) parent.replaceChildren(...next.childNodes);
+  patchChildren(parent, next);
+}
+
+// Identifies an item of a list for `fill`.
+export function keyed(key, element) {
+  element.dataset.key = key;
+  return element;
 }
 
 export const badge = (level, text) => h(`span.badge.${level}`, {}, text);
@@ -48,16 +57,19 @@ export const answer = (question, report, href) => h(`section.answer.${report ? r
 export function table(headings, rows) {
   const kind = (index) => (headings[index].startsWith('>') ? '.number' : '');
   const head = headings.map((heading, index) => h(`th${kind(index)}`, {}, heading.replace(/^>/, '')));
-  const body = rows.map((cells) => h('tr', {}, cells.map((cell, index) => h(`td${kind(index)}`, {}, cell))));
+  const body = rows.map((cells) => {
+    const row = h('tr', {}, cells.map((cell, index) => h(`td${kind(index)}`, {}, cell)));
+    return keyed(row.cells[0].textContent, row);
+  });
   return h('div.scroll', {}, h('table', {}, h('thead', {}, h('tr', {}, head)), h('tbody', {}, body)));
 }
 
-// A row of buttons, one of which is pressed. `options` maps labels to values.
+// A row of buttons, one of which is pressed. `options` maps labels to values, and `choose` gets the value and label.
 export function choice(options, current, choose) {
   const buttons = Object.entries(options).map(([label, value]) => {
     const click = ({ target }) => {
       buttons.forEach((button) => button.setAttribute('aria-pressed', button === target));
-      choose(value);
+      choose(value, label);
     };
     return h('button', { type: 'button', 'aria-pressed': String(value === current), click }, label);
   });
@@ -75,6 +87,6 @@ export const tableLink = (name) => h('a', { href: `#/table?${new URLSearchParams
 
 export function findings(level, list) {
   const item = ({ kind, message, action }) =>
-    h('li', {}, badge(level, kind), h('p', {}, message), nextStep(action));
+    keyed(`${kind} ${action}`, h('li', {}, badge(level, kind), h('p', {}, message), nextStep(action)));
   return list.length > 0 && h('ul.findings', {}, list.map(item));
 }

@@ -14,6 +14,12 @@ export function duration(ms) {
   return `${Math.ceil(ms / 864e5)} d`;
 }
 
+// Rounds down, as people state an age.
+export function age(ms) {
+  if (ms < 72e5) return `${Math.floor(ms / 6e4)} min`;
+  return ms < 1728e5 ? `${Math.floor(ms / 36e5)} h` : `${Math.floor(ms / 864e5)} d`;
+}
+
 export const bound = (ms, exact) => (ms === undefined ? 'unknown' : `${exact ? '' : '≤ '}${duration(ms)}`);
 
 export function bytes(size) {
@@ -27,6 +33,15 @@ export function number(value) {
   const size = Math.abs(value);
   if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(3);
   return value.toLocaleString('en', size >= 1e3 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 6 });
+}
+
+// With enough digits to tell apart values that differ by `resolution`.
+export function precise(value, resolution) {
+  const size = Math.abs(value);
+  const needed = Math.floor(Math.log10(size)) - Math.floor(Math.log10(resolution)) + 1;
+  const maximumSignificantDigits = Math.min(Math.max(needed || 0, 6), 16);
+  const notation = size >= 1e15 || (size > 0 && size < 1e-4) ? 'scientific' : 'standard';
+  return value.toLocaleString('en', { maximumSignificantDigits, notation });
 }
 
 export const count = (amount, noun) => `${number(amount)} ${noun}${amount === 1 ? '' : 's'}`;

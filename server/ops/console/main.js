@@ -52,7 +52,7 @@ async function poll() {
     const result = await attempt('overview');
     if (own !== generation) return;
     accept(result);
-    if (result.data) await page.refresh?.();
+    if (!isRefused()) await page.refresh?.();
     // Repeating a refused request would only fill the audit log.
     if (isRefused() || document.hidden) return;
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
@@ -88,16 +88,20 @@ function drawFrame(changed) {
     h('strong', {}, 'The current state is unknown. '),
     `${cause} The data below is ${duration(age())} old. Try the console of another node.`,
   ]);
-  fill(slot('place'),
-    overview && [h('strong', {}, overview.region), muted(` ${overview.cluster} · n${overview.node}`)]);
+  fill(slot('place'), overview && place(overview));
   fill(slot('health'), overview && health(isStale));
   fill(slot('session'), overview?.caller && muted(overview.caller),
     hasToken() && h('button', { type: 'button', click: signOut }, 'Sign out'));
   document.title = overview ? `${overview.region} · Tidemark` : 'Tidemark';
 }
 
+const place = ({ region, cluster, node }) =>
+  [h('strong', {}, region), muted(`${cluster === region ? '' : ` ${cluster}`} · n${node}`)];
+
 function health(isStale) {
-  if (!isStale && overview.problems.length) return badge('danger', count(overview.problems.length, 'problem'));
+  if (!isStale && overview.problems.length) {
+    return h('a', { href: '#/?show=problems' }, badge('danger', count(overview.problems.length, 'problem')));
+  }
   return isStale || overview.catalog_stale ? badge('unknown', 'Unknown') : badge('ok', 'Healthy');
 }
 

@@ -90,12 +90,15 @@ export function nodesPage() {
   });
 
   async function refresh() {
-    result = await attempt('tablets');
+    const next = await attempt('tablets');
+    // While the node does not respond, the last list stays, and the notice gives its age.
+    if (!result.data || next.error?.status !== 0) result = next;
     drawTablets();
   }
   function show(overview) {
     const headings = ['Node', 'State', 'Address', 'Zone', 'Version', '>Replicas', '>Leaders', '>Disk'];
-    fill(nodes, table(headings, overview.nodes.map((node) => nodeRow(node, overview.catalog_leader))));
+    fill(nodes, table(headings, overview.nodes.map((node) => nodeRow(node, overview.catalog_leader))),
+      findings('danger', overview.problems.filter(({ kind }) => kind.startsWith('NODE_'))));
     fill(operations, findings('busy', overview.operations) || empty('No move, split, drain or sync is running.'));
     silent = new Set(overview.nodes.filter((node) => !node.alive).map((node) => node.node));
     drawTablets();

@@ -103,11 +103,12 @@ function drawHistory({ data, receivedAt }, frames, legend) {
     h('span.key.disturbed', {}, 'not streaming'), h('span.key.missing', {}, 'no data'), muted('UTC'));
 }
 
-export function overviewPage() {
+export function overviewPage(address) {
   const [top, picture, perTable, trouble] = Array.from({ length: 4 }, () => h('div', {}));
   const problems = h('div.problems', {});
   const [legend, frames] = [h('div.legend', {}), PLOTS.map(() => h('div.frame', {}))];
   const [failover, backups, load] = [failoverCard(), backupViews('#/backups'), h('div.fill', {})];
+  const healthCard = card('Health', null, problems);
   let samples;
 
   async function refresh() {
@@ -139,9 +140,11 @@ export function overviewPage() {
     failover.show(overview);
     plots.hidden = failover.element.hidden = overview.peers.length === 0;
     if (samples) drawHistory(samples, frames, legend);
+    if (address.get('show') === 'problems') healthCard.scrollIntoView({ block: 'center' });
+    address.delete('show');
   }
   const element = h('div.page', {}, top, h('div.columns', {}, load, backups.top),
-    h('div.columns', {}, card('Regions', null, picture), card('Health', null, problems)),
+    h('div.columns', {}, card('Regions', null, picture), healthCard),
     plots, card('Tables', null, perTable), failover.element);
   return { section: 'overview', element, refresh, show };
 }

@@ -1,8 +1,11 @@
-// Why the region is slow: latency, CPU and disk per node, and the busiest tablets and writers.
+// Why the region is slow: latency, CPU and disk per node, and the busiest tables, tablets and writers.
 
 import { attempt } from './api.js';
-import { answer, card, empty, fill, findings, h, muted, table, tableLink } from './dom.js';
+import { answer, card, empty, failure, fill, findings, h, muted, table, tableLink } from './dom.js';
 import { bytes, number } from './format.js';
+import { writeRate } from './tables.js';
+
+const BUSIEST_TABLES_MAX = 10;
 
 const rounded = (value, digits = 2) => number(Number(value.toPrecision(digits)));
 const time = (ms) => (ms < 1e3 ? `${rounded(ms)} ms` : `${rounded(ms / 1e3)} s`);
@@ -55,6 +58,14 @@ function resourceTable({ load, nodes }) {
   return table(headings, load.nodes.map((one) => resourceRow(one, nodes.find(({ node }) => node === one.node))));
 }
 
+function busiestTables(tables) {
+  const written = tables.filter(({ activity }) => activity.rows_per_second > 0);
+  written.sort((a, b) => b.activity.rows_per_second - a.activity.rows_per_second);
+  const rows = written.slice(0, BUSIEST_TABLES_MAX)
+    .map((one) => [tableLink(one.name), one.tablets, writeRate(one.activity)]);
+  return rows.length ? table(['Table', '>Tablets', '>Writes'], rows) : empty('No write in the last minute.');
+}
+
 function tabletTable({ busiest_tablets, nodes }) {
   const silent = nodes.filter((node) => !node.latencies).map(({ node }) => `n${node}`);
   const rows = busiest_tablets.map((tablet) => [
@@ -71,8 +82,8 @@ function tabletTable({ busiest_tablets, nodes }) {
 
 function writerTable(writers) {
   const rows = writers.map((writer) => [
-    writer.principal || muted('the nodes'), tableLink(writer.table), writer.row || muted('all'),
-    rounded(writer.rows_written_per_second, 3),
+    writer.principal || muted('the nodes'), tableLink(writer.table),
+    writer.row ? h('code.text', {}, writer.row) : muted('all'), rounded(writer.rows_written_per_second, 3),
   ]);
   return rows.length ? table(['Principal', 'Table', 'Row', '>Rows written/s'], rows)
     : empty('No write in the last minute.');
@@ -92,7 +103,11 @@ export function performancePage() {
     }
     fill(writers, writerTable([...principals, ...rows]));
   }
-  const [top, causes, latencies, resources, tablets] = Array.from({ length: 5 }, () => h('div', {}));
+  const [top, causes, latencies, resources, tables, tablets] = Array.from({ length: 6 }, () => h('div', {}));
+  async function refresh() {
+    const { data, error } = await attempt('tables');
+    fill(tables, error ? failure(error) : busiestTables(data.tables));
+  }
   const bottlenecks = card('Likely causes', null, h('div.problems', {}, causes));
   function show(overview) {
     fill(top, loadAnswer(overview));
@@ -105,7 +120,7 @@ export function performancePage() {
   }
   const element = h('div.page', {}, top, bottlenecks,
     card('Latency', muted('p50 / p99 of the last minute'), latencies),
-    card('CPU and disk', muted('last minute'), resources), card('Busiest tablets', muted('last minute'), tablets),
-    card('Busiest writers', muted('last minute'), writers));
-  return { section: 'performance', element, show };
+    card('CPU and disk', muted('last minute'), resources), card('Busiest tables', muted('last minute'), tables),
+    card('Busiest tablets', muted('last minute'), tablets), card('Busiest writers', muted('last minute'), writers));
+  return { section: 'performance', element, refresh, show };
 }

@@ -1,9 +1,11 @@
 // A time plot in SVG. A line is broken where data is missing, so that a gap never looks like a measurement.
 
-import { h, svg } from './dom.js';
+import { fill, h, svg } from './dom.js';
 import { time } from './format.js';
 
 const MARGIN = { top: 10, right: 14, bottom: 24, left: 62 };
+// In pixels, and about half a fingertip.
+const TIP_REACH = 16;
 const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400]
   .map((seconds) => seconds * 1e3);
 
@@ -63,26 +65,44 @@ function line({ points, colour }, gap, x, y) {
   }));
 }
 
-// Shows the values nearest to the pointer.
-function inspect(frame, { series, gap, format }, x, width) {
-  const tip = frame.querySelector('.tip');
-  frame.addEventListener('pointerleave', () => tip.replaceChildren());
-  frame.addEventListener('pointermove', (event) => {
-    const left = event.clientX - frame.getBoundingClientRect().left;
-    const distance = (point) => Math.abs(x(point.at) - left);
-    const lines = series.filter(({ points }) => points.length).map(({ name, points }) => {
-      const point = points.reduce((best, other) => (distance(other) < distance(best) ? other : best));
-      const range = point.low < point.high ? ` (${format(point.low)} to ${format(point.high)})` : '';
-      const isNear = distance(point) <= Math.max(8, x(gap) - x(0));
-      return isNear && h('div', {}, `${time(point.at)}  ${name}: `, h('strong', {}, format(point.value)), range);
-    });
-    tip.replaceChildren(...lines.filter(Boolean));
-    tip.classList.toggle('left', left > width / 2);
+// Where the pointer is over each plot, so that its tip outlasts a refresh.
+const pointers = new WeakMap();
+
+// The values nearest to the position `left`.
+function nearest({ series, gap }, format, x, left) {
+  const distance = (point) => Math.abs(x(point.at) - left);
+  return series.filter(({ points }) => points.length).map(({ name, points }) => {
+    const point = points.reduce((best, other) => (distance(other) < distance(best) ? other : best));
+    const range = point.low < point.high ? ` (${format(point.low)} to ${format(point.high)})` : '';
+    const isNear = distance(point) <= Math.max(TIP_REACH, x(gap) - x(0));
+    return isNear && h('div', {}, `${time(point.at)}  ${name}: `, h('strong', {}, format(point.value)), range);
   });
+}
+
+// Shows `picture`, with a tip of the lines that `describe` returns for the pointer's position.
+function inspect(parent, picture, describe) {
+  function showTip() {
+    const tip = parent.querySelector('.tip');
+    const left = pointers.get(parent);
+    fill(tip, left !== undefined && describe(left));
+    tip.classList.toggle('left', left > parent.clientWidth / 2);
+  }
+  function point(event) {
+    pointers.set(parent, event.clientX - parent.getBoundingClientRect().left);
+    showTip();
+  }
+  // A finger leaves as soon as it is lifted, which is when the tip is read.
+  function pointerleave({ pointerType }) {
+    if (pointerType !== 'touch') pointers.delete(parent);
+    showTip();
+  }
+  fill(parent, h('div.plot', { pointerdown: point, pointermove: point, pointerleave }, picture, h('div.tip', {})));
+  showTip();
 }
 
 // Draws into `parent`, at its width. Times are in milliseconds since the Unix epoch.
 //   series: [{ name, colour, points: [{ at, value, low?, high? }] }]
+//   format(value, resolution): the text of a value
 //   gap: points that are further apart are not joined
 //   floor: if set, the axis starts at 0 and reaches at least this
 //   spans: [{ from, to, kind }], shaded
@@ -90,7 +110,7 @@ export function plot(parent, options) {
   const { series, start, end, gap, format, height, label, spans = [] } = options;
   const [width, axis] = [Math.max(parent.clientWidth, 240), valueAxis(options)];
   const ticks = multiples(axis.step, axis.low, axis.high);
-  const left = Math.max(MARGIN.left, ...ticks.map((value) => format(value).length * 6.5 + 12));
+  const left = Math.max(MARGIN.left, ...ticks.map((value) => format(value, axis.step).length * 6.5 + 12));
   const [right, bottom] = [width - MARGIN.right, height - MARGIN.bottom];
   const x = (at) => left + ((at - start) / (end - start)) * (right - left);
   const inside = (at) => x(Math.min(Math.max(at, start), end));
@@ -103,12 +123,11 @@ export function plot(parent, options) {
       { x: inside(from), width: inside(to) - inside(from), y: MARGIN.top, height: bottom - MARGIN.top })),
     ticks.map((value) => [
       svg('line.grid', { x1: left, x2: right, y1: y(value), y2: y(value) }),
-      svg('text', { x: left - 8, y: y(value) + 4, 'text-anchor': 'end' }, format(value)),
+      svg('text', { x: left - 8, y: y(value) + 4, 'text-anchor': 'end' }, format(value, axis.step)),
     ]),
     multiples(timeStep, start, end).filter((at) => x(at) < width - 26).map((at) =>
       svg('text', { x: x(at), y: height - 6, 'text-anchor': 'middle' }, timeLabel(at, timeStep))),
     series.map((one) => line(one, gap, inside, y)));
-  const frame = h('div.plot', {}, picture, h('div.tip', {}));
-  inspect(frame, options, x, width);
-  parent.replaceChildren(frame);
+  const inDetail = (value) => format(value, axis.step / 1e4);
+  inspect(parent, picture, (position) => nearest(options, inDetail, x, position));
 }

@@ -1,15 +1,12 @@
-// A picture of this region, its peers and the links between them.
+// A picture of this region, its peers and the links between them. It is no SVG, so that its text wraps on a phone.
 
-import { svg } from './dom.js';
+import { h } from './dom.js';
 import { bound, count, worst } from './format.js';
 
-const [WIDTH, BOX_WIDTH, BOX_HEIGHT, ROW_HEIGHT] = [560, 164, 104, 120];
 const DOTS_MAX = 9;
 
 // A link's state describes the outgoing direction, so it does not show that the peer has stopped shipping.
 const INCOMING_WARN_MS = 30_000;
-
-const shorten = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
 
 export const nodeLevel = (node) => {
   if (!node.alive) return 'danger';
@@ -23,52 +20,37 @@ function highest(links, field) {
   return bound(ms, links.every((link) => link[`${field}_exact`]));
 }
 
-function arrow(level, from, to, y) {
-  const back = to > from ? to - 9 : to + 9;
-  return svg(`g.arrow.${level}`, {},
-    svg('line', { x1: from, x2: back, y1: y, y2: y }),
-    svg('polygon', { points: `${to},${y} ${back},${y - 5} ${back},${y + 5}` }));
-}
+const box = (kind, name, role, ...details) =>
+  h(`div.region.${kind}`, {}, h('p.role', {}, role), h('p.name', {}, name), details.map((one) => h('p', {}, one)));
 
-function box(kind, x, y, height, name, role, ...details) {
-  return svg(`g.region.${kind}`, { transform: `translate(${x} ${y})` },
-    svg('title', {}, name),
-    svg('rect', { width: BOX_WIDTH, height, rx: 10 }),
-    svg('text.role', { x: 16, y: 24 }, role),
-    svg('text.name', { x: 16, y: 46 }, shorten(name, 14)),
-    details);
-}
-
-function peerRow({ name, addresses }, index, tables) {
-  const links = tables.flatMap((table) => table.links).filter((link) => link.peer === name);
+function arrows(links) {
   const level = worst(links.map((link) => link.level));
-  const [y, from, to] = [index * ROW_HEIGHT + 1, BOX_WIDTH + 10, WIDTH - BOX_WIDTH - 10];
-  const label = (offset, text, kind = '') =>
-    svg(`text${kind}`, { x: WIDTH / 2, y: y + offset, 'text-anchor': 'middle' }, text);
-  const state = links.find((link) => link.level === level)?.state;
+  const incoming = worst([level, links.some((link) => link.rpo_ms > INCOMING_WARN_MS) && 'warning']);
   return [
-    box('peer', WIDTH - BOX_WIDTH - 1, y, BOX_HEIGHT, name, 'PEER',
-      svg('text', { x: 16, y: 68 }, `${count(links.length, 'table')} linked`),
-      svg('text', { x: 16, y: 87 }, shorten(addresses[0] ?? '', 21))),
-    links.length === 0 ? label(56, 'no table is replicated') : [
-      label(22, `lag ${highest(links, 'lag')}`, '.figure'),
-      arrow(level, from, to, y + 32),
-      label(56, state, `.state.${level}`),
-      arrow(worst([level, links.some((link) => link.rpo_ms > INCOMING_WARN_MS) && 'warning']), to, from, y + 72),
-      label(92, `lag ${highest(links, 'rpo')}`, '.figure'),
-    ],
+    h('p.figure', {}, `lag ${highest(links, 'lag')}`),
+    h(`div.arrow.${level}`, { role: 'img', 'aria-label': 'to the peer' }),
+    h(`p.state.${level}`, {}, links.find((link) => link.level === level)?.state),
+    h(`div.arrow.incoming.${incoming}`, { role: 'img', 'aria-label': 'from the peer' }),
+    h('p.figure', {}, `lag ${highest(links, 'rpo')}`),
+  ];
+}
+
+function peerRow({ name, addresses }, tables) {
+  const links = tables.flatMap((table) => table.links).filter((link) => link.peer === name);
+  return [
+    h('div.link', {}, links.length === 0 ? 'no table is replicated' : arrows(links)),
+    box('peer', name, 'PEER', `${count(links.length, 'table')} linked`, addresses[0]),
   ];
 }
 
 export function regionsPicture({ region, nodes, peers, tables }) {
-  const height = (Math.max(peers.length, 1) - 1) * ROW_HEIGHT + BOX_HEIGHT;
   const troubledFirst = nodes.toSorted((a, b) => (nodeLevel(a) === 'ok') - (nodeLevel(b) === 'ok'));
-  const dots = troubledFirst.slice(0, DOTS_MAX).map((node, index) =>
-    svg(`circle.${nodeLevel(node)}`, { cx: 21 + index * 15, cy: 84, r: 5 },
-      svg('title', {}, `n${node.node}: ${node.state}`)));
+  const dots = troubledFirst.slice(0, DOTS_MAX).map((node) =>
+    h(`span.dot.${nodeLevel(node)}`, { title: `n${node.node}: ${node.state}` }));
   const up = `${nodes.filter((node) => node.alive).length} of ${count(nodes.length, 'node')} up`;
-  return svg('svg.regions', { viewBox: `0 0 ${WIDTH} ${height + 2}`, role: 'img', 'aria-label': 'Regions and links' },
-    box('own', 1, 1, height, region, 'THIS REGION', svg('text', { x: 16, y: 68 }, up), dots),
-    peers.map((peer, index) => peerRow(peer, index, tables)),
-    peers.length === 0 && svg('text', { x: BOX_WIDTH + 28, y: 57 }, 'No peer region. Add one with: tidemark peer add'));
+  return h('div.regions', {},
+    box('own', region, 'THIS REGION', up, dots),
+    peers.length === 0
+      ? h('p.no-peer', {}, 'No peer region. Add one with ', h('code', {}, 'tidemark peer add'))
+      : h('div.peers', {}, peers.map((peer) => peerRow(peer, tables))));
 }

@@ -1,7 +1,7 @@
 // The tables with their families, their write rate and their recent rejections.
 
 import { attempt } from './api.js';
-import { badge, card, empty, failure, fill, h, muted, table, tableLink } from './dom.js';
+import { badge, card, empty, failure, fill, h, keyed, muted, table, tableLink } from './dom.js';
 import { bytes, count, duration, number } from './format.js';
 
 const COLUMN_TYPES_MAX = 8;
@@ -33,7 +33,7 @@ function rejectionsTable(rejections) {
 }
 
 // A node that does not respond may be taking writes, so the figures are then lower bounds.
-function writeRate({ rows_per_second, is_complete }) {
+export function writeRate({ rows_per_second, is_complete }) {
   if (rows_per_second === 0) return is_complete ? 'no writes in the last minute' : 'write rate unknown';
   return `${is_complete ? '' : 'at least '}${number(Number(rows_per_second.toPrecision(2)))} rows/s`;
 }
@@ -47,15 +47,19 @@ function tableCard({ name, tablets, disk_bytes, activity, peers, families }) {
   ];
   const browse = h('a', { href: tableLink(name).getAttribute('href') }, 'Browse rows');
   const headings = ['Family', 'Type', 'Layout', 'Compression', '>TTL', '>Versions'];
-  return card(tableLink(name), [muted(facts.join(' · ')), browse], table(headings, families.map(familyRow)),
-    rejectionsTable(activity.rejections));
+  return keyed(name, card(tableLink(name), [muted(facts.join(' · ')), browse],
+    table(headings, families.map(familyRow)), rejectionsTable(activity.rejections)));
 }
 
 export function tablesPage() {
   const element = h('div.page.schemas', {}, empty('Loading…'));
+  let hasLoaded = false;
   async function refresh() {
     const { data, error } = await attempt('tables');
+    // While the node does not respond, the last list stays, and the notice gives its age.
+    if (error?.status === 0 && hasLoaded) return undefined;
     if (error) return fill(element, card('Tables', null, failure(error)));
+    hasLoaded = true;
     const tables = data.tables.toSorted((a, b) => a.name.localeCompare(b.name));
     return fill(element, tables.length ? tables.map(tableCard) : empty('This region has no tables.'));
   }
