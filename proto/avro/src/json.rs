@@ -19,6 +19,8 @@ const DECIMAL_BYTES_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Writer {
     names: HashMap<Name, Schema>,
+    /// Whether the values are events of Event Hubs Capture.
+    is_capture: bool,
 }
 
 impl Writer {
@@ -29,12 +31,23 @@ impl Writer {
             names: names
                 .map(|(name, schema)| (Name::clone(name), Schema::clone(schema)))
                 .collect(),
+            is_capture: schemas.last().is_some_and(is_capture),
         })
     }
 
     pub(crate) fn write(&self, out: &mut Vec<u8>, value: &Value, schema: &Schema) -> io::Result<()> {
         match (value, schema) {
             (_, Schema::Ref { name }) => self.write(out, value, self.names.get(name).ok_or_else(mismatch)?),
+            // A property may be text or bytes, and Base64 alone would pass for text.
+            (Value::Union(_, value), Schema::Union(union))
+                if self.is_capture
+                    && matches!(**value, Value::Bytes(_))
+                    && union.variants().iter().any(|variant| matches!(variant, Schema::String)) =>
+            {
+                out.extend_from_slice(br#"{"bytes":"#);
+                scalar(out, value)?;
+                out.write_all(b"}")
+            }
             (Value::Union(branch, value), Schema::Union(union)) => {
                 self.write(out, value, union.variants().get(*branch as usize).ok_or_else(mismatch)?)
             }
@@ -91,6 +104,10 @@ impl Writer {
         out.push(close);
         Ok(())
     }
+}
+
+fn is_capture(schema: &Schema) -> bool {
+    matches!(schema, Schema::Record(record) if record.fields.iter().any(|field| field.name == "SystemProperties"))
 }
 
 fn mismatch() -> io::Error {
