@@ -4,17 +4,19 @@
 //! enter the map when that could be otherwise.
 
 use crate::schema::Cell;
+use crate::time::Time;
 use hashbrown::HashMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The memory of an entry of one of the collections while that grows.
-const ENTRY_BYTES: usize = 64;
+/// The memory of an entry of a map, and of the list, while that grows.
+const MAP_ENTRY_BYTES: usize = 64;
+const LIST_ENTRY_BYTES: usize = 32;
 
 /// Hashes of the cells of one message.
 #[derive(Debug, Default)]
 pub(crate) struct Collisions {
-    /// The row, time and column of each cell, and its value.
+    /// The row, time and column of each cell, and its value with the nanoseconds of its time.
     cells: Vec<(u64, u64)>,
     /// The ranges of `cells` that are not in `values` yet, keyed by the hash of their row and time.
     places: HashMap<u64, Range<usize>>,
@@ -32,19 +34,21 @@ impl Collisions {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        (self.cells.len() + self.places.len() + self.values.len()) * ENTRY_BYTES
+        self.cells.len() * LIST_ENTRY_BYTES + (self.places.len() + self.values.len()) * MAP_ENTRY_BYTES
     }
 
-    /// Adds the cells of a record, and returns the positions of those that replace another value.
-    pub(crate) fn add(&mut self, row: &[u8], timestamp: i64, cells: &[Cell<'_>]) -> Vec<usize> {
-        let (place, start) = (xxh3_64_with_seed(row, timestamp as u64), self.cells.len());
+    /// Adds the cells of a record, and returns the positions of those that replace another reading. An equal value
+    /// at another nanosecond is another reading too.
+    pub(crate) fn add(&mut self, row: &[u8], time: Time, cells: &[Cell<'_>]) -> Vec<usize> {
+        let (place, start) = (xxh3_64_with_seed(row, time.micros as u64), self.cells.len());
         let (mut filter, mut may_repeat) = ([0u64; 32], false);
         for cell in cells {
             let column = xxh3_64(cell.qualifier) ^ place.wrapping_mul(2 * cell.family_index as u64 + 1);
             let (word, bit) = (&mut filter[(column >> 6) as usize % 32], 1 << (column % 64));
             may_repeat |= *word & bit != 0;
             *word |= bit;
-            self.cells.push((column, cell.value.with_stored(xxh3_64)));
+            self.cells
+                .push((column, cell.value.with_stored(xxh3_64) ^ u64::from(time.nanos)));
         }
         let earlier = self.places.insert(place, start..self.cells.len());
         if earlier.is_none() && !may_repeat {

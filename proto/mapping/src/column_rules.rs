@@ -8,21 +8,29 @@ use crate::schema::DEFAULT_ONLY;
 use tidemark_base::names::check_name;
 use tidemark_base::value::ValueType;
 
-/// Selects and renames readings. It tracks the names in `--columns` that match nothing, since a misspelled one discards
-/// its readings.
+/// Selects and renames readings. It tracks the names that match nothing, since a misspelled one discards readings or
+/// stores them in the wrong place.
 #[derive(Debug, Default)]
 pub struct ColumnRules {
-    /// Each name, and whether it has matched a reading.
-    selected: Vec<(String, bool)>,
+    selected: Vec<String>,
     excluded: Vec<String>,
     unquoted: Vec<String>,
     renames: Vec<Rename>,
+    /// The names that have matched nothing so far, each after its flag.
+    unmatched: Vec<(String, Name)>,
     /// Reused for the result.
     spare: Record,
 }
 
-/// `OLD=FAMILY:NEW`.
+/// A name in a rule.
 #[derive(Debug)]
+enum Name {
+    Pattern(String),
+    Renamed(Rename),
+}
+
+/// `OLD=FAMILY:NEW`.
+#[derive(Clone, Debug)]
 struct Rename {
     /// The text before and after the `*`, if there is one.
     old: (String, Option<String>),
@@ -76,18 +84,34 @@ impl ColumnRules {
     /// # Errors
     /// If a rename is malformed.
     pub fn new(options: &Options, selects: bool) -> Result<ColumnRules> {
-        let selected = split_lists(&options.columns).into_iter().filter(|_| selects);
-        Ok(ColumnRules {
-            selected: selected.map(|name| (name, false)).collect(),
+        let mut rules = ColumnRules {
             excluded: split_lists(&options.exclude),
             unquoted: split_lists(&options.unquote),
-            renames: options
-                .rename
-                .iter()
-                .map(|text| Rename::parse(text))
-                .collect::<Result<_>>()?,
-            spare: Record::default(),
-        })
+            ..ColumnRules::default()
+        };
+        if selects {
+            rules.selected = split_lists(&options.columns);
+        }
+        let lists = [
+            ("--columns", &rules.selected),
+            ("--exclude", &rules.excluded),
+            ("--unquote", &rules.unquoted),
+        ];
+        for (flag, patterns) in lists {
+            for pattern in patterns {
+                if let Some(label) = options.expected(flag, pattern) {
+                    rules.unmatched.push((label, Name::Pattern(pattern.clone())));
+                }
+            }
+        }
+        for text in &options.rename {
+            let rename = Rename::parse(text)?;
+            if let Some(label) = options.expected("--rename", text) {
+                rules.unmatched.push((label, Name::Renamed(rename.clone())));
+            }
+            rules.renames.push(rename);
+        }
+        Ok(rules)
     }
 
     /// Whether every record stays as it is.
@@ -102,8 +126,13 @@ impl ColumnRules {
         }
         let mut result = std::mem::take(&mut self.spare);
         result.clear();
+        for name in record.null_names() {
+            self.mention(name);
+        }
         for reading in record.readings() {
-            if !self.selects(&reading) {
+            let is_selected = self.selects(&reading);
+            self.note(&reading, is_selected);
+            if !is_selected {
                 continue;
             }
             let is_unquoted = reading.notation == Notation::Declared(ValueType::String)
@@ -122,18 +151,32 @@ impl ColumnRules {
         self.spare = result;
     }
 
-    fn selects(&mut self, reading: &Reading<'_>) -> bool {
-        let mut is_selected = self.selected.is_empty();
-        for (_, has_matched) in self.selected.iter_mut().filter(|(name, _)| matches(name, reading)) {
-            (*has_matched, is_selected) = (true, true);
-        }
-        is_selected && !self.excluded.iter().any(|pattern| matches(pattern, reading))
+    fn selects(&self, reading: &Reading<'_>) -> bool {
+        (self.selected.is_empty() || self.selected.iter().any(|pattern| matches(pattern, reading)))
+            && !self.excluded.iter().any(|pattern| matches(pattern, reading))
     }
 
-    /// The names in `--columns` that have not matched a reading so far.
+    /// Notes that the input has a column of this name, even if it has no reading.
+    pub fn mention(&mut self, name: &[u8]) {
+        let reading = Reading {
+            family: "",
+            name,
+            text: "",
+            notation: Notation::Plain,
+        };
+        self.note(&reading, true);
+    }
+
+    fn note(&mut self, reading: &Reading<'_>, is_selected: bool) {
+        self.unmatched.retain(|(_, name)| match name {
+            Name::Pattern(pattern) => !matches(pattern, reading),
+            Name::Renamed(rename) => !is_selected || rename.apply(reading.name).is_none(),
+        });
+    }
+
+    /// The names that have matched nothing so far, each with its flag, as in `--exclude debug`.
     pub fn unmatched(&self) -> impl Iterator<Item = &str> {
-        let unmatched = self.selected.iter().filter(|(_, has_matched)| !has_matched);
-        unmatched.map(|(name, _)| name.as_str())
+        self.unmatched.iter().map(|(label, _)| label.as_str())
     }
 }
 

@@ -9,7 +9,11 @@
 //! on one message at a time. It converts line protocol where it lies in the message, and `column_cache` resolves each
 //! name once. `tidemark import` combines the stages itself, because it detects notations from the start of a file and
 //! has further formats.
+//!
+//! **INV-183** Every message, and every record in it, gives cells, an error or a counted skip. `json` ensures that up
+//! to the records, and [`Mapper`] from there on.
 
+mod amqp;
 mod collisions;
 mod column_cache;
 mod column_rules;
@@ -34,7 +38,7 @@ pub use self::column_rules::ColumnRules;
 pub use self::envelope::Envelope;
 pub use self::error::{MappingError, NextStep, excerpt};
 pub use self::mapper::{Mapper, Point, Rejected};
-pub use self::options::{MessageFormat, Options, SHIPPED, split_lists};
+pub use self::options::{MessageFormat, Options, SHIPPED, Syntax, split_lists};
 pub use self::row_key::Template;
 pub use self::schema::Cell;
 pub use self::time::TimeUnit;

@@ -5,7 +5,7 @@ use crate::error::{MappingError, excerpt, invalid};
 use crate::number::take_number;
 use crate::options::Options;
 use crate::record::{Notation, Reading, Record};
-use crate::row_key::{Template, series_key};
+use crate::row_key::{StoredTags, Template, series_key};
 use crate::time::{Time, TimeReader};
 use influxdb_line_protocol::split_lines;
 use std::borrow::Cow;
@@ -199,15 +199,14 @@ impl Continuation {
 #[derive(Debug)]
 pub struct PointReader {
     row: Option<Template>,
-    /// `--force-time-unit`.
-    is_forced: bool,
+    stored_tags: StoredTags,
 }
 
 impl PointReader {
     /// Without a template, the row key is the series key.
     pub fn new(row: Option<Template>, options: &Options) -> PointReader {
-        let is_forced = options.force_time_unit;
-        PointReader { row, is_forced }
+        let stored_tags = StoredTags::new(options);
+        PointReader { row, stored_tags }
     }
 
     /// Puts a point into the empty `record`. `default_time` is called if it has no timestamp.
@@ -223,6 +222,7 @@ impl PointReader {
         for reading in point.readings() {
             record.push(reading.family, reading.name, reading.text, reading.notation);
         }
+        self.stored_tags.push(&point.tags, record);
         Ok(())
     }
 
@@ -242,11 +242,10 @@ impl PointReader {
             &point.measurement,
             &mut point.tags,
         )?;
-        record.has_default_time = point.timestamp.is_none();
         record.time = match point.timestamp {
             Some(number) => times.read_number(number)?,
             None => default_time()?,
         };
-        Ok(record.time.check_is_set(self.is_forced)?)
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use crate::gzip::EXPANDED_BYTES_MAX;
 use crate::json::JsonReader;
 use crate::line_protocol::{ParsedPoint, PointReader};
 use crate::number::Numbers;
-use crate::options::{MessageFormat, Options};
+use crate::options::{MessageFormat, Options, Syntax};
 use crate::payload;
 use crate::record::{Reading, Record};
 use crate::row_key::Template;
@@ -69,6 +69,9 @@ pub struct Mapper {
     rules: ColumnRules,
     converter: Converter,
     uses_record_time: bool,
+    allows_empty: bool,
+    /// The records that were skipped because they have no cell.
+    empty_records: u64,
 }
 
 #[derive(Debug)]
@@ -81,14 +84,14 @@ impl Mapper {
     /// `families` are the names and types of the table's families. The format is JSON unless `options` has another.
     ///
     /// # Errors
-    /// If the mapping is malformed, if the table lacks the given family, or if none is given and the table has no
-    /// default family.
+    /// If the mapping is malformed or has a flag that the format would ignore, if the table lacks the given family, or
+    /// if none is given and the table has no default family.
     pub fn new(options: &Options, families: Vec<(String, ColumnTypes)>) -> Result<Mapper> {
         let schema = Schema::new(families, options.family.as_deref(), false);
         schema.family(None)?;
         let is_line_protocol = options.message_format == Some(MessageFormat::LineProtocol);
         let parser = if is_line_protocol {
-            options.check_is_flat()?;
+            options.check_flags(Syntax::LineProtocol)?;
             let row = options.row.as_deref().map(Template::for_messages).transpose()?;
             Parser::LineProtocol(PointReader::new(row, options), Box::default())
         } else {
@@ -104,16 +107,20 @@ impl Mapper {
                 cache: ColumnCache::default(),
                 cells: Vec::new(),
                 collisions: Collisions::default(),
-                allows_updates: false,
+                is_time_forced: options.force_time_unit,
+                separates_families: is_line_protocol && !options.rename.is_empty(),
+                marked_missing: 0,
+                empty_records: 0,
             },
             uses_record_time: options.record_time,
+            allows_empty: false,
+            empty_records: 0,
         })
     }
 
-    /// Lets a record with a time replace the values of an earlier one in the same message, and a message be empty, as
-    /// InfluxDB's API does.
-    pub fn allow_updates(&mut self) {
-        self.converter.allows_updates = true;
+    /// Accepts a message of line protocol that gives no cell, as InfluxDB's API does.
+    pub fn allow_empty(&mut self) {
+        self.allows_empty = true;
     }
 
     /// Takes the current types of the same families, in the same order.
@@ -127,16 +134,27 @@ impl Mapper {
         self.times.assumed_utc()
     }
 
-    /// The names in `--columns` that no message has had a reading for.
-    pub fn unmatched_columns(&self) -> impl Iterator<Item = &str> {
-        self.rules.unmatched()
+    /// The names in the mapping that no message has matched so far, each with its flag, as in `--exclude debug`.
+    pub fn unmatched_names(&self) -> impl Iterator<Item = &str> {
+        let paths = self.json().into_iter().flat_map(JsonReader::unmatched);
+        paths.chain(self.rules.unmatched())
     }
 
-    /// How many messages `--skip` has matched so far. Each element of an array at the top counts as one.
+    /// How many messages and records were skipped so far, because `--skip` matches them or they have no value to
+    /// store. Each element of an array at the top counts as a message.
     pub fn skipped(&self) -> u64 {
+        self.empty_records + self.json().map_or(0, JsonReader::skipped)
+    }
+
+    /// How many values were left out so far, because their payload or `--missing` marks them as bad or missing.
+    pub fn withheld(&self) -> u64 {
+        self.converter.marked_missing + self.json().map_or(0, JsonReader::withheld)
+    }
+
+    fn json(&self) -> Option<&JsonReader> {
         match &self.parser {
-            Parser::Json(reader) => reader.skipped(),
-            Parser::LineProtocol(..) => 0,
+            Parser::Json(reader) => Some(reader),
+            Parser::LineProtocol(..) => None,
         }
     }
 
@@ -151,9 +169,9 @@ impl Mapper {
     /// Calls `each` for the records of a message, in order.
     ///
     /// As in an import, a rejected reading does not affect the others of its record: `each` then gets a point with the
-    /// valid ones, followed by one rejection. A record whose readings are all null, missing or not selected gives
-    /// neither, but a message without any cell is rejected, unless it is skipped. A reading that replaces another of
-    /// the message is both stored and reported.
+    /// valid ones, followed by one rejection. A record that gives neither is counted, but a message whose values are
+    /// all null or not selected is rejected (INV-183). A reading that replaces another of the message is both stored
+    /// and reported.
     ///
     /// Once the points of a message take 64 MiB, its remaining records get a single rejection.
     pub fn map(
@@ -168,7 +186,7 @@ impl Mapper {
         }
         let held = std::cell::Cell::new(0);
         let admit = |_| held.get() < MESSAGE_BYTES_MAX;
-        let mapped = self.map_within(payload, envelope, admit, |result| {
+        let mapped = self.run(payload, envelope, payload.len(), admit, |result| {
             held.set(held.get() + result.as_ref().map_or(0, Point::memory_bytes));
             each(result);
         });
@@ -189,18 +207,36 @@ impl Mapper {
         &mut self,
         payload: &[u8],
         envelope: Envelope<'_>,
+        admit: impl FnMut(usize) -> bool,
+        each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
+    ) -> ControlFlow<u64> {
+        let document_bytes = match self.parser {
+            Parser::Json(_) => payload::longest_document(payload),
+            Parser::LineProtocol(..) => 0,
+        };
+        self.run(payload, envelope, document_bytes, admit, each)
+    }
+
+    /// No JSON document in the payload is longer than `document_bytes`.
+    fn run(
+        &mut self,
+        payload: &[u8],
+        envelope: Envelope<'_>,
+        document_bytes: usize,
         mut admit: impl FnMut(usize) -> bool,
         mut each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
     ) -> ControlFlow<u64> {
-        let skipped = self.skipped();
+        let counted = self.skipped() + self.withheld();
         let Mapper {
             parser,
             times,
             rules,
             converter,
             uses_record_time,
+            ..
         } = self;
         converter.collisions.clear();
+        converter.empty_records = 0;
         let has_result = std::cell::Cell::new(false);
         let mut each = |result: std::result::Result<Point<'_>, Rejected>| {
             has_result.set(true);
@@ -214,12 +250,12 @@ impl Mapper {
         };
         match parser {
             Parser::Json(reader) => {
-                let documents = reader.memory_bytes(payload.len());
-                if !admit(payload.len(), documents) {
+                let documents = reader.memory_bytes(document_bytes);
+                if !admit(document_bytes, documents) {
                     return ControlFlow::Break(1);
                 }
                 reader.read(payload, envelope, times, &mut |record, result| {
-                    if !admit(payload.len(), documents) {
+                    if !admit(document_bytes, documents) {
                         return ControlFlow::Break(());
                     }
                     rules.apply(record);
@@ -248,13 +284,11 @@ impl Mapper {
                 },
             )?,
         }
-        let is_done = has_result.get() || converter.allows_updates || self.skipped() > skipped;
-        if !is_done && !self.skip_by_envelope(envelope) {
-            let cause = "the message yields no cell: it is empty, or all its values are null, missing or excluded";
-            each(Err(Rejected {
-                line: 1,
-                cause: cause.to_owned(),
-            }));
+        if has_result.get() || self.allows_empty || self.skipped() + self.withheld() > counted {
+            self.empty_records += self.converter.empty_records;
+        } else if !self.skip_by_envelope(envelope) {
+            let cause = payload::no_cell().message;
+            each(Err(Rejected { line: 1, cause }));
         }
         ControlFlow::Continue(())
     }
@@ -278,7 +312,14 @@ struct Converter {
     /// A vector that is always empty, and only keeps the memory for a point's cells.
     cells: Vec<Cell<'static>>,
     collisions: Collisions,
-    allows_updates: bool,
+    is_time_forced: bool,
+    /// Whether each family of a record gets its own point. A family with a version limit refuses the time of a clock
+    /// that is slightly ahead, and a stored tag must not take the line's readings with it.
+    separates_families: bool,
+    /// The values that `--missing` has matched so far.
+    marked_missing: u64,
+    /// The records of the current message that had no value to store, to reject or to count.
+    empty_records: u64,
 }
 
 impl Converter {
@@ -307,8 +348,9 @@ impl Converter {
         &mut self,
         record: &Record,
         readings: impl Iterator<Item = Reading<'a>>,
-        emit: impl FnOnce(Point<'_>),
+        mut emit: impl FnMut(Point<'_>),
     ) -> Result<()> {
+        record.check_time(self.is_time_forced)?;
         if !(1..=ROW_BYTES_MAX).contains(&record.row.len()) {
             let length = record.row.len();
             return Err(invalid(format!(
@@ -317,6 +359,7 @@ impl Converter {
         }
         let mut cells: Vec<Cell<'_>> = std::mem::take(&mut self.cells);
         let (mut first_error, mut errors): (Option<MappingError>, usize) = (None, 0);
+        let marked_missing = self.marked_missing;
         for reading in readings {
             let column = || self.cache.column(&self.schema, &reading);
             let error = match self.schema.cell_in(column, &reading, &self.numbers) {
@@ -324,7 +367,10 @@ impl Converter {
                     cells.push(cell);
                     continue;
                 }
-                Ok(None) if self.numbers.is_missing(reading.text) => continue,
+                Ok(None) if self.numbers.is_missing(reading.text) => {
+                    self.marked_missing += 1;
+                    continue;
+                }
                 // An import counts markers such as `NA` in its summary. Here they would vanish.
                 Ok(None) => {
                     let message = format!("TYPE_MISMATCH: {} is not a number or a boolean", excerpt(reading.text));
@@ -337,17 +383,18 @@ impl Converter {
             first_error.get_or_insert(error);
             errors += 1;
         }
-        if record.has_default_time || !self.allows_updates {
-            let replacing = self.collisions.add(&record.row, record.time.micros, &cells);
-            first_error = first_error.or_else(|| replacing.first().map(|at| replaces(&cells[*at])));
-            errors += replacing.len();
+        let replacing = self.collisions.add(&record.row, record.time, &cells);
+        first_error = first_error.or_else(|| replacing.first().map(|at| replaces(&cells[*at])));
+        errors += replacing.len();
+        if cells.is_empty() && errors == 0 && self.marked_missing == marked_missing {
+            self.empty_records += 1;
         }
-        if !cells.is_empty() {
+        for cells in cells.chunk_by(|a, b| !self.separates_families || a.family_index == b.family_index) {
             emit(Point {
                 line: record.line,
                 row: &record.row,
                 timestamp: record.time.micros,
-                cells: &cells,
+                cells,
             });
         }
         // Collecting in place ends the borrows and keeps the allocation.
@@ -362,7 +409,7 @@ impl Converter {
 }
 
 fn replaces(cell: &Cell<'_>) -> MappingError {
-    invalid("the value replaces a different value of the message with the same row and time")
+    invalid("the value replaces another reading of the message with the same row and microsecond")
         .hint("tell them apart with --row, --column or --time-column")
         .context(&format!("column {}", excerpt(&String::from_utf8_lossy(cell.qualifier))))
 }

@@ -47,6 +47,27 @@ pub enum MessageFormat {
     /// JSON in which signed integers may be in the unsigned fields of Sparkplug B's Protobuf schema.
     #[value(skip)]
     Sparkplug,
+    /// JSON whose records are values of OPC UA, each with a status.
+    #[value(skip)]
+    OpcUa,
+    /// JSON that states the units of its readings as Tasmota does.
+    #[value(skip)]
+    Tasmota,
+}
+
+/// The syntax of an input, which decides the flags that apply to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Syntax {
+    /// JSON, and Avro, which is read as JSON.
+    Json,
+    /// InfluxDB line protocol.
+    LineProtocol,
+    /// The CSV that InfluxDB exports.
+    InfluxCsv,
+    /// Other delimited text.
+    Delimited,
+    /// Parquet.
+    Parquet,
 }
 
 /// How records become cells.
@@ -67,6 +88,13 @@ pub struct Options {
     /// Whether a mapping file forbids that the name of an imported file stands for `#key`.
     #[arg(skip)]
     pub needs_key: bool,
+    /// Whether a mapping file states that times without an offset are local, so that they need `--timezone`.
+    #[arg(skip)]
+    pub local_times: bool,
+    /// The names that a shipped mapping has given. It covers many senders, so they need not match anything.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub optional_names: Vec<String>,
     /// Skip and count routine JSON messages, as in 'type=ping', '#key=*/status' or 'uptime and !data'; repeatable
     #[arg(long, value_name = "RULE", help_heading = "Messages")]
     #[serde(deserialize_with = "list")]
@@ -129,7 +157,8 @@ pub struct Options {
     #[arg(long, value_name = "NAME", help_heading = "Rows and values")]
     #[serde(deserialize_with = "list")]
     pub exclude: Vec<String>,
-    /// Store a column under another name or in another family, as in temp=temperature or 'info.*=meta:*'; repeatable
+    /// Store a column under another name or in another family, as in temp=temperature or 'info.*=meta:*', or store a
+    /// tag of line protocol, as in site=meta:site; repeatable
     #[arg(long, value_name = "OLD=NEW", help_heading = "Rows and values")]
     #[serde(deserialize_with = "list")]
     pub rename: Vec<String>,
@@ -162,7 +191,10 @@ impl Options {
     /// The shipped mapping of this name, if there is one.
     pub fn shipped(name: &str) -> Option<Result<Options>> {
         let (_, text) = SHIPPED.iter().find(|(shipped, _)| *shipped == name)?;
-        Some(Options::from_toml(text))
+        Some(Options::from_toml(text).map(|mut options| {
+            options.optional_names = [&options.values[..], &options.time_column[..], &options.exclude[..]].concat();
+            options
+        }))
     }
 
     /// Reads a mapping file. Blocks.
@@ -180,7 +212,10 @@ impl Options {
     }
 
     pub(crate) fn from_toml(text: &str) -> Result<Options> {
-        toml::from_str(text).map_err(|error| MappingError::usage(error.to_string().trim_end()))
+        let options = toml::from_str::<Options>(text);
+        options
+            .map_err(|error| MappingError::usage(error.to_string().trim_end()))?
+            .checked()
     }
 
     /// Takes the names and values of HTTP parameters. A name may be repeated like its flag.
@@ -210,7 +245,8 @@ impl Options {
             table.insert(name, value);
         }
         Options::deserialize(table)
-            .map_err(|error| MappingError::usage(error.to_string().trim_end().replace('\n', " ")))
+            .map_err(|error| MappingError::usage(error.to_string().trim_end().replace('\n', " ")))?
+            .checked()
     }
 
     /// These options, with those of `base` where they have none. Skip rules, exclusions, renames and markers add up.
@@ -219,8 +255,14 @@ impl Options {
         let has_notation = self.time_unit.is_some() || !self.time_format.is_empty();
         Options {
             mapping: None,
-            message_format: self.message_format.or(base.message_format),
+            message_format: match (self.message_format, base.message_format) {
+                // `--format json` must not turn off what a mapping knows about its kind of JSON.
+                (Some(MessageFormat::Json), Some(kind)) if kind != MessageFormat::LineProtocol => Some(kind),
+                (ours, theirs) => ours.or(theirs),
+            },
             needs_key: self.needs_key || base.needs_key,
+            local_times: self.local_times || base.local_times,
+            optional_names: [self.optional_names, base.optional_names].concat(),
             skip: [self.skip, base.skip].concat(),
             decode: or(self.decode, base.decode),
             records: self.records.or(base.records),
@@ -246,20 +288,62 @@ impl Options {
         }
     }
 
-    /// Fails if the mapping has options that only JSON can use, since they would be ignored.
+    /// Whether the mapping has flags that only JSON can use.
+    pub fn needs_json(&self) -> bool {
+        self.check_flags(Syntax::Parquet).is_err()
+    }
+
+    /// Fails if the mapping has a flag that an input of this syntax would ignore.
     ///
     /// # Errors
     /// As described.
-    pub fn check_is_flat(&self) -> Result<()> {
-        let lists = [&self.values, &self.decode, &self.skip];
-        if self.records.is_none() && self.column.is_none() && lists.iter().all(|list| list.is_empty()) {
-            Ok(())
-        } else {
-            Err(
-                MappingError::usage("--records, --values, --column, --decode and --skip apply only to JSON")
-                    .hint("omit them, or choose columns with --columns"),
-            )
+    pub fn check_flags(&self, syntax: Syntax) -> Result<()> {
+        let is_json = syntax == Syntax::Json;
+        let is_senml = is_json && self.message_format == Some(MessageFormat::Senml);
+        let is_points = syntax == Syntax::LineProtocol;
+        // Each flag, whether it is given, and whether it applies.
+        let flags = [
+            ("--records", self.records.is_some(), is_json && !is_senml),
+            ("--decode", !self.decode.is_empty(), is_json && !is_senml),
+            ("--values", !self.values.is_empty(), is_json),
+            ("--column", self.column.is_some(), is_json),
+            ("--skip", !self.skip.is_empty(), is_json),
+            ("--time-column", !self.time_column.is_empty(), !is_points),
+            ("--time-format", !self.time_format.is_empty(), !is_points && !is_senml),
+            ("--timezone", self.timezone.is_some(), !is_points && !is_senml),
+            ("--unquote", !self.unquote.is_empty(), syntax != Syntax::Delimited),
+        ];
+        for (flag, is_given, applies) in flags {
+            if is_given && !applies {
+                let name = match syntax {
+                    Syntax::Json => "SenML",
+                    Syntax::LineProtocol => "line protocol",
+                    Syntax::InfluxCsv => "InfluxDB's CSV",
+                    Syntax::Delimited => "delimited text",
+                    Syntax::Parquet => "Parquet",
+                };
+                let hint = match flag {
+                    "--values" | "--column" => "omit it, or choose columns with --columns",
+                    _ => "omit it",
+                };
+                return Err(MappingError::usage(format!("the mapping's {flag} does not apply to {name}")).hint(hint));
+            }
         }
+        Ok(())
+    }
+
+    /// `FLAG NAME`, as a message shows a name that has matched nothing, or `None` if the name need not match.
+    pub(crate) fn expected(&self, flag: &str, name: &str) -> Option<String> {
+        let is_optional = self.optional_names.iter().any(|other| other == name);
+        (!is_optional).then(|| format!("{flag} {name}"))
+    }
+
+    /// Flags exclude each other on the command line, but a file or a request can have both.
+    fn checked(self) -> Result<Options> {
+        if self.time_unit.is_some() && !self.time_format.is_empty() {
+            return Err(MappingError::usage("time-unit and time-format exclude each other").hint("omit one of them"));
+        }
+        Ok(self)
     }
 }
 

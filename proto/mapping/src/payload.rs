@@ -88,6 +88,45 @@ pub(crate) fn documents(
     Continue(())
 }
 
+/// An upper bound of the length of the text that [`documents`] parses at a time.
+pub(crate) fn longest_document(payload: &[u8]) -> usize {
+    let whole = Lines::new(payload).rest.trim_ascii_start();
+    if whole.starts_with(b"[") {
+        return utf8(whole).ok().and_then(longest_element).unwrap_or(whole.len());
+    }
+    let mut lines = whole.split(|byte| *byte == b'\n');
+    match lines.next() {
+        Some(first) if first.len() < whole.len() && serde_json::from_slice::<IgnoredAny>(first).is_ok() => {
+            lines.map(<[u8]>::len).fold(first.len(), usize::max)
+        }
+        _ => whole.len(),
+    }
+}
+
+/// Returns `None` unless the array is standard JSON.
+fn longest_element(array: &str) -> Option<usize> {
+    let mut longest = 0;
+    let mut rest = array.strip_prefix('[')?;
+    loop {
+        let (_, after) = take::<IgnoredAny>(rest)?;
+        longest = longest.max(rest.len() - after.len());
+        match after.trim_ascii_start().strip_prefix(',') {
+            Some(next) => rest = next,
+            None => return (after.trim_ascii() == "]").then_some(longest),
+        }
+    }
+}
+
+/// Whether a payload is an array without elements.
+pub(crate) fn is_empty_array(payload: &[u8]) -> bool {
+    let inner = Lines::new(payload).rest.trim_ascii().strip_prefix(b"[");
+    inner.is_some_and(|inner| inner.trim_ascii() == b"]")
+}
+
+pub(crate) fn no_cell() -> MappingError {
+    invalid("the message yields no cell: it is empty, or all its values are null or excluded")
+}
+
 fn syntax_error(text: &str) -> MappingError {
     match serde_json::from_str::<IgnoredAny>(text) {
         Ok(_) => invalid("the message has a string that is not valid Unicode"),

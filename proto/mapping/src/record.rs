@@ -1,14 +1,19 @@
 //! What every format produces: the readings of one row at one time, still as text.
 
-use crate::error::excerpt;
+use crate::error::{Result, excerpt, invalid};
 use crate::time::Time;
 use std::ops::Range;
 use tidemark_base::value::ValueType;
 
+/// The end of 1970, in microseconds. A clock that has never been set counts from the start of that year.
+const UNSET_MICROS_MAX: i64 = 365 * 86_400 * 1_000_000;
+/// The bytes that a record keeps of the names of its null members.
+const NULL_NAMES_BYTES_MAX: usize = 16 << 10;
+
 /// How a reading's text is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notation {
-    /// Delimited text, with the file's decimal mark. Values of untyped columns may be escaped, unless `--literal`.
+    /// Delimited text, with the file's decimal mark and no escapes.
     Local {
         /// `--literal`.
         is_literal: bool,
@@ -67,14 +72,14 @@ pub struct Record {
     pub row: Vec<u8>,
     /// The time of all readings.
     pub time: Time,
-    /// Whether the time is the default one, because the record states none.
-    pub(crate) has_default_time: bool,
     /// Whether the record has the form of Tidemark's own export, although its notation does not tell.
     pub is_exported: bool,
     spans: Vec<Spans>,
     /// The families and values.
     text: String,
     names: Vec<u8>,
+    /// The names that have no value in this record, each followed by a zero byte.
+    null_names: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -105,6 +110,31 @@ impl Record {
         self.spans.clear();
         self.text.clear();
         self.names.clear();
+        self.null_names.clear();
+    }
+
+    /// The check of the time that every format shares. It fails for a time in 1970, unless `is_forced`. An export has
+    /// timestamps that a table has accepted before, and these need not be times at all.
+    pub fn check_time(&self, is_forced: bool) -> Result<()> {
+        if self.time.micros >= UNSET_MICROS_MAX || is_forced || self.is_exported {
+            return Ok(());
+        }
+        Err(
+            invalid("the time is in 1970, so the clock is not set, or the time is relative or has another unit")
+                .hint("if it is right, add --force-time-unit"),
+        )
+    }
+
+    /// Notes a name without a value, which shows that a rule with this name is not misspelled.
+    pub(crate) fn push_null(&mut self, name: &[u8]) {
+        if self.null_names.len() + name.len() < NULL_NAMES_BYTES_MAX {
+            self.null_names.extend_from_slice(name);
+            self.null_names.push(0);
+        }
+    }
+
+    pub(crate) fn null_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.null_names.split(|byte| *byte == 0).filter(|name| !name.is_empty())
     }
 
     /// Adds a reading.

@@ -3,7 +3,9 @@
 use crate::envelope::{Envelope, EnvelopePart};
 use crate::error::{MappingError, Result, ask, invalid};
 use crate::export::{unescape, unescape_field};
-use crate::record::Record;
+use crate::options::Options;
+use crate::record::{Notation, Record};
+use tidemark_base::value::ValueType;
 
 /// A parsed `--row` template.
 #[derive(Clone, Debug)]
@@ -151,6 +153,33 @@ pub fn series_key<T: AsRef<str> + Ord>(
         key.extend_from_slice(found.as_deref().unwrap_or_default());
         Ok(found.is_some())
     })
+}
+
+/// The tags that are stored as cells, which are those that `--rename` names. A pattern with `*` applies only to fields.
+#[derive(Debug)]
+pub struct StoredTags(Vec<String>);
+
+impl StoredTags {
+    /// Takes the names from `--rename`.
+    pub fn new(options: &Options) -> StoredTags {
+        let renames = options.rename.iter().filter_map(|text| text.rsplit_once('='));
+        StoredTags(renames.map(|(old, _)| old.to_owned()).collect())
+    }
+
+    /// Adds these tags to the record as text, under the names that they have before `--rename` applies.
+    pub fn push<T: AsRef<str>>(&self, tags: &[(T, T)], record: &mut Record) {
+        for (name, value) in tags {
+            let name: &str = name.as_ref();
+            if !value.as_ref().is_empty() && self.0.iter().any(|stored| stored == name) {
+                record.push(
+                    "",
+                    name.as_bytes(),
+                    value.as_ref(),
+                    Notation::Declared(ValueType::String),
+                );
+            }
+        }
+    }
 }
 
 /// Appends `,tag=value` for each tag that has a value, in name order.

@@ -376,9 +376,8 @@ fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Res
     }
     let is_escaped = reading.notation.is_escaped();
     let is_exported = matches!(reading.notation, Notation::Exported { .. });
-    let is_binary = || reading.notation == Notation::Local { is_literal: false } && reading.text.contains('\\');
     let text = match value_type {
-        ValueType::Bytes if is_escaped || is_binary() => {
+        ValueType::Bytes if is_escaped => {
             return Ok(Some(Value::Bytes(unescape_field(reading.text)?.into())));
         }
         ValueType::String if is_escaped => Cow::Owned(

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! message ─▶ documents ─▶ unwrap ─▶ skip ─▶ decode ─▶ records ─▶ row key, time, column, values
-//! payload    document     wrappers  skip    senml     reference  record, roles
+//! payload    document     wrappers  skip    senml     reference  record, roles, quality
 //! ```
 //! The first line shows the steps, and the second line names the modules that implement them. If a message is an array,
 //! each element is a document of its own, and the path `$` refers to that element.
 
 pub(crate) mod document;
 mod numbers;
+mod quality;
 mod record;
 pub(crate) mod reference;
 mod roles;
@@ -19,13 +20,13 @@ pub(crate) mod wrappers;
 use self::document::{Document, Kind, NODES_MAX, NodeId};
 use self::numbers::{connect_decimals, replaced, sparkplug_integers};
 use self::record::RecordReader;
-use self::reference::{Reference, Resolver};
+use self::reference::{Expected, Reference, Resolver};
 use self::skip::SkipRules;
 use self::wrappers::{Archived, connect_payload, embedded, with_decoded};
 use crate::envelope::Envelope;
 use crate::error::{Result, excerpt, invalid};
 use crate::gzip::EXPANDED_BYTES_MAX;
-use crate::options::{MessageFormat, Options, split_lists};
+use crate::options::{MessageFormat, Options, Syntax};
 use crate::payload::{self, NAMES_BYTES_MAX, VALUES_MAX};
 use crate::record::Record;
 use crate::row_key::Template;
@@ -47,7 +48,8 @@ pub type EachRecord<'a> = dyn FnMut(&mut Record, Result<()>) -> ControlFlow<()> 
 pub struct JsonReader {
     skip: SkipRules,
     skipped: u64,
-    decode: Vec<Reference>,
+    withheld: u64,
+    decode: Vec<Expected>,
     records: Option<Reference>,
     format: Option<MessageFormat>,
     reader: RecordReader,
@@ -65,18 +67,16 @@ impl JsonReader {
     /// (`--literal`), the reader does not interpret the escape sequences in records that Tidemark has exported.
     ///
     /// # Errors
-    /// If a template or a path is malformed.
+    /// If a template or a path is malformed, or the format would ignore a flag.
     pub fn new(options: &Options, stem: Option<Option<&str>>, is_literal: bool) -> Result<JsonReader> {
+        options.check_flags(Syntax::Json)?;
         let row = options.row.as_deref().unwrap_or("{row|#key}");
         let row = stem.map_or_else(|| Template::for_messages(row), |stem| Template::new(row, stem))?;
-        let decode = split_lists(&options.decode);
         Ok(JsonReader {
             skip: SkipRules::new(&options.skip)?,
             skipped: 0,
-            decode: decode
-                .iter()
-                .map(|text| Reference::parse(text))
-                .collect::<Result<_>>()?,
+            withheld: 0,
+            decode: Expected::list(options, "--decode", &options.decode)?,
             records: options.records.as_deref().map(Reference::parse).transpose()?,
             format: options.message_format,
             reader: RecordReader::new(options, row, is_literal)?,
@@ -86,9 +86,21 @@ impl JsonReader {
         })
     }
 
-    /// How many messages `--skip` has matched so far. Each element of an array at the top counts as one.
+    /// How many messages were skipped so far, because `--skip` matches them or they cannot have a reading. Each element
+    /// of an array at the top counts as one.
     pub fn skipped(&self) -> u64 {
         self.skipped
+    }
+
+    /// How many values were left out so far, because their payload marks them as bad or missing.
+    pub fn withheld(&self) -> u64 {
+        self.withheld
+    }
+
+    /// The paths that no message has matched so far, each with its flag, as in `--decode data`.
+    pub fn unmatched(&self) -> impl Iterator<Item = &str> {
+        let expected = self.decode.iter().chain(self.reader.expected());
+        expected.filter_map(|it| it.unmatched.as_deref())
     }
 
     /// Skips a message whose body cannot be read, if `--skip` matches its key or headers.
@@ -102,7 +114,8 @@ impl JsonReader {
     pub(crate) fn memory_bytes(&self, length: usize) -> usize {
         let has_paths = self.reader.has_paths()
             || self.skip.has_paths()
-            || self.records.iter().chain(&self.decode).any(Reference::has_paths);
+            || self.records.iter().any(Reference::has_paths)
+            || self.decode.iter().any(|it| it.reference.has_paths());
         let node_bytes = NODE_BYTES + if has_paths { PATH_NODE_BYTES } else { 0 };
         let names = (length.saturating_mul(length) / 8).min(NAMES_BYTES_MAX);
         (length / 2).min(NODES_MAX) * node_bytes + 4 * names
@@ -110,6 +123,8 @@ impl JsonReader {
 
     /// Calls `each` for every record of a message, with the error if the record could not be read. The record's `line`
     /// is set even after an error. If `each` returns `Break`, this method stops and returns the line of that record.
+    ///
+    /// Whatever does not reach `each` is counted as skipped or withheld (INV-183).
     pub fn read(
         &mut self,
         message: &[u8],
@@ -121,12 +136,40 @@ impl JsonReader {
         // allowance keeps the total size of the records linear in the size of the message.
         self.allowance = 256 * message.len() + 4 * NAMES_BYTES_MAX;
         self.gzip_bytes_left = self.gzip_bytes_left.map(|_| EXPANDED_BYTES_MAX);
+        self.read_body(message, envelope, WRAPPERS_MAX, times, each)
+    }
+
+    /// Reads a message, or the body in a wrapper.
+    fn read_body(
+        &mut self,
+        body: &[u8],
+        envelope: Envelope<'_>,
+        wrappers_left: usize,
+        times: &mut dyn ReadTime,
+        each: &mut EachRecord<'_>,
+    ) -> ControlFlow<u64> {
         let mut pack = senml::Pack::default();
-        payload::documents(message, |line, document| {
-            self.record.line = line;
-            let read = self.read_document(document, envelope, &mut pack, WRAPPERS_MAX, times, each);
+        let mut has_document = false;
+        let mut read = |reader: &mut JsonReader, line: u64, document: Result<Document<'_>>| {
+            // The records in a wrapper have the wrapper's line.
+            if wrappers_left == WRAPPERS_MAX {
+                reader.record.line = line;
+            }
+            let read = reader.read_document(document, envelope, &mut pack, wrappers_left, times, each);
             read.map_break(|()| line)
-        })
+        };
+        payload::documents(body, |line, document| {
+            has_document = true;
+            read(self, line, document)
+        })?;
+        if has_document {
+            Continue(())
+        } else if payload::is_empty_array(body) {
+            self.skipped += 1;
+            Continue(())
+        } else {
+            read(self, 1, Err(payload::no_cell()))
+        }
     }
 
     fn read_document(
@@ -150,23 +193,25 @@ impl JsonReader {
             let Some(inner) = inner.filter(|_| wrappers_left > 0) else {
                 return self.read_unwrapped(&document, envelope, pack, times, each);
             };
+            let headers = archived.iter().flat_map(|archived| &archived.headers);
+            let headers: Vec<(&str, &[u8])> = headers.map(|(name, value)| (*name, &**value)).collect();
             let envelope = archived.as_ref().map_or(envelope, |archived| Envelope {
                 time_micros: archived.time_micros,
-                key: archived.key,
-                headers: &archived.headers,
+                key: archived.key.as_deref(),
+                headers: &headers,
+                has_amqp_headers: false,
             });
-            if self.skip_by_envelope(envelope) {
+            // An event without a body is a tombstone of Kafka.
+            let is_tombstone = archived.is_some() && document[inner].kind == Kind::Null;
+            if is_tombstone || self.skip.matches_envelope(envelope) {
+                self.skipped += 1;
                 return Ok(Continue(()));
             }
-            let mut pack = senml::Pack::default();
             let body = match connect_decimals(&document, inner)? {
                 decimals if decimals.is_empty() => embedded(&document, inner, &mut self.gzip_bytes_left)?,
                 decimals => replaced(&document, inner, decimals).into_bytes().into(),
             };
-            let read = payload::documents(&body, |line, document| {
-                let read = self.read_document(document, envelope, &mut pack, wrappers_left - 1, times, each);
-                read.map_break(|()| line)
-            });
+            let read = self.read_body(&body, envelope, wrappers_left - 1, times, each);
             Ok(read.map_break(drop))
         });
         read.unwrap_or_else(|error| each(&mut self.record, Err(error)))
@@ -190,12 +235,15 @@ impl JsonReader {
             let now_micros = envelope.time_micros.filter(|_| self.reader.uses_record_time);
             match pack.resolve(document, now_micros)? {
                 Some(resolved) => resolved,
-                None => return Ok(Continue(())),
+                None => {
+                    self.skipped += 1;
+                    return Ok(Continue(()));
+                }
             }
         } else if !self.decode.is_empty() && is_container {
             let mut strings = Vec::new();
-            for reference in &self.decode {
-                strings.extend(resolver.all(reference, 0)?.iter().copied());
+            for member in &mut self.decode {
+                strings.extend(member.all(&resolver, 0)?.iter().copied());
             }
             let decoded = with_decoded(document, strings, &mut self.gzip_bytes_left)?;
             if self.format == Some(MessageFormat::Sparkplug) {
@@ -220,7 +268,7 @@ impl JsonReader {
     ) -> Result<ControlFlow<()>> {
         let document = resolver.document;
         let Some(reference) = &self.records else {
-            return Ok(self.read_record(resolver, 0, times, each));
+            return Ok(self.read_record(resolver, 0, false, times, each));
         };
         let mut records = Vec::new();
         for id in resolver.all(reference, 0)?.iter().copied() {
@@ -243,21 +291,23 @@ impl JsonReader {
                 excerpt(&reference.text)
             )));
         }
-        Ok(records
-            .into_iter()
-            .try_for_each(|id| self.read_record(resolver, id, times, each)))
+        let withheld = quality::withheld(self.format, document, &records);
+        let mut records = records.into_iter().zip(withheld);
+        Ok(records.try_for_each(|(id, is_withheld)| self.read_record(resolver, id, is_withheld, times, each)))
     }
 
     fn read_record(
         &mut self,
         resolver: &Resolver<'_>,
         id: NodeId,
+        is_withheld: bool,
         times: &mut dyn ReadTime,
         each: &mut EachRecord<'_>,
     ) -> ControlFlow<()> {
         let (node, line) = (&resolver.document[id], self.record.line);
         self.record.clear();
-        if self.allowance == 0 {
+        self.withheld += u64::from(is_withheld);
+        if self.allowance == 0 || (is_withheld && !self.reader.selects_status(resolver, id)) {
             return Continue(());
         }
         let mut result = if node.kind != Kind::Object && self.reader.needs_objects() {
@@ -266,8 +316,11 @@ impl JsonReader {
                 excerpt(&node.text)
             )))
         } else {
-            self.reader.fill(resolver, id, times, &mut self.record)
+            self.reader.fill(resolver, id, is_withheld, times, &mut self.record)
         };
+        if self.format == Some(MessageFormat::Tasmota) {
+            quality::label_tasmota_units(resolver.document, &mut self.record);
+        }
         self.allowance = self.allowance.saturating_sub(self.record.size_hint());
         if self.allowance == 0 {
             let message = format!(

@@ -1,11 +1,12 @@
 //! Turns one JSON record into a [`Record`]: its row key, its time and its readings.
 
 use super::document::{Document, Kind, NodeId};
-use super::reference::{Found, Reference, Resolver};
+use super::quality::is_status;
+use super::reference::{Expected, Found, Reference, Resolver};
 use super::roles::Roles;
 use crate::error::{MappingError, Result, excerpt, invalid};
 use crate::export::{CELL_COLUMNS, exported_column, exported_name, unescape_field};
-use crate::options::{Options, split_lists};
+use crate::options::Options;
 use crate::payload::{NAMES_BYTES_MAX, VALUES_MAX, too_many};
 use crate::record::{Notation, Record};
 use crate::row_key::{Template, push_tags};
@@ -34,13 +35,11 @@ impl Pattern {
 pub(super) struct RecordReader {
     row: Pattern,
     /// The references to the record's time. The list is empty if the time is found by its name.
-    time: Vec<Reference>,
+    time: Vec<Expected>,
     column: Option<Pattern>,
     /// The references to the record's values. An empty list means the whole record.
-    values: Vec<Reference>,
+    values: Vec<Expected>,
     pub(super) uses_record_time: bool,
-    /// `--force-time-unit`.
-    is_forced: bool,
     /// `--literal`.
     is_literal: bool,
     roles: Roles,
@@ -51,20 +50,13 @@ pub(super) struct RecordReader {
 
 impl RecordReader {
     pub(super) fn new(options: &Options, row: Template, is_literal: bool) -> Result<RecordReader> {
-        let references = |lists| {
-            split_lists(lists)
-                .iter()
-                .map(|text| Reference::parse(text))
-                .collect::<Result<_>>()
-        };
         let column = options.column.as_deref().map(Template::for_messages).transpose()?;
         Ok(RecordReader {
             row: Pattern::new(row)?,
-            time: references(&options.time_column)?,
+            time: Expected::list(options, "--time-column", &options.time_column)?,
             column: column.map(Pattern::new).transpose()?,
-            values: references(&options.values)?,
+            values: Expected::list(options, "--values", &options.values)?,
             uses_record_time: options.record_time,
-            is_forced: options.force_time_unit,
             is_literal,
             roles: Roles::default(),
             used: Vec::new(),
@@ -78,10 +70,30 @@ impl RecordReader {
             .row
             .references
             .iter()
-            .chain(&self.time)
-            .chain(&self.values)
+            .chain(self.expected().map(|expected| &expected.reference))
             .chain(columns);
         all.any(Reference::has_paths)
+    }
+
+    pub(super) fn expected(&self) -> impl Iterator<Item = &Expected> {
+        self.time.iter().chain(&self.values)
+    }
+
+    /// Whether the mapping selects the status of the record at `id`.
+    pub(super) fn selects_status(&mut self, resolver: &Resolver<'_>, id: NodeId) -> bool {
+        self.select(resolver, id, true).is_ok_and(|nodes| !nodes.is_empty())
+    }
+
+    /// The nodes that `--values` selects. Of a record whose value is withheld, that is at most the status.
+    fn select(&mut self, resolver: &Resolver<'_>, id: NodeId, is_withheld: bool) -> Result<Vec<NodeId>> {
+        let mut selected = Vec::new();
+        for value in &mut self.values {
+            selected.extend(value.all(resolver, id)?.iter().take(VALUES_MAX + 1).copied());
+        }
+        if is_withheld {
+            selected.retain(|node| is_status(&resolver.document[*node].name));
+        }
+        Ok(selected)
     }
 
     /// Whether only objects can be records.
@@ -94,6 +106,7 @@ impl RecordReader {
         &mut self,
         resolver: &Resolver<'_>,
         id: NodeId,
+        is_withheld: bool,
         times: &mut dyn ReadTime,
         record: &mut Record,
     ) -> Result<()> {
@@ -108,12 +121,12 @@ impl RecordReader {
             return self.fill_export(resolver, id, times, record);
         }
         self.set_time(resolver, id, times, record)?;
-        record.time.check_is_set(self.is_forced)?;
         self.name.clear();
         if let Some(column) = &self.column {
             render(column, resolver, id, false, &mut self.used, &mut self.name)
                 .map_err(|error| error.context("the column"))?;
         }
+        let selected = self.select(resolver, id, is_withheld)?;
         let mut readings = Readings {
             document,
             used: &self.used,
@@ -124,12 +137,9 @@ impl RecordReader {
         if self.values.is_empty() {
             return readings.add(id, true);
         }
-        let (mut selected, prefix) = (Vec::new(), readings.name.len());
-        for reference in &self.values {
-            selected.extend(resolver.all(reference, id)?.iter().take(VALUES_MAX + 1).copied());
-        }
+        let prefix = readings.name.len();
         if selected.is_empty() {
-            let names: Vec<String> = self.values.iter().map(|reference| excerpt(&reference.text)).collect();
+            let names: Vec<String> = self.values.iter().map(|value| excerpt(&value.reference.text)).collect();
             return Err(invalid(format!("the record has no value at {}", names.join(" or "))));
         }
         let is_only = prefix > 0 && self.values.len() == 1 && selected.len() == 1;
@@ -152,7 +162,6 @@ impl RecordReader {
         record: &mut Record,
     ) -> Result<()> {
         let text = self.time_text(resolver, id)?;
-        record.has_default_time = !matches!(text, Some(Ok(_)));
         let of_envelope = resolver.envelope.time_micros.filter(|_| self.uses_record_time);
         record.time = match text.or(of_envelope.map(Err)) {
             Some(Ok(text)) => times.read(&text, &[&record.row])?,
@@ -179,8 +188,12 @@ impl RecordReader {
                     .map_or(part.clone(), |start| format!("{start} {part}").into()),
             );
         };
-        for reference in &self.time {
-            match resolver.one(reference, id)? {
+        for part in &mut self.time {
+            let found = resolver.one(&part.reference, id)?;
+            if found.is_some() {
+                part.unmatched = None;
+            }
+            match found {
                 Some(Found::Node(node)) => {
                     self.used.push(node);
                     append(Cow::Borrowed(&document[node].text));
@@ -249,7 +262,6 @@ impl RecordReader {
             &*document[family].text,
             exported_name(&document[qualifier].text, !is_literal)?,
         );
-        record.has_default_time = false;
         record.time = times.read(&document[time].text, &[&record.row, family.as_bytes(), &name])?;
         record.push(family, &name, &document[value].text, notation(value));
         Ok(())
@@ -353,9 +365,13 @@ impl Readings<'_> {
         let (document, length) = (self.document, self.name.len());
         let is_object = |id: NodeId| document[id].kind == Kind::Object;
         let notation = match document[id].kind {
-            Kind::Null => return Ok(()),
             Kind::Plain => Notation::Plain,
             Kind::String => Notation::Declared(ValueType::String),
+            // Null, or an empty object or array.
+            _ if document.children(id).next().is_none() => {
+                self.record.push_null(self.name);
+                return Ok(());
+            }
             Kind::Array if document.children(id).any(is_object) => return self.push("", Notation::Records, false),
             kind => {
                 for (position, child) in document

@@ -13,7 +13,7 @@ use super::document::{Document, Kind, NodeId};
 use super::roles::Roles;
 use crate::envelope::{Envelope, EnvelopePart};
 use crate::error::{MappingError, Result, excerpt, invalid};
-use crate::options::split_outside_brackets;
+use crate::options::{Options, split_lists, split_outside_brackets};
 use hashbrown::HashMap;
 use serde_json::{Map, Number, Value};
 use serde_json_path::JsonPath;
@@ -40,6 +40,37 @@ enum Alternative {
 pub(crate) struct Reference {
     pub(crate) text: String,
     alternatives: Vec<Alternative>,
+}
+
+/// A reference that is reported as long as it has matched nothing.
+#[derive(Debug)]
+pub(super) struct Expected {
+    pub(super) reference: Reference,
+    /// The flag and the reference, until it matches.
+    pub(super) unmatched: Option<String>,
+}
+
+impl Expected {
+    /// Parses the comma-separated values of a flag.
+    pub(super) fn list(options: &Options, flag: &str, lists: &[String]) -> Result<Vec<Expected>> {
+        let mut all = Vec::new();
+        for text in split_lists(lists) {
+            all.push(Expected {
+                reference: Reference::parse(&text)?,
+                unmatched: options.expected(flag, &text),
+            });
+        }
+        Ok(all)
+    }
+
+    /// The nodes that the reference selects.
+    pub(super) fn all(&mut self, resolver: &Resolver<'_>, record: NodeId) -> Result<Rc<[NodeId]>> {
+        let nodes = resolver.all(&self.reference, record)?;
+        if !nodes.is_empty() {
+            self.unmatched = None;
+        }
+        Ok(nodes)
+    }
 }
 
 /// Whether an alternative is JSONPath. `@timestamp` and `$id` are names.

@@ -10,6 +10,13 @@ const RELATIVE_NANOS_MAX: i128 = (1 << 28) * 1_000_000_000;
 /// The base fields are repeated in every record.
 const BASE_BYTES_MAX: usize = 1_024;
 
+const BASE_FIELDS: [&str; 7] = ["bn", "bt", "bu", "bv", "bs", "bver", "bct"];
+/// The units that a column's name leaves out: one of SenML's registry for each quantity. A value in another unit, such
+/// as `K` or `kWh`, must not share that column (INV-184). `F` is not here, because senders use it for Fahrenheit.
+const USUAL_UNITS: &str = "m kg s A cd mol Hz rad sr N Pa J W C V Ohm S Wb T H Cel lm lx Bq Gy Sv kat m2 m3 m/s m/s2 \
+    m3/s W/m2 cd/m2 bit bit/s lat lon pH dB dBW Bspl count / % %RH %EL EL 1/s beat/min beats \
+    S/m VA VAs var vars J/m kg/m3";
+
 /// The base fields that are in effect.
 #[derive(Debug, Default)]
 pub(super) struct Pack {
@@ -22,7 +29,7 @@ pub(super) struct Pack {
 
 impl Pack {
     /// Resolves the next record into `{"bn": …, "t": seconds, "values": {name: value}}`, or `None` if it has only base
-    /// fields. The name is `n`, or else the unit. A base name that starts with a slash is `path` instead of `bn`.
+    /// fields. A base name that starts with a slash is `path` instead of `bn`.
     /// `now_micros` is the time that relative times refer to.
     pub(super) fn resolve(&mut self, record: &Document<'_>, now_micros: Option<i64>) -> Result<Option<String>> {
         let text = |name: &str| record.member(0, name).map(|id| record[id].text.to_string());
@@ -51,9 +58,7 @@ impl Pack {
                 excerpt(&record[id].name)
             )));
         }
-        let names = [text("n"), text("u"), Some(self.unit.clone())];
-        let name = names.into_iter().flatten().find(|name| !name.is_empty());
-        let name = name.as_deref().unwrap_or("value");
+        let name = column_name(text("n"), text("u").as_deref().unwrap_or(&self.unit));
         let mut values = Vec::new();
         for field in ["v", "vs", "vb", "vd", "s"] {
             let Some(node) = record.member(0, field).map(|id| &record[id]) else {
@@ -69,16 +74,16 @@ impl Pack {
             let name = if field == "s" {
                 format!("{name}.sum")
             } else {
-                name.to_owned()
+                name.clone()
             };
             values.push(format!("{}:{value}", Value::from(name)));
         }
         if values.is_empty() {
-            let has_name = record.member(0, "n").is_some() || record[0].kind != Kind::Object;
-            return if has_name {
-                Err(invalid("the record has no value"))
-            } else {
+            let is_base = |id: usize| BASE_FIELDS.contains(&&*record[id].name);
+            return if record[0].kind == Kind::Object && record.children(0).all(is_base) {
                 Ok(None)
+            } else {
+                Err(invalid("the SenML record has no value in v, vs, vb, vd or s"))
             };
         }
         let time = match (self.nanos + nanos("t")?.unwrap_or(0), now_micros) {
@@ -97,6 +102,16 @@ impl Pack {
         Ok(Some(format!(
             r#"{{"{member}":{base},"t":{seconds}.{nanos:09},"values":{{{values}}}}}"#
         )))
+    }
+}
+
+/// The name, with the unit unless that is the usual one. A record without a name has only the unit.
+fn column_name(name: Option<String>, unit: &str) -> String {
+    match name.filter(|name| !name.is_empty()) {
+        Some(name) if unit.is_empty() || USUAL_UNITS.split(' ').any(|usual| usual == unit) => name,
+        Some(name) => format!("{name}.{unit}"),
+        None if unit.is_empty() => "value".to_owned(),
+        None => unit.to_owned(),
     }
 }
 

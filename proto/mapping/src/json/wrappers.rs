@@ -2,6 +2,7 @@
 
 use super::document::{Document, Kind, NodeId};
 use super::numbers::replaced;
+use crate::envelope::PARTITION_KEY;
 use crate::error::{Result, excerpt, invalid};
 use crate::gzip;
 use base64::Engine;
@@ -9,6 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use std::borrow::Cow;
+
+/// The property in which Event Hubs has the key of a Kafka producer.
+const KAFKA_KEY: &str = "x-opt-kafka-key";
 
 /// The payload, if the document is what Kafka Connect's `JsonConverter` writes with schemas enabled.
 pub(crate) fn connect_payload(document: &Document<'_>) -> Option<NodeId> {
@@ -65,15 +69,16 @@ pub(super) fn with_decoded(
 pub(super) struct Archived<'a> {
     pub(super) body: NodeId,
     pub(super) time_micros: Option<i64>,
-    pub(super) key: Option<&'a [u8]>,
+    pub(super) key: Option<Cow<'a, [u8]>>,
     /// The event's headers, under the names that they have in Kafka.
-    pub(super) headers: Vec<(&'a str, &'a [u8])>,
+    pub(super) headers: Vec<(&'a str, Cow<'a, [u8]>)>,
 }
 
 impl<'a> Archived<'a> {
     pub(super) fn of(document: &'a Document<'_>) -> Option<Archived<'a>> {
         let enqueued = &document[document.member(0, "EnqueuedTimeUtc")?].text;
-        let (system, body) = (document.member(0, "SystemProperties")?, document.member(0, "Body")?);
+        let system = document.member(0, "SystemProperties")?;
+        let body = document.children(0).find(|id| document[*id].name == "Body")?;
         let own = document
             .member(0, "Properties")
             .into_iter()
@@ -84,10 +89,12 @@ impl<'a> Archived<'a> {
                 "connectionModuleId" => "iothub-connection-module-id",
                 other => other,
             };
-            (document[id].kind != Kind::Null).then(|| (name, document[id].text.as_bytes()))
+            (document[id].kind != Kind::Null).then(|| (name, property_bytes(document, id)))
         };
-        let property = |name| document.member(system, name).map(|id| &*document[id].text);
-        let millis = property("x-opt-enqueued-time").and_then(|text| text.parse::<i64>().ok());
+        let keys = [KAFKA_KEY, PARTITION_KEY];
+        let key = keys.iter().find_map(|name| document.member(system, name));
+        let millis = document.member(system, "x-opt-enqueued-time");
+        let millis = millis.and_then(|id| document[id].text.parse::<i64>().ok());
         let exact = millis.and_then(|millis| Timestamp::from_millisecond(millis).ok());
         // Capture writes the time in the American style, to the second.
         let american = || {
@@ -97,8 +104,18 @@ impl<'a> Archived<'a> {
         Some(Archived {
             body,
             time_micros: (exact.or_else(|| enqueued.parse().ok()).or_else(american)).map(Timestamp::as_microsecond),
-            key: property("x-opt-partition-key").map(str::as_bytes),
+            key: key.map(|id| property_bytes(document, id)),
             headers: own.chain(document.children(system)).filter_map(header).collect(),
         })
+    }
+}
+
+/// A property as a Kafka consumer gets it. The keys and headers of Kafka producers are binary, and the Avro reader
+/// writes them as `{"bytes": BASE64}`.
+fn property_bytes<'a>(document: &'a Document<'_>, id: NodeId) -> Cow<'a, [u8]> {
+    let encoded = document.member(id, "bytes");
+    match encoded.and_then(|id| STANDARD.decode(&*document[id].text).ok()) {
+        Some(bytes) => Cow::Owned(bytes),
+        None => Cow::Borrowed(document[id].text.as_bytes()),
     }
 }

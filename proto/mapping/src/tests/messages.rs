@@ -106,7 +106,8 @@ fn a_rejected_reading_does_not_affect_the_others() {
     let expected = ["1: k @sent m:b=2.0", "1! column \"a\": TYPE_MISMATCH"];
     check(Json, &[], r#"{"a":"warm","b":2,"n":1.5}"#, &expected);
     check(Json, &["--columns", "b,c"], r#"{"a":"warm","b":2}"#, &expected[..1]);
-    check(Json, &["--missing", "-999"], r#"{"a":-999.0,"b":null}"#, &[NO_CELL]);
+    check(Json, &["--missing", "-999"], r#"{"a":-999.0,"b":null}"#, &[]);
+    check(Json, &[], r#"{"b":null}"#, &[NO_CELL]);
     check(LineProtocol, &[], "t a=1e999", &["1! column \"a\": TYPE_MISMATCH"]);
     check(
         LineProtocol,
@@ -139,7 +140,7 @@ fn json_is_an_object_an_array_or_lines() {
         lines,
         &["1! the line is not a JSON object", a, "3! the text is not UTF-8", b],
     );
-    for empty in ["", " \n", "[ ]"] {
+    for empty in ["", " \n"] {
         check(Json, &[], empty, &[NO_CELL]);
     }
     for malformed in [
@@ -238,7 +239,7 @@ fn only_given_markers_are_missing_readings() {
         r#"{"n":"null","s":"NA"}"#,
         &["1: k @sent m:s=NA", "1! column \"n\""],
     );
-    check(Json, &["--missing", "NA"], r#"{"a":"NA"}"#, &[NO_CELL]);
+    check(Json, &["--missing", "NA"], r#"{"a":"NA"}"#, &[]);
 }
 
 #[test]
@@ -267,8 +268,9 @@ fn values_that_replace_each_other_are_reported() {
     let timed = "k a=1 1714557600000000000\nk a=2 1714557600000000000";
     let mut points = mapper(LineProtocol, &[]);
     assert!(map(&mut points, timed, RECORD)[2].contains("the value replaces"));
-    points.allow_updates();
-    assert_eq!(map(&mut points, timed, RECORD).len(), 2);
+    let close = "k a=1 1714557600000000001\nk a=1 1714557600000000002";
+    assert!(map(&mut points, close, RECORD)[2].contains("the value replaces"));
+    assert_eq!(map(&mut points, close.replace("002", "001"), RECORD).len(), 2);
     assert!(map(&mut points, "k a=1\nk a=2", RECORD)[2].contains("the value replaces"));
 }
 

@@ -26,6 +26,7 @@ const RECORD: Envelope<'static> = Envelope {
     time_micros: Some(RECORD_MICROS),
     key: Some(b"k"),
     headers: &[],
+    has_amqp_headers: false,
 };
 
 fn options(flags: &[&str]) -> Options {
@@ -75,6 +76,7 @@ fn stores(flags: &str, key: &str, payload: &str, expected: &[&str]) {
         time_micros: Some(START_MICROS + 60_000_000),
         key: Some(key.as_bytes()),
         headers: &[("iothub-connection-device-id", b"\xa1\x06pump-7"), ("site", b"oslo")],
+        has_amqp_headers: false,
     };
     let (flags, mut lines): (Vec<&str>, _) = (flags.split_whitespace().collect(), Vec::new());
     automatic(&flags).map(payload.as_bytes(), envelope, |result| {

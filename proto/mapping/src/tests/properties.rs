@@ -42,7 +42,8 @@ proptest! {
     #[test]
     fn a_result_depends_only_on_its_message(messages in prop::collection::vec(payloads(), 1..8)) {
         for format in [Json, LineProtocol] {
-            for flags in [&[][..], &["--time-unit", "s", "--timezone", "Europe/Berlin"]] {
+            let zone: &[&str] = if format == Json { &["--timezone", "Europe/Berlin"] } else { &[] };
+            for flags in [&[][..], &[&["--time-unit", "s"][..], zone].concat()[..]] {
                 let mut used = mapper(format, flags);
                 for message in &messages {
                     prop_assert_eq!(map(&mut used, message, RECORD), map(&mut mapper(format, flags), message, RECORD));
