@@ -44,7 +44,8 @@ impl Memory {
         }
         // After a 429, such a request would be retried forever.
         if self.reserved + bytes > self.limit {
-            let message = "the lines need more memory than a request may use; nothing was written, so send fewer";
+            let message = "the body needs more memory than a request may use; nothing was written, so send fewer \
+                           lines, or split a large JSON message into an array of smaller ones";
             return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         if !self.request.try_reserve(bytes) {

@@ -140,14 +140,13 @@ impl Parameters {
         } else {
             MessageFormat::LineProtocol
         };
-        let format =
-            *options
-                .message_format
-                .get_or_insert(if self.mapping.is_some() && options.check_is_flat().is_err() {
-                    MessageFormat::Json
-                } else {
-                    format
-                });
+        let format = *options
+            .message_format
+            .get_or_insert(if self.mapping.is_some() && options.needs_json() {
+                MessageFormat::Json
+            } else {
+                format
+            });
         // InfluxDB's API defines the time of a point that has none.
         options.record_time |= format == MessageFormat::LineProtocol;
         Ok(options)

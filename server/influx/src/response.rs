@@ -1,14 +1,48 @@
 //! Status codes and error bodies.
 //!
-//! Agents decide by the status alone: they discard a batch after 400, split it after 413, and keep it after 401, 403,
-//! 429 and 5xx. A failure that is not the fault of the lines must therefore never be a 400.
+//! Agents decide by the status whether to keep a batch, so a failure that is not the fault of the lines must have a
+//! status after which the [`Sender`] keeps it.
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, RETRY_AFTER, USER_AGENT, WWW_AUTHENTICATE};
+use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind};
+
+/// The kinds of clients, by the statuses after which they discard a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// A client of `/write`. Telegraf's `outputs.influxdb` discards a batch after every 4xx.
+    Version1,
+    /// Telegraf's `outputs.influxdb_v2` splits a batch after 413, keeps it after 401, 403 and 429, and discards it
+    /// after any other 4xx.
+    Telegraf,
+    /// A program that gets the status from its library, and can act on it.
+    Other,
+}
+
+impl Sender {
+    pub(crate) fn of(head: &Parts) -> Sender {
+        let agent = head.headers.get(USER_AGENT);
+        if head.uri.path() == "/write" {
+            Sender::Version1
+        } else if agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Telegraf")) {
+            Sender::Telegraf
+        } else {
+            Sender::Other
+        }
+    }
+
+    /// Replaces a status after which this sender would discard a batch that can succeed later as it is.
+    fn status_for(self, status: StatusCode) -> StatusCode {
+        match (self, status.as_u16()) {
+            (Sender::Version1, 401 | 403 | 404 | 429) | (Sender::Telegraf, 404) => StatusCode::SERVICE_UNAVAILABLE,
+            _ => status,
+        }
+    }
+}
 
 /// Why a request did not succeed in full.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,7 +77,7 @@ impl HttpError {
         converted
     }
 
-    pub(crate) fn into_response(self) -> Response<Bytes> {
+    pub(crate) fn into_response(self, sender: Sender) -> Response<Bytes> {
         let code = match self.status.as_u16() {
             401 => "unauthorized",
             403 => "forbidden",
@@ -61,9 +95,13 @@ impl HttpError {
         if let Some(line) = self.line {
             body["line"] = line.into();
         }
-        let mut response = json_response(self.status, &body);
+        if sender == Sender::Version1 {
+            body["error"] = body["message"].clone();
+        }
+        let status = sender.status_for(self.status);
+        let mut response = json_response(status, &body);
         let headers = response.headers_mut();
-        match self.status.as_u16() {
+        match status.as_u16() {
             401 => drop(headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
             429 | 503 => drop(headers.insert(RETRY_AFTER, self.retry_after.as_secs().max(1).into())),
             _ => {}
@@ -127,7 +165,8 @@ mod tests {
             (ErrorKind::Busy, Reason::NodeBusy, 429, "1"),
         ] {
             let delay = Duration::from_millis(if retry_after == "5" { 5_000 } else { 100 });
-            let response = HttpError::of_write(Error::new(kind, reason, "m").retry_after(delay)).into_response();
+            let response =
+                HttpError::of_write(Error::new(kind, reason, "m").retry_after(delay)).into_response(Sender::Other);
             assert_eq!(response.status(), status, "{reason}");
             assert_eq!(response.headers()[RETRY_AFTER], retry_after, "{reason}");
         }

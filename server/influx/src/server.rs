@@ -1,11 +1,11 @@
 //! Serves HTTP/1 on the connections of the line protocol listener.
 
 use crate::body;
-use crate::response::{HttpError, json_response, no_content};
-use crate::write::write;
+use crate::response::{HttpError, Sender, json_response, no_content};
+use crate::write::{Outcome, write};
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Method, Response, StatusCode};
+use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -16,6 +16,7 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_listener::{Accepted, Listener, Protocol, Request, tcp_connections};
 use tidemark_runtime::{CancellationToken, Counter, CounterFamily, Metrics};
@@ -31,6 +32,8 @@ const BUDGET_PER_BODY_BYTE: usize = 16;
 const BUFFER_BYTES: usize = 32 << 10;
 /// Time for open requests to finish after the shutdown signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The response header with the names in the mapping that matched nothing in the body.
+const UNMATCHED_HEADER: &str = "tidemark-unmatched";
 
 /// The endpoints `/api/v2/write`, `/write`, `/ping` and `/health`.
 pub struct Influx {
@@ -45,6 +48,11 @@ pub struct Influx {
     requests: CounterFamily,
     cells: Counter,
     rejected_lines: Counter,
+    skipped_messages: Counter,
+    withheld_values: Counter,
+    unmatched_writes: Counter,
+    /// The minute of the monotonic clock in which the log last named an unmatched name.
+    warned_minute: AtomicU64,
 }
 
 impl Influx {
@@ -77,6 +85,19 @@ impl Influx {
                 "tidemark_influx_rejected_lines",
                 "Lines of line protocol that were rejected as invalid, in whole or in part",
             ),
+            skipped_messages: counter(
+                "tidemark_influx_skipped_messages",
+                "Routine messages, and records without a value to store",
+            ),
+            withheld_values: counter(
+                "tidemark_influx_withheld_values",
+                "Values that were not stored because they are marked as bad or missing",
+            ),
+            unmatched_writes: counter(
+                "tidemark_influx_unmatched_writes",
+                "Write requests in which a name of the mapping matched nothing",
+            ),
+            warned_minute: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -101,13 +122,10 @@ impl Influx {
         let is_read = head.method == Method::GET || head.method == Method::HEAD;
         match head.uri.path() {
             "/api/v2/write" | "/write" if head.method == Method::POST => {
-                let written = write(self, info, open, head, incoming).await;
-                let written = written.and_then(|outcome| {
-                    self.cells.add(outcome.cells);
-                    self.rejected_lines.add(outcome.rejected);
-                    outcome.into_result()
-                });
-                let response = written.map_or_else(HttpError::into_response, |()| no_content());
+                let response = match write(self, info, open, head, incoming).await {
+                    Ok(outcome) => self.report(outcome, Sender::of(head)),
+                    Err(error) => error.into_response(Sender::of(head)),
+                };
                 self.requests.with(&[response.status().as_str()]).inc();
                 response
             }
@@ -130,9 +148,34 @@ impl Influx {
                     _ => StatusCode::NOT_FOUND,
                 };
                 let message = "this listener serves only POST /api/v2/write and /write, GET /ping and GET /health";
-                HttpError::new(status, message).into_response()
+                HttpError::new(status, message).into_response(Sender::Other)
             }
         }
+    }
+
+    /// Counts the outcome of a write, and makes its response.
+    fn report(&self, outcome: Outcome, sender: Sender) -> Response<Bytes> {
+        self.cells.add(outcome.cells);
+        self.rejected_lines.add(outcome.rejected);
+        self.skipped_messages.add(outcome.skipped);
+        self.withheld_values.add(outcome.withheld);
+        let names = format!("{:.500}", outcome.unmatched.join(", "));
+        let mut response = match outcome.into_result() {
+            Ok(()) => no_content(),
+            Err(error) => error.into_response(sender),
+        };
+        // Other requests with the same mapping may have the name, so this one is not refused.
+        if !names.is_empty() {
+            self.unmatched_writes.add(1);
+            let names = names.escape_default().to_string();
+            let minute = self.context.clock.monotonic().as_secs() / 60;
+            if self.warned_minute.swap(minute, Ordering::Relaxed) != minute {
+                tracing::warn!(%names, "names in the mapping of an HTTP write matched nothing; check their spelling");
+            }
+            let value = HeaderValue::try_from(names).expect("escaped text is printable ASCII");
+            response.headers_mut().insert(UNMATCHED_HEADER, value);
+        }
+        response
     }
 }
 

@@ -45,6 +45,10 @@ pub(crate) struct Outcome {
     pub(crate) rejected: u64,
     /// The causes for the first of them.
     causes: BTreeMap<u64, String>,
+    pub(crate) skipped: u64,
+    pub(crate) withheld: u64,
+    /// The parameters whose names matched nothing, as in `exclude debug`.
+    pub(crate) unmatched: Vec<String>,
 }
 
 impl Outcome {
@@ -127,6 +131,7 @@ pub(crate) async fn write(
             headers: &headers
                 .map(|(name, value)| (name.as_str(), value.as_bytes()))
                 .collect::<Vec<_>>(),
+            has_amqp_headers: false,
         };
         pack(&mut mapper, &schema, &payload, envelope, reserve)
     });
@@ -199,7 +204,7 @@ fn mapper(options: &Options, schema: &TableSchema) -> Result<Mapper, HttpError> 
         .map(|family| (family.name.clone(), family.types.clone()));
     let mut mapper = Mapper::new(options, families.collect()).map_err(wrong_mapping)?;
     if options.message_format == Some(MessageFormat::LineProtocol) {
-        mapper.allow_updates();
+        mapper.allow_empty();
     }
     Ok(mapper)
 }
@@ -314,6 +319,11 @@ fn pack(
     });
     let mut packer = packer.into_inner();
     packer.close();
+    let outcome = &mut packer.packed.outcome;
+    outcome.skipped = mapper.skipped();
+    outcome.withheld = mapper.withheld();
+    let unmatched = mapper.unmatched_names();
+    outcome.unmatched = unmatched.map(|name| name.trim_start_matches('-').to_owned()).collect();
     packer.refusal.map_or(Ok(packer.packed), Err)
 }
 
