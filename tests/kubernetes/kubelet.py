@@ -28,6 +28,10 @@ def create_machines():
         }
         api("nodes", "POST", {"metadata": {"name": name, "labels": labels}, "status": status})
         api(f"nodes/{name}", "PATCH", {"spec": {"taints": None}})
+    # AKS gives the machines of a pool without zones the zone 0. It must not keep the others from a second pod.
+    labels = {ZONE: "0", "kubernetes.io/hostname": "system"}
+    api("nodes", "POST", {"metadata": {"name": "system", "labels": labels}})
+    api("nodes/system", "PATCH", {"spec": {"taints": [{"key": "CriticalAddonsOnly", "effect": "NoSchedule"}]}})
     storage_class = {
         "metadata": {"name": "disk", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
         "provisioner": "example.com/disk",
@@ -49,7 +53,7 @@ def provide_disks():
             spec = {
                 "capacity": size,
                 "accessModes": ["ReadWriteOnce"],
-                "storageClassName": "disk",
+                "storageClassName": claim["spec"]["storageClassName"],
                 "local": {"path": str(disk)},
                 "claimRef": {key: meta[key] for key in ("name", "namespace", "uid")},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [zone]}]}},

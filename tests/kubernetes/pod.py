@@ -90,7 +90,8 @@ class Pod(threading.Thread):
             assert "projected" in volume, f"unknown kind of volume: {volume}"
             bound = {"kind": "Pod", "apiVersion": "v1", "name": self.name, "uid": self.meta["uid"]}
             account = f"{self.namespace}/serviceaccounts/{self.spec['serviceAccountName']}"
-            token = api(f"{account}/token", "POST", {"spec": {"boundObjectRef": bound, "expirationSeconds": 86400}})
+            seconds = volume["projected"]["sources"][0]["serviceAccountToken"]["expirationSeconds"]
+            token = api(f"{account}/token", "POST", {"spec": {"boundObjectRef": bound, "expirationSeconds": seconds}})
             files = {"token": token["status"]["token"].encode(), "ca.crt": Path("api.crt").read_bytes()}
             project(path, files, 0o644, group)
         return path

@@ -822,6 +822,17 @@ tests:
         expr: count by (table) (ALERTS{alertname="TidemarkArchiveMissing",alertstate="firing"})
         exp_samples: [{labels: '{table="bad"}', value: 1}]
 
+  - name: TidemarkArchiveUncovered
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_archive_uncovered_ranges{table="bad"}', values: '2x40'}
+      - {series: 'tidemark_archive_uncovered_ranges{table="good"}', values: '2x10 0x30'}
+    promql_expr_test:
+      - {eval_time: 29m, expr: 'ALERTS{alertname="TidemarkArchiveUncovered",alertstate="firing"}'}
+      - eval_time: 32m
+        expr: count by (table) (ALERTS{alertname="TidemarkArchiveUncovered",alertstate="firing"})
+        exp_samples: [{labels: '{table="bad"}', value: 1}]
+
   - name: TidemarkArchiveUnlinked
     interval: 1m
     input_series:

@@ -615,6 +615,14 @@ groups:
           summary: "The archive of {{ $labels.table }} lacks the readings from before it began, and they keep expiring."
           runbook_url: docs/guides/archive.md#the-archive-is-behind
 
+      - alert: TidemarkArchiveUncovered
+        expr: tidemark_archive_uncovered_ranges > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "No archiver covers some rows of {{ $labels.table }}."
+          runbook_url: docs/guides/archive.md#the-archive-is-behind
+
       - alert: TidemarkArchiveUnlinked
         expr: tidemark_archive_unlinked_regions > 0
         for: 30m

@@ -98,13 +98,17 @@ add_a_node_and_services() {
     start_broker
     # The new node's host also runs a gateway.
     sed -i '/east-3/a\    east-4.example.com: {tidemark_zone: a, tidemark_services: {sql: }}' "$HOME_DIR/inventory.yml"
-    block yaml 1 >>"$HOME_DIR/inventory.yml"
+    { block yaml 1; block yaml 2 | sed 's/^/        /'; } >>"$HOME_DIR/inventory.yml"
+    sed -i 's|az://lake/|/var/lib/tidemark-archive/|; s/{{ lake_connection_string }}//' "$HOME_DIR/inventory.yml"
+    operator 'tidemark --profile east table alter telemetry --changes 6h' >/dev/null
     play
     [[ $(operator 'tidemark --profile east node list' | wc -l) == 4 ]] || fail "east-4 has not joined"
     use_services pump-1
     on tools-1 'systemctl is-active tidemark-job@{backup,prune,verify,verify-full}.timer
+        systemctl is-active tidemark-archive-maintain@telemetry.timer
+        sudo systemctl start tidemark-archive-maintain@telemetry
         sudo tidemark backup list --from /var/lib/tidemark-job/backups | grep complete
-        for unit in kafka@readings hbase sql; do
+        for unit in kafka@readings archive@telemetry hbase sql; do
             [[ $(stat -c %U /proc/$(systemctl show -P MainPID tidemark-$unit)) == tidemark-${unit%@*} ]]
         done
         sudo -u tidemark-job test -r /etc/tidemark-job/token

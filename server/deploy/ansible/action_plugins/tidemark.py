@@ -32,11 +32,12 @@ RENEW_DAYS = 30
 # The keys that a service may have, besides `region`, `environment` and `files`.
 SERVICE_KEYS = {
     "kafka": {"flags", "grants", "metrics"},
+    "archive": {"location", "create", "expire_after", "grants", "metrics"},
     "hbase": {"flags", "grants", "metrics", "clients"},
     "sql": {"flags", "metrics"},
     "job": {"grants", "tasks"},
 }
-METRICS_PORTS = {"kafka": 7390, "hbase": 16030, "sql": 7433}
+METRICS_PORTS = {"kafka": 7390, "archive": 7392, "hbase": 16030, "sql": 7433}
 GUIDE = "see docs/operations/deploy.md"
 
 
@@ -241,8 +242,8 @@ class Cluster:
     def service(self, host, name, entry):
         """Everything that tasks/service.yml installs, and the tokens and certificates that it needs."""
         require(
-            re.fullmatch(r"kafka@[\w-]+|hbase|sql|job", name),
-            f"{host}: the service {name} is none of kafka@NAME, hbase, sql and job",
+            re.fullmatch(r"kafka@[\w-]+|archive@[\w.-]+|hbase|sql|job", name),
+            f"{host}: the service {name} is none of kafka@NAME, archive@TABLE, hbase, sql and job",
         )
         kind, _, instance = name.partition("@")
         unknown = set(entry) - SERVICE_KEYS[kind] - {"region", "environment", "files"}
@@ -279,7 +280,13 @@ class Cluster:
         if "grants" in entry:
             self.add_token(service, f"{name.replace('@', '-')}-{host}", f"{prefix}token", entry["grants"])
             service["environment"]["TIDEMARK_TOKEN_FILE"] = f"{directory}/{prefix}token"
-        service.update(self.job(entry) if kind == "job" else self.daemon(service, host, name, entry))
+        if kind == "job":
+            service.update(self.job(entry))
+        elif kind == "archive":
+            require("location" in entry, f"{host}: the service {name} needs a location; {GUIDE}")
+            service.update(self.archiver(service["environment"], instance, entry))
+        else:
+            service.update(self.daemon(service, host, name, entry))
         for path in [*own_files.values(), *(self.unpacked / path for path in service["links"].values())]:
             require(Path(path).is_file(), f"{host}: the service {name} needs {path}, which does not exist")
         return service
@@ -298,6 +305,30 @@ class Cluster:
             "unit": "",
             "unit_files": ["tidemark-job@.service", "tidemark-job@.timer", "tidemark-job@verify-full.timer"],
             "timers": [f"tidemark-job@{task}.timer" for task in tasks],
+        }
+
+    def archiver(self, environment: dict[str, str], table: str, entry: dict) -> dict:
+        """The archiver and its daily maintenance read the same variables."""
+        environment["TIDEMARK_ARCHIVE_TO"] = str(entry["location"])
+        environment["TIDEMARK_ARCHIVE_METRICS_LISTEN"] = entry.get("metrics", f"127.0.0.1:{METRICS_PORTS['archive']}")
+        if boolean(entry.get("create", False)):
+            environment["TIDEMARK_ARCHIVE_CREATE"] = "true"
+        if "expire_after" in entry:
+            expire_after = str(entry["expire_after"])
+            # The maintenance would report it only at night.
+            require(re.fullmatch(r"[1-9]\d*d", expire_after), f"expire_after of {table} must be in days, such as 400d")
+            environment["TIDEMARK_ARCHIVE_EXPIRE_AFTER"] = expire_after
+        return {
+            "links": {"tidemark-archive": "bin/tidemark-archive"},
+            "unit": f"tidemark-archive@{table}.service",
+            "unit_files": [
+                "tidemark-archive@.service",
+                "tidemark-archive-maintain@.service",
+                "tidemark-archive-maintain@.timer",
+            ],
+            "timers": [f"tidemark-archive-maintain@{table}.timer"],
+            # It serves its metrics before it has checked its table and its store.
+            "ready_url": "",
         }
 
     def daemon(self, service, host, name, entry):

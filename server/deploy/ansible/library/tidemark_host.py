@@ -7,7 +7,7 @@ import os
 from ansible.module_utils.basic import AnsibleModule
 
 RELEASES = "/opt/tidemark"
-PROGRAMS = ["tidemark-kafka", "tidemark-hbase", "tidemark-sql", "tidemark-job"]
+PROGRAMS = ["tidemark-kafka", "tidemark-archive", "tidemark-hbase", "tidemark-sql", "tidemark-job"]
 
 
 def read(path):

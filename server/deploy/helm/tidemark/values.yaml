@@ -40,7 +40,8 @@ zones:
 storage:
   # Enough for a trial; docs/operations/sizing.md has the size for a fleet. The README says how to raise it later.
   size: 100Gi
-  # The class must have volumeBindingMode: WaitForFirstConsumer. Default: the cluster's default class.
+  # The class must have volumeBindingMode: WaitForFirstConsumer. Default: the cluster's default class, which on AKS is
+  # too slow for a fleet. The README creates one.
   className: ""
 
 termination:
@@ -129,6 +130,8 @@ archive: {}
 #    extraArgs: [--interval, 5m]
 #    # When a CronJob merges small files and deletes unused ones; "" turns the job off.
 #    maintenanceSchedule: "0 2 * * *"
+#    # That job deletes the days that are older than this. Default: never.
+#    expireAfter: 400d
 #    # Further replicas do no harm, but each reads the whole stream.
 #    replicas: 1
 #    resources: {requests: {cpu: "1", memory: 1536Mi}}

@@ -120,12 +120,13 @@ fn the_cron_jobs_have_the_names_that_the_alerts_expect_and_are_no_nodes() {
 #[test]
 fn an_archive_is_maintained_with_the_account_of_its_archiver() {
     let archive = "archive.a.table=t,archive.a.location=az://lake/t,archive.a.tokenSecretName=t";
-    let objects = render(archive).unwrap();
+    let objects = render(&format!("{archive},archive.a.expireAfter=400d")).unwrap();
     let archiver = &object(&objects, "Deployment")["spec"]["template"];
     let job = object(&objects, "CronJob");
     let pod = &job["spec"]["jobTemplate"]["spec"]["template"];
     assert_eq!(job["metadata"]["name"], "tidemark-a-maintain");
     assert_eq!(pod["spec"]["containers"][0]["command"][2], "az://lake/t");
+    assert_eq!(pod["spec"]["containers"][0]["args"][0], "--expire-after=400d");
     assert_eq!(
         pod["spec"]["serviceAccountName"],
         archiver["spec"]["serviceAccountName"]
@@ -206,6 +207,25 @@ fn a_load_balancer_is_private_by_default() {
         "true"
     );
     assert_eq!(balancer["spec"]["loadBalancerSourceRanges"][0], "10.0.0.0/8");
+}
+
+#[test]
+fn a_leaving_pod_can_ask_kubernetes_until_its_grace_period_ends() {
+    let objects = render("termination.gracePeriodSeconds=1000000").unwrap();
+    let pod = &object(&objects, "StatefulSet")["spec"]["template"]["spec"];
+    let token = &pod["volumes"][2]["projected"]["sources"][0]["serviceAccountToken"];
+    assert!(token["expirationSeconds"].as_u64().unwrap() > 1_000_000 + 86_400);
+    for kind in ["ServiceAccount", "Role", "RoleBinding"] {
+        let annotations = &object(&objects, kind)["metadata"]["annotations"];
+        assert_eq!(annotations["helm.sh/resource-policy"], "keep", "{kind}");
+    }
+}
+
+#[test]
+fn a_pool_that_the_nodes_may_not_use_is_no_zone() {
+    let objects = render("replicas=6").unwrap();
+    let pod = &object(&objects, "StatefulSet")["spec"]["template"]["spec"];
+    assert_eq!(pod["topologySpreadConstraints"][0]["nodeTaintsPolicy"], "Honor");
 }
 
 #[test]
@@ -295,8 +315,13 @@ async fn scale(cluster: &mut Kubernetes) -> Result<()> {
     cluster.start_pod(3).await?;
     expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c 4:zone-a").await?;
 
+    // INV-187
     cluster.set_replicas(3)?;
-    cluster.delete_pod(3).await?;
+    cluster.refuse(Some(401))?;
+    cluster.terminate(3).await?;
+    cluster.wait_for_log(3, "serving until the Kubernetes API").await?;
+    cluster.refuse(None)?;
+    cluster.wait_for_exit(3).await?;
     ensure!(
         fs::read_dir(cluster.volume(3))?.count() == 0,
         "the pod left before its removal"
@@ -334,6 +359,12 @@ async fn shrink_too_far(cluster: &mut Kubernetes) -> Result<()> {
         cluster.terminate(ordinal).await?;
         cluster.wait_for_log(ordinal, "a region needs 3 nodes").await?;
     }
+    // INV-187: the last answer still holds.
+    for status in [401, 403] {
+        cluster.refuse(Some(status))?;
+        cluster.wait_for_log(3, &format!("returns {status}")).await?;
+    }
+    cluster.refuse(None)?;
     expect_nodes(cluster, "1:zone-a 2:zone-b 6:zone-a 7:zone-c").await?;
     cluster.set_replicas(0)?;
     for ordinal in [2, 3] {

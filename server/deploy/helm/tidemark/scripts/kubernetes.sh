@@ -3,8 +3,8 @@
 SERVICE_ACCOUNT=/var/run/secrets/kubernetes.io/serviceaccount
 SEEDS_PATH="/api/v1/namespaces/$POD_NAMESPACE/configmaps/${POD_NAME%-*}-seeds"
 
-# Prints an object, or {} if it does not exist or this pod has lost its access, as after `helm uninstall`. The
-# arguments after the path are for curl.
+# Prints an object, or {} if it does not exist. Fails without an answer, which includes a refusal: an expired token says
+# nothing about the object (INV-187). The arguments after the path are for curl.
 api() {
     local host="$KUBERNETES_SERVICE_HOST" response
     [[ $host != *:* ]] || host="[$host]"
@@ -15,7 +15,7 @@ api() {
         "${@:2}" "https://$host:$KUBERNETES_SERVICE_PORT$1")" || return
     case "${response: -3}" in
         200) printf '%s' "${response%???}" ;;
-        401 | 403 | 404) say "the Kubernetes API returns ${response: -3} for $1" && printf '{}' ;;
+        404) say "the Kubernetes API returns ${response: -3} for $1" && printf '{}' ;;
         *) say "the Kubernetes API returns ${response: -3} for $1" && return 1 ;;
     esac
 }

@@ -5,6 +5,7 @@
 #   it has 0 replicas or is deleted        stop, and keep everything
 #   it has shrunk to 3 or more             decommission the node, which serves until it is removed
 #   it has shrunk to 1 or 2                keep serving until that is corrected
+#   Kubernetes does not answer             keep serving, and act on its last answer
 set -euo pipefail
 CONFIG="$(dirname "${BASH_SOURCE[0]}")"
 source "$CONFIG/kubernetes.sh"
@@ -15,8 +16,6 @@ ORDINAL="${POD_NAME##*-}"
 REPLICAS_MIN=3
 # The exit status of a node that was removed, whose ID belongs to a lost volume, or whose volume is an old copy.
 EXCLUDED=3
-# How long an unreachable Kubernetes API delays a stop. It is then taken for a restart.
-API_WAIT_SECONDS=120
 POLL_SECONDS=2
 
 server=
@@ -74,12 +73,13 @@ start() {
 
 # Returns when the node has exited, or when the StatefulSet no longer asks for its removal. Sets `replicas`.
 leave_if_scaled_down() {
-    local id="$1" deadline=$((SECONDS + API_WAIT_SECONDS)) answer
+    local id="$1" answer
     replicas=
     while is_running; do
         if answer="$(desired_replicas)"; then replicas="$answer"; fi
         if [[ -z $replicas ]]; then
-            ((SECONDS < deadline)) || return 0
+            # INV-187: pods that took this for a restart would stop together, with their replicas.
+            say "serving until the Kubernetes API tells a restart from a scale-down"
         elif ((replicas == 0 || ORDINAL < replicas)); then
             if $leaving; then tidemark node activate "$id" || true; fi
             return 0

@@ -133,7 +133,7 @@ spec:
 apiVersion: v1
 kind: ServiceAccount
 {{ include "tidemark.metadata" (list .root .name) }}
-  annotations: {{ $account.annotations | default dict | toJson }}
+  annotations: {{ merge dict ($account.annotations | default dict) (.accountAnnotations | default dict) | toJson }}
 {{- end }}
 {{- include "tidemark.networkPolicy" . }}
 {{- if .monitoring }}

@@ -65,6 +65,8 @@ give annotations and the rules of its spread over the zones.
 {{- end }}
 
 {{- $spread := dict "topologyKey" $root.Values.zones.label "maxSkew" 1 "labelSelector" (dict "matchLabels" $selector) }}
+{{- /* Otherwise a pool that the pods may not use counts as a zone. AKS gives a pool without zones the zone 0. */}}
+{{- $_ := set $spread "nodeTaintsPolicy" "Honor" }}
 {{- $spread = merge $spread ($own.spread | default (dict "whenUnsatisfiable" "ScheduleAnyway")) }}
 {{- $spec := mergeOverwrite (dict "automountServiceAccountToken" false) $own.spec (dict
   "serviceAccountName" (include "tidemark.serviceAccountName" $workload)

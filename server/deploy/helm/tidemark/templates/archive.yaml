@@ -24,6 +24,9 @@ spec:
 container:
   name: maintain
   command: [tidemark-archive, maintain, {{ quote .values.location }}]
+  {{- with .values.expireAfter }}
+  args: [{{ printf "--expire-after=%s" . | quote }}]
+  {{- end }}
   volumeMounts: []
 spec:
   restartPolicy: Never

@@ -44,8 +44,8 @@ container:
     - {name: data, mountPath: /var/lib/tidemark}
     - {name: config, mountPath: /etc/tidemark/config, readOnly: true}
     - {name: tls, mountPath: /etc/tidemark/tls, readOnly: true}
+    - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
 spec:
-  automountServiceAccountToken: true
   terminationGracePeriodSeconds: {{ int $values.termination.gracePeriodSeconds }}
   affinity:
     podAntiAffinity:
@@ -58,6 +58,13 @@ spec:
   volumes:
     - {name: config, configMap: {name: {{ .name }}}}
     - {name: tls, secret: {secretName: {{ include "tidemark.tlsSecret" .root }}, defaultMode: 0440}}
+    # The kubelet renews a token once a day, but not in a terminating pod. The default one may expire within an hour.
+    - name: account
+      projected:
+        sources:
+          - serviceAccountToken: {path: token, expirationSeconds: {{ add $values.termination.gracePeriodSeconds 90000 }}}
+          - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+          - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
 {{- end }}
 
 {{- define "tidemark.nodeEndpoint" -}}
@@ -83,6 +90,7 @@ tlsConfig:
 {{- $workload := dict "root" . "name" $name "app" "tidemark" "values" .Values.nodes "ports" $ports
   "monitoring" (dict "admin" 7312) "external" .Values.peerService
   "headlessName" (printf "%s-nodes" $name) "endpoint" "tidemark.nodeEndpoint"
+  "accountAnnotations" (dict "helm.sh/resource-policy" "keep")
 -}}
 
 apiVersion: apps/v1

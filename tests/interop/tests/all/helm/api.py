@@ -1,6 +1,7 @@
 """Serves the JSON files of the current directory as the Kubernetes API, with a certificate and a key as arguments.
 
-It checks no token. A PATCH adds to the data of a ConfigMap.
+It checks no token, but a GET fails with the status in the file `refusal` while that exists.
+A PATCH adds to the data of a ConfigMap.
 """
 
 import json
@@ -11,6 +12,12 @@ from pathlib import Path
 
 
 class Handler(SimpleHTTPRequestHandler):
+    def do_GET(self) -> None:
+        try:
+            self.send_error(int(Path("refusal").read_text()))
+        except FileNotFoundError:
+            super().do_GET()
+
     def do_PATCH(self):
         path = Path(self.translate_path(self.path))
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

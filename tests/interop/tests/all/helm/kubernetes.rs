@@ -85,6 +85,14 @@ impl Kubernetes {
         self.publish("apis/apps/v1/namespaces/db/statefulsets/tidemark", &self.statefulset)
     }
 
+    /// Makes the API fail with this status, or answer again.
+    pub fn refuse(&self, status: Option<u16>) -> Result<()> {
+        match status {
+            Some(status) => self.publish("refusal", &status.into()),
+            None => Ok(fs::remove_file(self.lan.dir().join("api/refusal"))?),
+        }
+    }
+
     pub fn volume(&self, ordinal: usize) -> PathBuf {
         self.lan.dir().join(format!("volume-{ordinal}"))
     }
@@ -125,7 +133,7 @@ impl Kubernetes {
             self.lan.set_name("tidemark.db.svc.cluster.local", Some(&ip))?;
         }
         let dir = self.lan.dir();
-        let mut mounts = vec![(dir.join("account"), "/var/run/secrets/kubernetes.io/serviceaccount")];
+        let mut mounts = Vec::new();
         for mount in self.container()["volumeMounts"].as_array().context("no mounts")? {
             let source = match text(&mount["name"]) {
                 "data" => self.volume(ordinal),
