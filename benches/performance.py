@@ -40,6 +40,7 @@ FLOORS = {
     "tablets-mutate-rows": 0.5,
     "full-table": 0.2,
     "replication": 0.5,
+    "backlog": 1,
     "scans": 0.5,
     "memory": 0.5,
     "backup": 1,

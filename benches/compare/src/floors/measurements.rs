@@ -62,6 +62,8 @@ pub(crate) enum Floor {
     SmallOperations,
     /// The origin's CPU with and without replication
     Replication,
+    /// Bytes per sample that the budget of a paused link counts
+    Backlog,
     /// Blocks read by an incremental backup, CPU of a full one, and bytes written by a restore
     Backup,
     /// Raft log bytes, bytes written and CPU of a restore and of a copy to a peer
@@ -110,6 +112,7 @@ impl Floor {
             Floor::Memory => run.memory(),
             Floor::SmallOperations => run.small_operations(),
             Floor::Replication => run.replication(),
+            Floor::Backlog => run.backlog(),
             Floor::Backup => run.backup(),
             Floor::Files => run.files(),
             Floor::Verify => run.verify(),
@@ -342,6 +345,23 @@ impl Run<'_> {
         let replicated = self.bench(&format!("{fleet} --peer --region-addresses {}", peer.addresses()))?;
         let name = "origin's CPU µs/sample with replication, against without";
         Ok(vec![Row::new(name, replicated.server_cpu()?, alone, target(1.15))])
+    }
+
+    fn backlog(&self) -> Result<Vec<Row>> {
+        let setup = self.setup.single();
+        let mut origin = setup.start()?;
+        let peer = setup.peer().start()?;
+        origin.bench(&format!("{INGEST} --points 1"))?;
+        origin.replicate("bench", &peer)?;
+        origin.run("replication pause bench")?;
+        let run = origin.bench(&format!("{INGEST} --points {}", self.scaled(500)))?;
+        // The stop flushes, so that the whole backlog is measured and none of it predicted.
+        origin.restart()?;
+        origin.wait_until_idle()?;
+        let bytes = Metrics::of(&origin)?.sum("tidemark_replication_backlog_bytes");
+        ensure!(bytes > 0.0, "the node reports no backlog");
+        let name = "bytes of backlog on disk, against samples";
+        Ok(vec![Row::new(name, bytes, run.number("samples")?, required(5.5, 5.5))])
     }
 
     /// Each region has one node, so that two cores can carry both. Sealing costs mostly per row and block, so these
