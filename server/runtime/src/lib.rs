@@ -10,6 +10,8 @@
 //! rng       the only source of randomness; one seed reproduces a run
 //! tasks     named tasks with panic reporting
 //! blocking  blocking work: on a thread pool, or inline for deterministic simulation
+//! run_queue how long ready tasks wait for the executor
+//! urgent    a thread for heartbeats, which must not wait behind other work
 //! yielding  lets long blocking work give way to short requests
 //! budget    a semaphore counted in bytes, for back-pressure
 //! token_bucket  a limit on bytes per second
@@ -42,8 +44,10 @@ pub mod mutants;
 pub mod recent;
 pub mod release;
 pub mod rng;
+pub mod run_queue;
 pub mod tasks;
 pub mod token_bucket;
+pub mod urgent;
 pub mod yielding;
 
 pub use blocking::spawn_blocking;
@@ -57,6 +61,7 @@ pub use manual_clock::{ManualClock, TokioClock};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
 pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::{RngSource, random_secret};
+pub use run_queue::RunQueue;
 pub use tasks::{FatalHook, Tasks};
 pub use token_bucket::TokenBucket;
 pub use tokio_util::sync::CancellationToken;
