@@ -9,6 +9,7 @@ use crate::error::{ConsensusError, HandleError};
 use crate::group::admission::Admission;
 use crate::group::batch_slots::BatchSlots;
 use crate::group::freshness::Freshness;
+use crate::group::leader_contact::LeaderContact;
 use crate::group::liveness::{self, NodeLiveness};
 use crate::group::quiesce::Quiescence;
 use crate::group::status::{Publisher, StatusSource, build_status, publish_metrics};
@@ -137,6 +138,12 @@ impl Host {
                 rng_source: options.rng_source,
             });
             tokio::spawn(housekeeping(Arc::downgrade(&inner), options.clock.clone()));
+            tidemark_runtime::urgent::spawn(liveness::send_heartbeats(
+                Arc::downgrade(&inner.liveness),
+                inner.transport.clone(),
+                inner.settings.clone(),
+                options.clock.clone(),
+            ));
             tokio::spawn(tick_loop(
                 Arc::downgrade(&inner),
                 options.clock,
@@ -247,6 +254,7 @@ impl Host {
             batch_slots: inner.batch_slots.clone(),
             urgency,
             timers: Timers::default(),
+            leader_contact: LeaderContact::new(inner.log.state(id).vote, inner.node, inner.liveness.now()),
             stopped,
             transport: inner.transport.clone(),
             quiescence: Quiescence::new(),
@@ -313,6 +321,11 @@ impl Host {
     /// This node's ID.
     pub fn node(&self) -> NodeId {
         self.inner.node
+    }
+
+    /// See [`Transport::slack`].
+    pub fn slack(&self) -> Duration {
+        self.inner.transport.slack()
     }
 
     /// The node's log store.
@@ -497,8 +510,7 @@ async fn housekeeping(host: Weak<HostInner>, clock: SharedClock) {
     }
 }
 
-/// Ticks all groups, sends coalesced heartbeats, and fails leaders if the log is poisoned. Runs until the host is shut
-/// down or dropped.
+/// Ticks all groups, and fails leaders if the log is poisoned. Runs until the host is shut down or dropped.
 async fn tick_loop(host: Weak<HostInner>, clock: SharedClock, interval: Duration) {
     loop {
         next_tick(&clock, interval).await;
@@ -509,13 +521,16 @@ async fn tick_loop(host: Weak<HostInner>, clock: SharedClock, interval: Duration
             let groups = inner.groups.lock();
             // Leaders need their heartbeats until the transfers of a shutdown have ended.
             if groups.closed && groups.running.is_empty() {
+                inner.liveness.set_targets(BTreeSet::new());
                 return;
             }
             let needed = |group: &&Group| needs_all || !group.is_quiescent();
             (groups.running.values().filter(needed).cloned().collect(), groups.closed)
         };
-        let awake = groups.iter().filter(|group| !group.is_quiescent());
-        awake.for_each(Group::tick_awake);
+        let mut followers = BTreeSet::new();
+        for group in groups.iter().filter(|group| !group.is_quiescent()) {
+            group.tick_awake(&inner.rng_source, &mut followers);
+        }
         if closed || !needs_all {
             continue;
         }
@@ -523,15 +538,6 @@ async fn tick_loop(host: Weak<HostInner>, clock: SharedClock, interval: Duration
             let leading = groups.iter().filter(|group| group.leadership().is_leader());
             leading.for_each(|group| group.fail(&reason));
         }
-        let jitter = || inner.rng_source.range(0..1_000) as f64 / 1_000.0;
-        let (nodes, body) = inner.liveness.tick(&groups, jitter);
-        let timeout = Duration::from_millis(2 * inner.settings.heartbeat_ms);
-        for node in nodes {
-            let sending = inner
-                .transport
-                .send(node, liveness::heartbeat_message(body.clone()), timeout);
-            // Best effort: followers that miss heartbeats wake by themselves.
-            tokio::spawn(async move { drop(tokio::time::timeout(timeout, sending).await) });
-        }
+        inner.liveness.tick(&groups, followers);
     }
 }

@@ -30,7 +30,8 @@
 //! purged entries receives a checkpoint.
 //!
 //! INV-01 to INV-06 are stated in `log`, INV-07 in `group::quiesce`, INV-08 in `read::vote_check`, INV-55 in
-//! `group::candidacy` and INV-130 in `group::freshness`; see also docs/internals/invariants.md.
+//! `group::candidacy`, INV-130 in `group::freshness` and INV-193 in `group::leader_contact`; see also
+//! docs/internals/invariants.md.
 //!
 //! When you change a message or a log record, update the grammar and the golden test in
 //! `transport::wire` or `log::record`. When you change a setting, update the documentation of [`ConsensusSettings`].

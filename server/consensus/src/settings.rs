@@ -3,14 +3,12 @@
 use crate::error::ConsensusError;
 use std::time::Duration;
 
-/// Timeouts and limits of all groups of a node. [`ConsensusSettings::default`] suits zones with a round trip below 5
-/// ms.
+/// Timeouts and limits of all groups of a node.
 ///
-/// Failover time: openraft lets a follower campaign after its lease on the old leader (half of the maximum election
-/// timeout) plus a random delay. The two add up to `election_timeout_min_ms..election_timeout_max_ms` after the last
-/// heartbeat, which was sent up to one interval before the failure. With the defaults, a new leader therefore appears
-/// 430 to 750 ms after the failure, plus one round of votes. Followers reject vote requests while their lease holds,
-/// which keeps a rejoining node from disrupting a healthy leader.
+/// A follower campaigns `election_timeout_min_ms..election_timeout_max_ms` after its leader has failed. It waits longer
+/// for a leader that is only slow (`group::leader_contact`), so the timeouts need not exceed the round trip. For half
+/// of the maximum after each heartbeat it rejects vote requests, which keeps a rejoining node from disrupting a healthy
+/// leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsensusSettings {
     /// Milliseconds between a leader's heartbeats, 10..=10,000. Idle cost grows as it shrinks.
@@ -24,9 +22,9 @@ pub struct ConsensusSettings {
     pub append_entries_max: u64,
     /// Maximum bytes of entries in one append message. A larger entry is sent alone.
     pub append_bytes_max: usize,
-    /// Milliseconds that a follower has to make an append durable, at least the heartbeat interval. It should exceed a
-    /// disk's latency spikes. Heartbeats are acknowledged from memory and do not use it.
-    pub append_timeout_ms: u64,
+    /// Milliseconds after which the reply to an append, a heartbeat or a vote counts as lost; at least the heartbeat
+    /// interval. It detects no failure, so it far exceeds a slow link's round trip and a disk's latency spikes.
+    pub reply_timeout_ms: u64,
     /// Bytes of one snapshot chunk, 4 KiB..=16 MiB.
     pub snapshot_chunk_bytes: usize,
     /// Entries kept in the log below the durable index, so that a slightly lagging follower needs no snapshot.
@@ -47,7 +45,7 @@ pub struct ConsensusSettings {
     pub log_entries_before_flush: u64,
     /// Milliseconds that [`crate::Group::propose`] waits for commit and apply before it reports an unknown outcome.
     pub propose_timeout_ms: u64,
-    /// Milliseconds that [`crate::Group::read_index`] waits for a quorum and for apply.
+    /// Milliseconds that [`crate::Group::read_index`] waits for a quorum and for apply, besides the slack.
     pub read_timeout_ms: u64,
     /// Maximum proposals in flight per group.
     pub proposals_in_flight_max: usize,
@@ -78,7 +76,7 @@ impl Default for ConsensusSettings {
             election_timeout_max_ms: 750,
             append_entries_max: 1024,
             append_bytes_max: 1 << 20,
-            append_timeout_ms: 1_000,
+            reply_timeout_ms: 8_000,
             snapshot_chunk_bytes: 512 << 10,
             snapshot_lag_entries: 8192,
             snapshot_lag_bytes: 16 << 20,
@@ -103,29 +101,29 @@ impl Default for ConsensusSettings {
 }
 
 impl ConsensusSettings {
-    /// openraft's minimum and maximum election timeouts in milliseconds. It adds a random timeout in that range to a
-    /// lease as long as the maximum.
-    pub(crate) fn election_timeouts_ms(&self) -> (u64, u64) {
-        let lease = self.election_timeout_max_ms / 2;
-        let shortest = self
-            .election_timeout_min_ms
-            .saturating_sub(lease)
-            .max(self.heartbeat_ms * 4 / 3 + 1);
-        (shortest.min(lease - 1), lease)
+    /// How long a follower rejects vote requests after hearing from its leader, at least (INV-193).
+    pub(crate) fn lease(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_max_ms / 2)
     }
 
-    /// How long a follower rejects vote requests after hearing from its leader.
-    pub(crate) fn lease(&self) -> Duration {
-        Duration::from_millis(self.election_timeouts_ms().1)
+    /// openraft's lease: how long after a quorum's last acknowledgement it accepts proposals.
+    pub(crate) fn proposal_lease_ms(&self) -> u64 {
+        self.reply_timeout_ms.max(4 * self.election_timeout_max_ms)
     }
 
     /// The effective minimum and maximum time without a heartbeat before a follower campaigns.
     pub(crate) fn election_timeout_range(&self) -> (Duration, Duration) {
-        let (shortest, longest) = self.election_timeouts_ms();
-        (
-            self.lease() + Duration::from_millis(shortest),
-            self.lease() + Duration::from_millis(longest),
-        )
+        let lease_ms = self.election_timeout_max_ms / 2;
+        let shortest_ms = self
+            .election_timeout_min_ms
+            .max(lease_ms + self.heartbeat_ms * 4 / 3 + 1)
+            .min(2 * lease_ms - 1);
+        (Duration::from_millis(shortest_ms), 2 * self.lease())
+    }
+
+    /// [`ConsensusSettings::reply_timeout_ms`] as a duration.
+    pub(crate) fn reply_timeout(&self) -> Duration {
+        Duration::from_millis(self.reply_timeout_ms)
     }
 
     /// Rejects invalid values and combinations, naming the field.
@@ -143,8 +141,8 @@ impl ConsensusSettings {
         if !(1..=100_000).contains(&self.append_entries_max) || self.append_bytes_max == 0 {
             return reject("append_entries_max must be 1..=100000 and append_bytes_max positive");
         }
-        if self.append_timeout_ms < self.heartbeat_ms {
-            return reject("append_timeout_ms must be at least heartbeat_ms");
+        if self.reply_timeout_ms < self.heartbeat_ms {
+            return reject("reply_timeout_ms must be at least heartbeat_ms");
         }
         if !(4 << 10..=16 << 20).contains(&self.snapshot_chunk_bytes) {
             return reject("snapshot_chunk_bytes must be 4 KiB..=16 MiB");
@@ -164,19 +162,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lease_and_random_delay_add_up_to_the_election_timeout() {
+    fn the_election_timeout_exceeds_the_lease_by_a_heartbeat() {
         let settings = ConsensusSettings::default();
         settings.validate().unwrap();
-        let (shortest, longest) = settings.election_timeouts_ms();
-        assert_eq!((longest + shortest, longest + longest), (580, 750));
+        let (shortest, longest) = settings.election_timeout_range();
+        assert_eq!((shortest.as_millis(), longest.as_millis()), (580, 750));
+        // INV-193: the followers of 0.3.0 promise no more.
+        assert_eq!(settings.lease(), Duration::from_millis(375));
         let tight = ConsensusSettings {
             election_timeout_min_ms: 450,
             election_timeout_max_ms: 460,
             ..settings
         };
         tight.validate().unwrap();
-        let (shortest, longest) = tight.election_timeouts_ms();
-        assert!(tight.heartbeat_ms < shortest && shortest < longest);
+        let (shortest, longest) = tight.election_timeout_range();
+        assert!(tight.lease() + Duration::from_millis(tight.heartbeat_ms) < shortest && shortest < longest);
         assert!(
             ConsensusSettings {
                 election_timeout_max_ms: 450,

@@ -27,6 +27,7 @@ use tidemark_base::codec::{Malformed, Reader};
 pub struct MemoryNetwork {
     hosts: Mutex<BTreeMap<NodeId, Host>>,
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    round_trip: Mutex<Duration>,
     delivered: AtomicU64,
 }
 
@@ -54,7 +55,7 @@ impl MemoryNetwork {
         self.hosts.lock().remove(&node);
     }
 
-    /// Partitions one direction: messages are dropped and their senders time out.
+    /// Partitions one direction: messages are dropped. Their senders time out, at the latest when it heals.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.cut.lock().insert((from, to));
     }
@@ -72,6 +73,11 @@ impl MemoryNetwork {
         self.cut.lock().clear();
     }
 
+    /// Delays every request and every response by half of `round_trip`.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        *self.round_trip.lock() = round_trip;
+    }
+
     /// Number of messages delivered so far.
     pub fn delivered(&self) -> u64 {
         self.delivered.load(Ordering::Relaxed)
@@ -79,6 +85,21 @@ impl MemoryNetwork {
 
     fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.cut.lock().contains(&(from, to))
+    }
+
+    /// Takes a message from one node to another. A lost one fails when the partition heals, like a broken connection.
+    async fn carry(&self, from: NodeId, to: NodeId) -> Result<(), TransportError> {
+        if self.is_cut(from, to) {
+            while self.is_cut(from, to) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            return Err(TransportError::Timeout);
+        }
+        let delay = *self.round_trip.lock() / 2;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(())
     }
 }
 
@@ -97,22 +118,22 @@ impl Transport for MemoryTransport {
         let (network, node) = (self.network.clone(), self.node);
         Box::pin(async move {
             let exchange = async {
-                if network.is_cut(node, target) {
-                    std::future::pending::<()>().await;
-                }
+                network.carry(node, target).await?;
                 let host = network.hosts.lock().get(&target).cloned();
                 let host = host.ok_or_else(|| TransportError::Unreachable(format!("{target} is down")))?;
                 network.delivered.fetch_add(1, Ordering::Relaxed);
                 let response = host.handle(message).await;
-                if network.is_cut(target, node) {
-                    std::future::pending::<()>().await;
-                }
+                network.carry(target, node).await?;
                 response.map_err(|error: HandleError| TransportError::Rejected(error.to_string()))
             };
             tokio::time::timeout(timeout, exchange)
                 .await
                 .unwrap_or(Err(TransportError::Timeout))
         })
+    }
+
+    fn slack(&self) -> Duration {
+        3 * *self.network.round_trip.lock()
     }
 }
 

@@ -1,7 +1,10 @@
 //! Implements openraft's network traits on top of the node's [`Transport`].
+//!
+//! The timeouts that openraft suggests are ignored. They are a fraction of a heartbeat interval, and a reply that is
+//! dropped for being late can renew no lease and win no election (INV-194).
 
 use crate::adapter::commit_notice::{NoticeFilter, Urgency};
-use crate::adapter::elections::{VOTE_TIMEOUT, VotePause};
+use crate::adapter::elections::VotePause;
 use crate::adapter::state_machine::MachineShared;
 use crate::adapter::types::{self, LeaderId, LogId, Membership, RaftVote, Types};
 use crate::group::log_reversion::AckedIndexes;
@@ -28,8 +31,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
-/// The timeout of a large append grows up to this factor.
-const APPEND_TIMEOUTS_MAX: usize = 8;
+/// An append gets a second more for each multiple of this size.
+const APPEND_BYTES_PER_SECOND_MIN: usize = 1 << 20;
 
 /// A group's connection factory.
 #[derive(Clone)]
@@ -92,13 +95,9 @@ impl Connection {
             .unwrap_or(Err(TransportError::Timeout))
     }
 
-    async fn rpc(
-        &self,
-        kind: MessageKind,
-        action: RPCTypes,
-        body: Bytes,
-        timeout: Duration,
-    ) -> Result<Bytes, RPCError<Types>> {
+    async fn rpc(&self, kind: MessageKind, action: RPCTypes, body: Bytes) -> Result<Bytes, RPCError<Types>> {
+        let transfer = Duration::from_secs((body.len() / APPEND_BYTES_PER_SECOND_MIN) as u64);
+        let timeout = self.network.settings.reply_timeout() + transfer;
         self.send(kind, body, timeout)
             .await
             .map_err(|error| self.rpc_error(error, action, timeout))
@@ -125,7 +124,7 @@ impl Connection {
             entries: Vec::new(),
             leader_commit: None,
         };
-        let option = RPCOption::new(Duration::from_millis(self.network.settings.snapshot_chunk_timeout_ms));
+        let option = RPCOption::new(self.network.settings.reply_timeout());
         match self.append_entries(request, option).await {
             Ok(Ok(_)) => Ok(SnapshotResponse::new(vote)),
             Ok(Err(AppendError::HigherVote(higher))) => Ok(SnapshotResponse::new(higher)),
@@ -178,24 +177,12 @@ impl RaftNetworkV2<Types> for Connection {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let body = wire::encode_append(&rpc);
-        // openraft allows one heartbeat interval for any append. That suits heartbeats, but entries wait for the
-        // follower's disk. Timing out on a slow sync would resend the same entries and slow the disk further.
-        let timeout = if rpc.entries.is_empty() {
-            option.soft_ttl()
-        } else {
-            // An entry with attached files is several times as large as a usual message.
-            let settings = &self.network.settings;
-            let messages = (body.len() / settings.append_bytes_max).clamp(1, APPEND_TIMEOUTS_MAX);
-            Duration::from_millis(settings.append_timeout_ms * messages as u64)
-        };
         let acknowledged = &self.network.acknowledged;
         let was_acked = acknowledged.has_acked(self.target, &rpc);
-        let reply = self
-            .rpc(MessageKind::Append, RPCTypes::AppendEntries, body, timeout)
-            .await?;
+        let reply = self.rpc(MessageKind::Append, RPCTypes::AppendEntries, body).await?;
         let is_behind = wire::says_behind(&reply);
         let response = wire::decode_append_ack(reply).map_err(malformed)?;
         acknowledged.set_behind(self.target, is_behind);
@@ -238,12 +225,7 @@ impl RaftNetworkV2<Types> for Connection {
             return Ok(VoteResponse::new(rpc.vote, None, false));
         }
         let reply = self
-            .rpc(
-                MessageKind::Vote,
-                RPCTypes::Vote,
-                wire::encode_vote_request(&rpc),
-                VOTE_TIMEOUT,
-            )
+            .rpc(MessageKind::Vote, RPCTypes::Vote, wire::encode_vote_request(&rpc))
             .await?;
         wire::decode_vote_response(reply).map_err(malformed)
     }
@@ -251,19 +233,14 @@ impl RaftNetworkV2<Types> for Connection {
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         // Every election after a timeout starts with a pre-vote.
         if self.network.vote_pause.is_active() {
             return Ok(VoteResponse::new(RaftVote::new(0, 0), None, false));
         }
         let reply = self
-            .rpc(
-                MessageKind::PreVote,
-                RPCTypes::Vote,
-                wire::encode_vote_request(&rpc),
-                option.soft_ttl(),
-            )
+            .rpc(MessageKind::PreVote, RPCTypes::Vote, wire::encode_vote_request(&rpc))
             .await?;
         wire::decode_vote_response(reply).map_err(malformed)
     }
@@ -290,16 +267,11 @@ impl RaftNetworkV2<Types> for Connection {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let body = wire::encode_transfer(&req);
         let reply = self
-            .rpc(
-                MessageKind::TransferLeader,
-                RPCTypes::TransferLeader,
-                body,
-                option.soft_ttl(),
-            )
+            .rpc(MessageKind::TransferLeader, RPCTypes::TransferLeader, body)
             .await?;
         wire::decode_transfer_ack(reply).map_err(malformed)
     }

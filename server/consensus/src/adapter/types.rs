@@ -224,12 +224,12 @@ fn read_ids(reader: &mut Reader) -> Result<BTreeSet<u64>, Malformed> {
 
 /// Derives openraft's configuration from the settings.
 pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Config, ConsensusError> {
-    let (election_timeout_min, election_timeout_max) = settings.election_timeouts_ms();
     let config = openraft::Config {
         cluster_name: "tidemark".to_string(),
         heartbeat_interval: settings.heartbeat_ms,
-        election_timeout_min,
-        election_timeout_max,
+        // With its timers off, these only set its lease; see `group::leader_contact`.
+        election_timeout_min: settings.proposal_lease_ms() - 1,
+        election_timeout_max: settings.proposal_lease_ms(),
         max_payload_entries: settings.append_entries_max,
         install_snapshot_timeout: settings.snapshot_install_timeout_ms,
         // Snapshots are metadata only; checkpoints are created when a follower needs one. Housekeeping decides what to
@@ -237,9 +237,8 @@ pub(crate) fn config(settings: &crate::ConsensusSettings) -> Result<openraft::Co
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // Each replica turns its elections on once it knows that it may campaign; see `group::candidacy`.
+        // The host starts the elections and requests the heartbeats; see `group::timers`.
         enable_elect: false,
-        // The host requests the heartbeats; see `group::timers`.
         enable_tick: false,
         // After a restart the state machine is behind the log, so a former leader must win a new election.
         enable_leader_restore: Some(false),

@@ -9,7 +9,7 @@
 
 use crate::adapter::types::{self, RaftVote, Types};
 use crate::error::ConsensusError;
-use crate::group::{Group, GroupInner};
+use crate::group::Group;
 use crate::transport::MessageKind;
 use crate::types::LogPosition;
 use bytes::Bytes;
@@ -28,35 +28,14 @@ pub(crate) struct Candidacy {
     floor: Option<LogPosition>,
     /// See [`Group::set_electable`].
     withdrawn: bool,
-    /// The replica leads, hears its leader or is quiescent. It still campaigns on request.
-    is_timer_off: bool,
-}
-
-impl Candidacy {
-    fn may_campaign(&self) -> bool {
-        self.floor.is_none() && !self.withdrawn
-    }
-}
-
-impl GroupInner {
-    fn change_candidacy(&self, change: impl FnOnce(&mut Candidacy)) {
-        let mut candidacy = self.candidacy.lock();
-        change(&mut candidacy);
-        let on = candidacy.may_campaign() && !candidacy.is_timer_off;
-        let switches = self.raft.runtime_config();
-        // Setting the switch wakes openraft's task, and the host calls this on every tick.
-        if switches.is_elect_enabled() != on {
-            switches.elect(on);
-        }
-    }
-
-    /// Turns the election timer on or off. It stays off while the replica may not campaign (INV-55).
-    pub(super) fn set_election_timer(&self, on: bool) {
-        self.change_candidacy(|candidacy| candidacy.is_timer_off = !on);
-    }
 }
 
 impl Group {
+    pub(super) fn may_campaign(&self) -> bool {
+        let candidacy = self.inner.candidacy.lock();
+        candidacy.floor.is_none() && !candidacy.withdrawn && !self.is_quiescent()
+    }
+
     /// True from a reset of this replica until its log is again as recent as the one that was discarded (INV-55).
     pub fn is_abstaining(&self) -> bool {
         self.inner.candidacy.lock().floor.is_some()
@@ -65,29 +44,43 @@ impl Group {
     /// With `false`, the replica starts no election until it is restarted. It still votes, keeps a leadership that it
     /// has, and accepts a leader transfer. If its log is the only complete one, the group has no leader meanwhile.
     pub fn set_electable(&self, electable: bool) {
-        let change = |candidacy: &mut Candidacy| candidacy.withdrawn = !electable;
-        self.inner.change_candidacy(change);
+        self.inner.candidacy.lock().withdrawn = !electable;
     }
 
     /// Starts an election now, with a pre-vote, unless the replica abstains, is not electable or has a live leader. It
     /// does not wait for the result. An election in term 1 always fails; see [`Group::initialize`].
     pub fn campaign(&self) -> BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
-            if !self.inner.candidacy.lock().may_campaign() || self.is_quiescent() {
+            if !self.may_campaign() {
                 return Ok(());
             }
-            let triggered = self.inner.raft.trigger().elect(true).await;
+            let triggered = self.pre_vote_unless_leased().await;
             triggered.map_err(|fatal| self.stopped_error(&fatal))
         })
     }
 
-    /// Turns elections on, at once or when the log has regained its floor.
+    /// A sole voter has no leader to wait for.
+    async fn campaign_if_alone(self) {
+        let own = self.inner.node.0;
+        let raft = &self.inner.raft;
+        let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([own]));
+        if matches!(is_alone.await, Ok(true)) {
+            // It fails only if the replica has stopped.
+            let _ = self.campaign().await;
+        }
+    }
+
+    /// Allows elections, at once or when the log has regained its floor.
     pub(super) fn start_elections(&self) {
         let state = self.inner.log.state(self.inner.id);
         let floor = if state.is_below_floor() { state.floor } else { None };
         let floor = mutant!(FloorIgnored => None, else floor);
-        self.inner.change_candidacy(|candidacy| candidacy.floor = floor);
+        self.inner.candidacy.lock().floor = floor;
         if floor.is_none() {
+            // A replica without a vote is new, and `initialize` starts its first election.
+            if state.vote.is_some() {
+                tokio::spawn(self.clone().campaign_if_alone());
+            }
             return;
         }
         let (group, mut metrics) = (Arc::downgrade(&self.inner), self.inner.raft.metrics());
@@ -98,7 +91,8 @@ impl Group {
             while let Some(inner) = group.upgrade() {
                 let state = inner.log.state(inner.id);
                 if !state.is_below_floor() {
-                    return inner.change_candidacy(|candidacy| candidacy.floor = None);
+                    inner.candidacy.lock().floor = None;
+                    return;
                 }
                 // A quiescent leader would never notice the reset. It is the one that this replica last followed.
                 if let Some(vote) = state.vote.filter(|vote| is_due && vote.node != inner.node) {

@@ -175,7 +175,7 @@ impl Group {
 
     /// The limit of each step of a follower's refresh. It is short because another replica can serve the read.
     fn refresh_timeout(&self) -> Duration {
-        Duration::from_millis(self.inner.settings.read_timeout_ms / 4)
+        Duration::from_millis(self.inner.settings.read_timeout_ms / 4) + self.slack()
     }
 }
 

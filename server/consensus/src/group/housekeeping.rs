@@ -77,7 +77,7 @@ impl Group {
             tracing::debug!(group = %inner.id, %error, "log not purged in this round");
         }
         inner.publish();
-        self.maybe_quiesce().await;
+        self.maybe_quiesce();
     }
 
     /// Keeps the usual tail only beyond `wanted`.

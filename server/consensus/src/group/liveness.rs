@@ -1,25 +1,39 @@
-//! Node liveness for quiescent groups: coalesced heartbeats, liveness epochs, and the tick clock.
+//! Node liveness: coalesced heartbeats, liveness epochs, and the tick clock.
 //!
-//! A node with quiescent leaders sends one coalesced heartbeat per interval to each node that hosts their followers.
+//! A node sends one coalesced heartbeat per interval to each node that hosts followers of its leaders. It does so from
+//! a thread of its own and awaits no reply, so neither its load nor the round trip widens the gaps (INV-195).
+//!
 //! The heartbeat carries the sender's liveness epoch. The epoch changes when the node restarts. It also changes when a
 //! leader with quiescent followers stops or steps down, and knows of no new leader. The followers then stop waiting for
 //! a leader that no longer exists.
 //!
-//! Timeouts count ticks (a third of the heartbeat interval), so a process pause does not expire them.
+//! Timeouts count ticks (a third of the heartbeat interval), so neither a pause nor an overload of the receiver
+//! expires them. A node whose heartbeats have come late in the last minute gets a margin on top.
 
 use crate::codec;
+use crate::group::leader_contact::STALL_TIMEOUTS;
 use crate::settings::ConsensusSettings;
-use crate::transport::{MessageKind, RaftMessage};
+use crate::transport::{MessageKind, RaftMessage, Transport};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
+use tidemark_runtime::{SharedClock, next_tick};
 
 /// Ticks between two coalesced heartbeats.
 pub(super) const TICKS_PER_HEARTBEAT: u64 = 3;
+/// A late heartbeat earns its node a margin of this many times its delay.
+const MARGIN_FACTOR: u64 = 3;
+/// The largest margin, 1.5 s by default. It bounds the time to replace the leaders of a slow node that has failed.
+const MARGIN_TICKS_MAX: u64 = 30;
+/// A margin loses one tick in this many, so the largest lasts a minute.
+const MARGIN_DECAY_TICKS: u64 = 40;
+/// A longer gap earns no margin: the node was cut off, or led nothing here.
+const OUTAGE_TICKS: u64 = 60;
 
 /// This node's liveness epoch and tick count, and the last heartbeat received from each other node.
 pub(crate) struct NodeLiveness {
@@ -32,6 +46,8 @@ pub(crate) struct NodeLiveness {
     heard: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
     /// True if another node's epoch has changed since the last tick.
     has_new_epoch: AtomicBool,
+    /// The nodes that host followers of this node's leaders.
+    targets: Mutex<BTreeSet<NodeId>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +55,8 @@ pub(super) struct LastHeartbeat {
     pub(super) epoch: u64,
     /// The local tick at which it was received.
     pub(super) at: u64,
+    /// The tick at which the node's margin will have decayed to nothing.
+    margin_ends_at: u64,
 }
 
 /// A node and its liveness epoch, encoded as `node u64 | epoch u64`.
@@ -56,6 +74,7 @@ impl NodeLiveness {
             ticks: AtomicU64::new(0),
             heard: Mutex::default(),
             has_new_epoch: AtomicBool::new(false),
+            targets: Mutex::default(),
         }
     }
 
@@ -80,15 +99,39 @@ impl NodeLiveness {
     }
 
     pub(super) fn record(&self, sender: NodeEpoch) {
-        let heard = LastHeartbeat {
+        let now = self.now();
+        let first = LastHeartbeat {
             epoch: sender.epoch,
-            at: self.now(),
+            at: now,
+            margin_ends_at: 0,
         };
         // Bounded by the number of nodes: the sender's ID is checked before its message gets here.
-        let before = self.heard.lock().insert(sender.node, heard);
-        if before.is_some_and(|before| before.epoch != sender.epoch) {
+        let mut heard = self.heard.lock();
+        let last = heard.entry(sender.node).or_insert(first);
+        let gap = now.saturating_sub(last.at);
+        last.at = last.at.max(now);
+        if last.epoch != sender.epoch {
+            last.epoch = sender.epoch;
             self.has_new_epoch.store(true, Ordering::SeqCst);
+        } else if gap <= OUTAGE_TICKS {
+            // The ticks of two nodes are not in phase, so a punctual heartbeat may seem one tick late.
+            let margin = (gap.saturating_sub(TICKS_PER_HEARTBEAT + 1) * MARGIN_FACTOR).min(MARGIN_TICKS_MAX);
+            last.margin_ends_at = last.margin_ends_at.max(now + margin * MARGIN_DECAY_TICKS);
         }
+    }
+
+    /// True if the node's last heartbeat is more recent than the timeout and the node's margin.
+    pub(super) fn is_live(&self, node: NodeId, timeout_ticks: u64) -> bool {
+        let now = self.now();
+        self.last_heard(node).is_some_and(|heard| {
+            let margin = heard.margin_ends_at.saturating_sub(now) / MARGIN_DECAY_TICKS;
+            now.saturating_sub(heard.at) < timeout_ticks + margin
+        })
+    }
+
+    /// Sets the nodes that get the coalesced heartbeats.
+    pub(crate) fn set_targets(&self, targets: BTreeSet<NodeId>) {
+        *self.targets.lock() = targets;
     }
 
     pub(super) fn last_heard(&self, node: NodeId) -> Option<LastHeartbeat> {
@@ -124,12 +167,39 @@ impl NodeEpoch {
     }
 }
 
-/// Wraps the body of a coalesced heartbeat, which belongs to no group.
-pub(crate) fn heartbeat_message(body: Bytes) -> RaftMessage {
-    RaftMessage {
-        group: GroupId(0),
-        kind: MessageKind::CoalescedHeartbeat,
-        body,
+/// Sends the coalesced heartbeats until the host is dropped. They pause once the host's tick has stood still for
+/// [`STALL_TIMEOUTS`] election timeouts, because the quiescent followers of a frozen node have no other way to notice.
+pub(crate) async fn send_heartbeats(
+    liveness: Weak<NodeLiveness>,
+    transport: Arc<dyn Transport>,
+    settings: Arc<ConsensusSettings>,
+    clock: SharedClock,
+) {
+    let interval = Duration::from_millis(settings.heartbeat_ms);
+    let stalled_max = u64::from(STALL_TIMEOUTS) * settings.election_timeout_max_ms / settings.heartbeat_ms;
+    let mut last_tick = 0;
+    let mut stalled = 0;
+    loop {
+        next_tick(&clock, interval).await;
+        let Some(liveness) = liveness.upgrade() else { return };
+        let tick = liveness.now();
+        stalled = if tick == last_tick { stalled + 1 } else { 0 };
+        last_tick = tick;
+        if stalled > stalled_max {
+            continue;
+        }
+        let mut body = Vec::new();
+        liveness.node_epoch().put(&mut body);
+        let message = RaftMessage {
+            group: GroupId(0),
+            kind: MessageKind::CoalescedHeartbeat,
+            body: body.into(),
+        };
+        let targets = liveness.targets.lock().clone();
+        for node in targets {
+            // Best effort: followers that miss heartbeats time out.
+            tokio::spawn(transport.send(node, message.clone(), settings.reply_timeout()));
+        }
     }
 }
 

@@ -45,29 +45,14 @@ impl Group {
                     ));
                 }
                 let was_abstaining = self.is_abstaining();
-                let arrived = self.inner.liveness.now();
                 let response = self.append(request).await.map_err(failed)?;
-                if !matches!(response, AppendAck::HigherVote(_)) {
-                    self.inner.timers.heard_leader(arrived);
-                }
                 let ack = wire::encode_append_ack(&response);
                 let is_behind = was_abstaining || self.apply_lag() > APPLY_LAG_BEHIND;
                 Ok(if is_behind { wire::mark_behind(&ack) } else { ack })
             }
-            MessageKind::Vote => {
+            MessageKind::Vote | MessageKind::PreVote => {
                 let request = wire::decode_vote_request(message.body).map_err(malformed)?;
-                let response = match self.refusal(&request) {
-                    Some(refusal) => refusal,
-                    None => raft.vote(request).await.map_err(failed)?,
-                };
-                Ok(wire::encode_vote_response(&response))
-            }
-            MessageKind::PreVote => {
-                let request = wire::decode_vote_request(message.body).map_err(malformed)?;
-                let response = match self.refusal(&request) {
-                    Some(refusal) => refusal,
-                    None => raft.pre_vote(request).await.map_err(failed)?,
-                };
+                let response = self.handle_vote(message.kind, request).await.map_err(failed)?;
                 Ok(wire::encode_vote_response(&response))
             }
             MessageKind::TransferLeader => {
@@ -76,6 +61,7 @@ impl Group {
                 if is_target && self.is_abstaining() {
                     return Err(HandleError::Failed("the replica is catching up".to_owned()));
                 }
+                self.inner.heard_transfer(*request.from_leader());
                 let from_term = request.from_leader().leader_id.term;
                 let response = raft.handle_transfer_leader(request).await;
                 let response = response.map_err(|fatal| HandleError::Failed(fatal.to_string()))?;
@@ -103,6 +89,7 @@ impl Group {
     /// needlessly. So a delayed heartbeat is acknowledged as soon as this replica is known to still follow that leader
     /// and to have the heartbeat's previous entry on disk ([`holds_on_disk`]).
     pub(crate) async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<AppendAck, RaftError<Types>> {
+        self.inner.heard_leader(request.vote).await;
         let raft = self.inner.raft.clone();
         if !request.entries.is_empty() {
             return raft.append_entries(request).await.map(AppendAck::of);

@@ -1,8 +1,8 @@
 //! [`Group`], the handle to this node's replica of one Raft group, and the replica's shutdown.
 //!
 //! Its operations are split by responsibility: `propose`, `read`, `freshness`, `membership`, `transfer_leader` and
-//! `status` serve callers; `messages`, `install`, `housekeeping`, `retention`, `timers` and `quiesce` are driven by the
-//! host.
+//! `status` serve callers; `messages`, `install`, `housekeeping`, `retention`, `timers`, `leader_contact` and `quiesce`
+//! are driven by the host.
 
 pub(crate) mod admission;
 pub(crate) mod batch_slots;
@@ -11,6 +11,7 @@ pub(crate) mod force;
 pub(crate) mod freshness;
 mod housekeeping;
 mod install;
+pub(crate) mod leader_contact;
 pub(crate) mod liveness;
 pub(crate) mod log_reversion;
 mod membership;
@@ -34,6 +35,7 @@ use crate::group::admission::Admission;
 use crate::group::batch_slots::BatchSlots;
 use crate::group::candidacy::Candidacy;
 use crate::group::freshness::Freshness;
+use crate::group::leader_contact::LeaderContact;
 use crate::group::liveness::NodeLiveness;
 use crate::group::log_reversion::AckedIndexes;
 use crate::group::quiesce::Quiescence;
@@ -53,6 +55,7 @@ use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
 type Raft = openraft::Raft<Types, Machine>;
@@ -82,6 +85,7 @@ pub(crate) struct GroupInner {
     pub(crate) batch_slots: Arc<BatchSlots>,
     pub(crate) urgency: Arc<Urgency>,
     pub(crate) timers: Timers,
+    pub(crate) leader_contact: LeaderContact,
     /// A stop was requested. If the Raft task ends without one, that is a fault.
     pub(crate) stopped: Arc<AtomicBool>,
     pub(crate) transport: Arc<dyn Transport>,
@@ -105,6 +109,11 @@ impl Group {
     /// The group's ID.
     pub fn id(&self) -> GroupId {
         self.inner.id
+    }
+
+    /// See [`Transport::slack`].
+    pub fn slack(&self) -> Duration {
+        self.inner.transport.slack()
     }
 
     /// Stops the replica and closes its state machine. The log is kept.

@@ -66,6 +66,11 @@ impl Group {
         }
         let admitted = inner.admission.admit(command.len()).ok_or(ProposeError::Busy)?;
         self.wake_for_proposal().await.map_err(to_propose_error)?;
+        // openraft's lease lasts for seconds. A rejection is of more use to the caller than an unknown outcome.
+        let leadership = self.leadership();
+        if leadership.is_leader() && leadership.leader.is_none() {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
         let (reply, response) = Reply::new(Some(admitted));
         let request = inner.raft.write(OpaqueBytes(command)).responder(reply);
         let sent = match term {

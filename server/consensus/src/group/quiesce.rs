@@ -115,8 +115,6 @@ pub(crate) struct Quiescence {
     has_quiescent_followers: AtomicBool,
     /// Consecutive checks that found such a leadership ended, and no successor.
     leaderless_checks: AtomicU64,
-    /// The follower has woken and is waiting for its random delay, before which its timers must not start.
-    is_delaying: AtomicBool,
     /// Counts activity on this replica.
     activity: AtomicU64,
     /// The tick at which it last woke.
@@ -139,7 +137,6 @@ impl Quiescence {
             confirmed: AtomicU64::new(0),
             has_quiescent_followers: AtomicBool::new(false),
             leaderless_checks: AtomicU64::new(0),
-            is_delaying: AtomicBool::new(false),
             activity: AtomicU64::new(0),
             woke_at: AtomicU64::new(0),
             state: Mutex::new(State::Awake),
@@ -210,7 +207,7 @@ impl GroupInner {
     /// Records activity and wakes the replica. Call it before doing the work, so that the group cannot quiesce
     /// concurrently.
     pub(crate) fn touch(&self) {
-        // Sequentially consistent: either this call sees the quiescent flag, or `maybe_quiesce` sees the new count.
+        // Sequentially consistent: either this call sees the quiescent flag, or `quiesce` sees the new count.
         self.quiescence.activity.fetch_add(1, Ordering::SeqCst);
         if self.quiescence.is_quiescent() {
             self.wake();
@@ -224,25 +221,13 @@ impl GroupInner {
         }
     }
 
-    /// Sets the state. A replica that wakes leaves its election timer to the host's next tick: the timeout has long
-    /// expired, so it would campaign before it has handled the message that woke it.
     fn set_state(&self, state: &mut MutexGuard<'_, State>, to: State) {
         let quiescent = !matches!(to, State::Awake);
-        if quiescent {
-            self.set_election_timer(false);
-        } else {
+        if !quiescent {
             self.quiescence.woke_at.store(self.liveness.now(), Ordering::SeqCst);
         }
         **state = to;
         self.quiescence.quiescent.store(quiescent, Ordering::SeqCst);
-    }
-
-    /// Turns the election timer on or off, unless quiescence controls it. See `timers`.
-    pub(super) fn set_election_timer_if_awake(&self, on: bool) {
-        let state = self.quiescence.state.lock();
-        if matches!(*state, State::Awake) && !self.quiescence.is_delaying.load(Ordering::SeqCst) {
-            self.set_election_timer(on);
-        }
     }
 
     /// True if the replica has been awake for `time`. A leader has then sent heartbeats throughout, unless its task is
@@ -268,10 +253,10 @@ impl GroupInner {
         let status = build_status(&self.status_source(), metrics);
         let members = metrics.membership_config.membership();
         // Quiescing with an unresponsive follower would only time out.
-        let lease = self.settings.lease();
+        let recently = self.settings.lease() + self.transport.slack();
         let is_responsive = |node: &NodeId| {
             let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&node.0)).copied();
-            heard.flatten().is_some_and(|at| at.elapsed() < lease)
+            heard.flatten().is_some_and(|at| at.elapsed() < recently)
         };
         let followers: Vec<NodeId> = members
             .nodes()
@@ -315,7 +300,7 @@ impl GroupInner {
             }
             State::Following(following) => match self.liveness.last_heard(following.leader.node) {
                 Some(heard) if heard.epoch != following.leader.epoch => TickOutcome::EpochChanged,
-                Some(heard) if self.liveness.now() - heard.at < timeout_ticks => TickOutcome::Nothing,
+                _ if self.liveness.is_live(following.leader.node, timeout_ticks) => TickOutcome::Nothing,
                 _ => TickOutcome::LeaderTimedOut,
             },
         }
@@ -346,7 +331,7 @@ impl GroupInner {
     }
 
     pub(super) fn send_detached(&self, to: NodeId, kind: MessageKind, body: Bytes) {
-        let timeout = Duration::from_millis(2 * self.settings.heartbeat_ms);
+        let timeout = self.settings.reply_timeout();
         let message = RaftMessage {
             group: self.id,
             kind,
@@ -375,7 +360,7 @@ impl Group {
     }
 
     /// Quiesces the group if it has been idle for long enough. Called in each housekeeping round.
-    pub(crate) async fn maybe_quiesce(&self) {
+    pub(crate) fn maybe_quiesce(&self) {
         let inner = &self.inner;
         let (after_ms, round_ms) = (inner.settings.quiesce_after_ms, inner.settings.housekeeping_ms);
         if after_ms == 0 || inner.quiescence.is_quiescent() {
@@ -388,6 +373,13 @@ impl Group {
         let Some((heartbeat, followers)) = inner.last_heartbeat() else {
             return;
         };
+        // On a slow link, the two round trips would hold up the housekeeping of the other groups.
+        tokio::spawn(self.clone().quiesce(activity, heartbeat, followers));
+    }
+
+    /// Quiesces the group, unless its count of `activity` changes or a follower does not agree.
+    async fn quiesce(self, activity: u64, heartbeat: AppendEntriesRequest<Types>, followers: Vec<NodeId>) {
+        let inner = &self.inner;
         if !self.quorum_confirms().await {
             return;
         }
@@ -446,7 +438,7 @@ impl Group {
     /// During a leader transfer the leader stops responding and sends no heartbeats, so that the followers hold an
     /// election if the target does not take over. Quiesce requests would act as heartbeats and prevent that forever.
     async fn quorum_confirms(&self) -> bool {
-        let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms);
+        let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms) + self.slack();
         matches!(self.confirm_by_heartbeat(timeout).await, Some(Ok(())))
     }
 
@@ -456,7 +448,7 @@ impl Group {
         inner.liveness.node_epoch().put(&mut body);
         body.extend_from_slice(&wire::encode_append(heartbeat));
         let body = Bytes::from(body);
-        let timeout = Duration::from_millis(inner.settings.heartbeat_ms);
+        let timeout = Duration::from_millis(inner.settings.heartbeat_ms) + self.slack();
         let requests = followers.iter().map(|follower| {
             let message = RaftMessage {
                 group: inner.id,
@@ -534,11 +526,10 @@ impl Group {
     /// Renews the lease if the leader's node is live, as the leader's heartbeats would have. Then wakes the whole
     /// group.
     async fn renew_lease_and_wake(&self, following: Following) {
-        let heard = self.inner.liveness.last_heard(following.leader.node);
         // Only within one lease of the last coalesced heartbeat: followers that have lost their leader must not block
         // each other's election.
         let lease = to_ticks(self.inner.settings.lease(), &self.inner.settings);
-        if heard.is_some_and(|heard| self.inner.liveness.now() - heard.at < lease) {
+        if self.inner.liveness.is_live(following.leader.node, lease) {
             let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms);
             let _ = tokio::time::timeout(timeout, self.append(following.heartbeat)).await;
         }
@@ -547,34 +538,19 @@ impl Group {
             .send_detached(following.leader.node, MessageKind::Wake, Bytes::new());
     }
 
-    /// Wakes a follower whose leader's node has timed out. It campaigns after the random `delay`, to avoid split votes.
-    fn wake_and_campaign(&self, delay: Duration) {
-        let following = {
-            let mut state = self.inner.quiescence.state.lock();
-            let State::Following(following) = &*state else {
-                return;
-            };
-            let following = following.clone();
-            // The replica counts as awake from here on; only its timers start later.
-            *state = State::Awake;
-            self.inner.quiescence.is_delaying.store(true, Ordering::SeqCst);
-            self.inner.quiescence.quiescent.store(false, Ordering::SeqCst);
-            following
-        };
-        self.inner
-            .send_detached(following.leader.node, MessageKind::Wake, Bytes::new());
-        let group = self.clone();
-        tokio::spawn(async move {
-            tokio::time::sleep(delay).await;
-            group.inner.quiescence.is_delaying.store(false, Ordering::SeqCst);
-            group.inner.set_election_timer_if_awake(true);
-        });
+    /// Wakes a follower whose leader's node has timed out. Its next tick starts the campaign.
+    fn wake_without_leader(&self) {
+        if let Some(following) = self.inner.following() {
+            self.inner.wake();
+            self.inner
+                .send_detached(following.leader.node, MessageKind::Wake, Bytes::new());
+        }
     }
 
     /// Runs one tick of a quiescent replica, and adds the nodes that need a coalesced heartbeat to `targets`.
-    fn tick_quiescent(&self, jitter: impl FnOnce() -> f64, targets: &mut BTreeSet<NodeId>) {
+    fn tick_quiescent(&self, targets: &mut BTreeSet<NodeId>) {
         let settings = &self.inner.settings;
-        let (shortest, longest) = settings.election_timeout_range();
+        let (shortest, _) = settings.election_timeout_range();
         match self.inner.tick_outcome(to_ticks(shortest, settings)) {
             TickOutcome::Nothing => {}
             TickOutcome::SendHeartbeats(followers) => targets.extend(followers),
@@ -585,7 +561,7 @@ impl Group {
                     tokio::spawn(async move { group.renew_lease_and_wake(following).await });
                 }
             }
-            TickOutcome::LeaderTimedOut => self.wake_and_campaign((longest - shortest).mul_f64(jitter())),
+            TickOutcome::LeaderTimedOut => self.wake_without_leader(),
         }
     }
 
@@ -610,17 +586,17 @@ impl Group {
             return quiescence.leaderless_checks.store(0, Ordering::Relaxed);
         }
         let checks = quiescence.leaderless_checks.fetch_add(1, Ordering::Relaxed);
-        if checks >= SUCCESSOR_CHECKS || self.inner.has_successor() || self.fault().is_some() {
+        let slack_checks = to_ticks(self.slack(), &self.inner.settings) / TICKS_PER_HEARTBEAT;
+        if checks >= SUCCESSOR_CHECKS + slack_checks || self.inner.has_successor() || self.fault().is_some() {
             self.end_quiescence();
         }
     }
 }
 
 impl NodeLiveness {
-    /// Ticks all groups. Returns the nodes that are due a coalesced heartbeat, and its body. `jitter` returns values in
-    /// `0.0..1.0`.
-    pub(crate) fn tick(&self, groups: &[Group], mut jitter: impl FnMut() -> f64) -> (Vec<NodeId>, Bytes) {
-        let mut targets = BTreeSet::new();
+    /// Ticks all quiescent groups, and updates the targets of the coalesced heartbeats. `targets` are the nodes with
+    /// followers of awake leaders.
+    pub(crate) fn tick(&self, groups: &[Group], mut targets: BTreeSet<NodeId>) {
         let is_heartbeat = self.now().is_multiple_of(TICKS_PER_HEARTBEAT);
         for group in groups {
             // Followers learn what a leader's tick finds only from the next heartbeat.
@@ -629,15 +605,12 @@ impl NodeLiveness {
             }
             group.check_leadership();
             if group.is_quiescent() {
-                group.tick_quiescent(&mut jitter, &mut targets);
+                group.tick_quiescent(&mut targets);
             }
         }
-        if !is_heartbeat {
-            targets.clear();
+        if is_heartbeat {
+            self.set_targets(targets);
         }
-        let mut body = Vec::new();
-        self.node_epoch().put(&mut body);
-        (targets.into_iter().collect(), body.into())
     }
 }
 

@@ -112,7 +112,6 @@ fn timeouts_are_counted_in_ticks() {
     liveness.record(sender(9));
     for _ in 0..5 {
         liveness.advance(&settings);
-        assert!(liveness.tick(&[], || 0.0).0.is_empty(), "no group is quiescent");
     }
     assert_eq!(liveness.now() - liveness.last_heard(NodeId(3)).unwrap().at, 5);
 }
@@ -130,4 +129,30 @@ fn groups_are_ticked_for_heartbeats_timeouts_and_new_epochs() {
     );
     liveness.record(sender(10));
     assert_eq!(needed(19..=21), [19, 21]);
+}
+
+/// INV-195
+#[test]
+fn late_heartbeats_earn_a_bounded_margin_that_decays() {
+    let settings = ConsensusSettings::default();
+    let tolerated_after = |gaps: &[u64]| {
+        let liveness = NodeLiveness::new(NodeId(1), 1);
+        liveness.record(sender(9));
+        for gap in gaps {
+            for _ in 0..*gap {
+                liveness.advance(&settings);
+            }
+            liveness.record(sender(9));
+        }
+        let began = liveness.now();
+        while liveness.is_live(NodeId(3), 12) {
+            liveness.advance(&settings);
+        }
+        liveness.now() - began
+    };
+    assert_eq!(tolerated_after(&[3, 4, 2]), 12);
+    assert_eq!(tolerated_after(&[8]), 23);
+    assert_eq!(tolerated_after(&[50]), 41);
+    assert_eq!(tolerated_after(&[200]), 12, "an outage");
+    assert_eq!(tolerated_after(&[vec![50], vec![3; 400]].concat()), 12);
 }

@@ -67,7 +67,7 @@ impl Group {
             return Ok(());
         }
         let quiesce_count = self.inner.quiescence.quiesce_count();
-        let timeout = Duration::from_millis(self.inner.settings.read_timeout_ms);
+        let timeout = Duration::from_millis(self.inner.settings.read_timeout_ms) + self.slack();
         let Some(response) = self.confirm_by_heartbeat(timeout).await else {
             // The Raft task is blocked, so this replica is not leading, even if its last metrics claim so. Redirect the
             // caller.

@@ -82,7 +82,7 @@ impl Group {
             kind: MessageKind::ReplicatedIndex,
             body: Bytes::new(),
         };
-        let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms);
+        let timeout = Duration::from_millis(self.inner.settings.heartbeat_ms) + self.slack();
         let response = self.inner.transport.send(leader?, message, timeout).await.ok()?;
         let mut reader = Reader::new(&response);
         Some(Need {

@@ -3,6 +3,8 @@
 use crate::adapter::state_machine::MachineShared;
 use crate::adapter::types::{self, Types};
 use crate::error::ConsensusError;
+use crate::group::leader_contact::STALL_TIMEOUTS;
+use crate::group::liveness::to_ticks;
 use crate::group::{Group, GroupInner};
 use crate::metrics::ConsensusMetrics;
 use crate::types::{GroupStatus, Role};
@@ -24,8 +26,8 @@ use tokio::sync::{Notify, watch};
 pub struct Leadership {
     state: ServerState,
     /// The leader as known to this replica. Also `None` if this replica is the leader but no quorum has acknowledged it
-    /// for an election timeout (its disk hangs, or it is partitioned). The others may have elected a new leader by
-    /// then, so requests should be redirected.
+    /// for so long that the others may have elected a new leader (its disk hangs, or it is partitioned). Requests
+    /// should then be redirected.
     pub leader: Option<NodeId>,
     /// The replica's term.
     pub term: u64,
@@ -114,7 +116,7 @@ impl Group {
     }
 
     /// The current leader and term, for hot paths. Unlike [`Group::status`] it allocates no lists, and it stops naming
-    /// this replica as leader when no quorum has acknowledged it for an election timeout.
+    /// this replica as leader when its followers have probably given it up.
     pub fn leadership(&self) -> Leadership {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -129,11 +131,11 @@ impl Group {
         // A quiescent leader sends no heartbeats, and has no acknowledgements right after it wakes. A newly elected
         // leader has none either, and reports `Duration::MAX`.
         let (_, election_timeout) = self.inner.settings.election_timeout_range();
-        if leadership.is_leader()
-            && (election_timeout..Duration::MAX).contains(&leadership.unconfirmed)
-            && self.inner.was_awake_for(election_timeout)
-        {
-            leadership.leader = None;
+        if leadership.is_leader() && (election_timeout..Duration::MAX).contains(&leadership.unconfirmed) {
+            let patience = self.inner.followers_patience(&metrics);
+            if leadership.unconfirmed >= patience && self.inner.was_awake_for(patience) {
+                leadership.leader = None;
+            }
         }
         leadership
     }
@@ -189,6 +191,20 @@ impl Group {
 }
 
 impl GroupInner {
+    /// How long this leader's followers wait for it. Where it hears a majority of their nodes, they probably hear its
+    /// node too, and so wait longer.
+    fn followers_patience(&self, metrics: &RaftMetrics<Types>) -> Duration {
+        let (_, timeout) = self.settings.election_timeout_range();
+        let timeout_ticks = to_ticks(timeout, &self.settings);
+        let members = metrics.membership_config.membership();
+        let live = members
+            .voter_ids()
+            .filter(|node| *node == self.node.0 || self.liveness.is_live(NodeId(*node), timeout_ticks));
+        let has_majority = 2 * live.count() > members.voter_ids().count();
+        let timeouts = if has_majority { STALL_TIMEOUTS } else { 1 };
+        timeout * timeouts + self.transport.slack()
+    }
+
     pub(crate) fn status_source(&self) -> StatusSource {
         StatusSource {
             group: self.id,

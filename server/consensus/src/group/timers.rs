@@ -1,60 +1,77 @@
 //! Runs the heartbeat and election timers of all awake replicas from the host's tick.
 //!
 //! openraft gives each replica timers of its own, and sends heartbeats however busy the group is. With hundreds of
-//! active groups that costs more than their entries. So its timers stay off while they could find nothing to do:
-//! - The heartbeat timer is always off. The host requests a heartbeat once a follower has acknowledged nothing, neither
-//!   entries nor a heartbeat, for an interval. The heartbeats of all groups then leave together.
-//! - The election timer is on only after two intervals without a message from a leader. That is before the election
-//!   timeout, and openraft still decides when the follower campaigns.
+//! active groups that costs more than their entries, and its timeouts cannot adapt. So its timers stay off:
+//! - The host requests a heartbeat once a follower has acknowledged nothing, neither entries nor a heartbeat, for an
+//!   interval. The heartbeats of all groups then leave together.
+//! - A replica that needs a leader (`leader_contact`) repeats pre-votes until it has one. Each election that ends
+//!   without a leader doubles its pause, so that slow elections do not keep interrupting each other.
 //!
-//! Like quiescence, this only switches timers (INV-07).
+//! Like quiescence, this only decides when messages are sent (INV-07).
 
-use crate::group::Group;
-use crate::group::liveness::{TICKS_PER_HEARTBEAT, tick_interval};
+use crate::adapter::types::RaftVote;
+use crate::group::liveness::tick_interval;
+use crate::group::{Group, GroupInner};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tidemark_base::NodeId;
+use tidemark_runtime::RngSource;
 
-/// Ticks without a message from a leader after which a follower checks its election timeout.
-const SILENT_TICKS: u64 = 2 * TICKS_PER_HEARTBEAT;
+/// The pause after an election grows to this many election timeouts.
+const BACKOFF_TIMEOUTS_MAX: u32 = 8;
 
 /// The timer state of one replica.
 #[derive(Default)]
 pub(crate) struct Timers {
-    /// The tick until which this replica, as a follower, has no reason to campaign.
-    calm_until: AtomicU64,
+    /// [`campaign_until_led`] is running.
+    is_campaigning: AtomicBool,
     /// A heartbeat was requested within the last interval, or openraft's task has not taken the request yet.
     is_requesting: AtomicBool,
 }
 
-impl Timers {
-    /// Records that a message which arrived at `tick` came from the current leader.
-    pub(super) fn heard_leader(&self, tick: u64) {
-        self.calm_until.fetch_max(tick + SILENT_TICKS, Ordering::SeqCst);
-    }
-}
-
 impl Group {
-    /// Runs one tick of a replica that is not quiescent.
-    pub(crate) fn tick_awake(&self) {
+    /// Runs one tick of a replica that is not quiescent. A leader adds the nodes of its followers to `followers`.
+    pub(crate) fn tick_awake(&self, rng_source: &RngSource, followers: &mut BTreeSet<NodeId>) {
         let inner = &self.inner;
         // Half a tick early, because the next chance is a whole tick later.
         let interval = Duration::from_millis(inner.settings.heartbeat_ms) - tick_interval(&inner.settings) / 2;
-        let (leads, is_due) = {
+        let mut is_due = false;
+        let leads = {
             let metrics = inner.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let acknowledged = metrics.heartbeat.iter().flatten();
-            let mut followers = acknowledged.filter(|(node, _)| **node != inner.node.0);
-            let is_due = followers.any(|(_, sent)| sent.is_none_or(|at| at.elapsed() >= interval));
-            (metrics.state == ServerState::Leader, is_due)
+            for (node, sent) in metrics.heartbeat.iter().flatten() {
+                if *node != inner.node.0 {
+                    is_due |= sent.is_none_or(|at| at.elapsed() >= interval);
+                    followers.insert(NodeId(*node));
+                }
+            }
+            metrics.state == ServerState::Leader
         };
-        let is_silent = inner.liveness.now() >= inner.timers.calm_until.load(Ordering::SeqCst);
-        inner.set_election_timer_if_awake(!leads && is_silent);
-        if leads && is_due {
-            self.request_heartbeat(interval);
+        if leads {
+            if is_due {
+                self.request_heartbeat(interval);
+            }
+            return;
         }
+        self.probe_silent_leader();
+        if self.wants_election() && !inner.timers.is_campaigning.swap(true, Ordering::SeqCst) {
+            let group = Arc::downgrade(inner);
+            let rng_source = rng_source.fork();
+            tokio::spawn(async move {
+                campaign_until_led(&group, rng_source).await;
+                if let Some(inner) = group.upgrade() {
+                    inner.timers.is_campaigning.store(false, Ordering::SeqCst);
+                }
+            });
+        }
+    }
+
+    fn wants_election(&self) -> bool {
+        self.inner.needs_leader() && self.may_campaign() && !self.leadership().is_leader()
     }
 
     /// Requests a heartbeat, unless one was requested within `interval`.
@@ -75,4 +92,45 @@ impl Group {
             }
         });
     }
+}
+
+/// Campaigns until the replica no longer wants an election, or has stopped.
+async fn campaign_until_led(group: &Weak<GroupInner>, rng_source: RngSource) {
+    let Some(inner) = group.upgrade() else { return };
+    let (shortest, longest) = inner.settings.election_timeout_range();
+    // The tick that notices the timeout comes up to an interval after it.
+    let jitter_max = (longest - shortest).saturating_sub(tick_interval(&inner.settings));
+    let retry = shortest - inner.settings.lease();
+    // A follower that has lost its leader has waited already. Any other replica may be in the middle of an election.
+    let mut pause = if inner.follows_leader() {
+        Duration::ZERO
+    } else {
+        retry + inner.transport.slack()
+    };
+    let mut backoff = shortest;
+    let mut seen = current_vote(&inner).await;
+    drop(inner);
+    loop {
+        tokio::time::sleep(pause + jitter_max.mul_f64(rng_source.fraction())).await;
+        let Some(inner) = group.upgrade() else { return };
+        let vote = current_vote(&inner).await;
+        let replica = Group { inner };
+        if vote.is_none() || !replica.wants_election() {
+            return;
+        }
+        if vote == seen {
+            // It fails only if the replica has stopped.
+            let _ = replica.campaign().await;
+            pause = retry + replica.slack();
+        } else {
+            seen = vote;
+            pause = backoff;
+            backoff = (backoff * 2).min(shortest * BACKOFF_TIMEOUTS_MAX);
+        }
+    }
+}
+
+/// Asks openraft's task, so that no pre-votes pile up while it waits for the disk. `None` if it has stopped.
+async fn current_vote(inner: &GroupInner) -> Option<RaftVote> {
+    inner.raft.with_raft_state(|state| *state.vote_ref()).await.ok()
 }

@@ -24,8 +24,8 @@ impl Group {
     /// Transfers leadership to a voter and waits until this node no longer leads. Success does not guarantee that `to`,
     /// or any node, is the leader; repeat the call on the next leader if necessary.
     ///
-    /// Fails with [`ConsensusError::Timeout`] if no node takes over within two election timeouts. The leader then steps
-    /// down, whether or not the caller is still waiting, and may be elected again.
+    /// Fails with [`ConsensusError::Timeout`] if no node takes over within two election timeouts and the slack. The
+    /// leader then steps down, whether or not the caller is still waiting, and may be elected again.
     ///
     /// If a transfer is already pending in this term, the request is resent to its target and `to` is ignored.
     pub fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), ConsensusError>> {
@@ -51,7 +51,7 @@ impl Group {
                 .transfer_leader(to.0)
                 .await
                 .map_err(|fatal| self.stopped_error(&fatal))?;
-            let timeout = Duration::from_millis(2 * self.inner.settings.election_timeout_max_ms);
+            let timeout = Duration::from_millis(2 * self.inner.settings.election_timeout_max_ms) + self.slack();
             self.step_down_after(timeout);
             let transferred = |status: &GroupStatus| status.role != Role::Leader && status.leader != Some(status.node);
             self.wait(timeout, "to transfer its leadership", transferred)

@@ -60,7 +60,7 @@ pub(crate) struct Quorum {
 /// Sends the vote checks of all groups of a node.
 pub(crate) struct VoteChecker {
     pub(crate) transport: Arc<dyn Transport>,
-    /// Timeout of one request. The shorter waits are fractions of it.
+    /// Timeout of one request, besides the slack. The shorter waits are fractions of it.
     pub(crate) timeout: Duration,
     queues: Mutex<BTreeMap<NodeId, NodeQueue>>,
 }
@@ -142,7 +142,7 @@ impl VoteChecker {
         }
         // A late confirmation from the first voters still counts.
         others.iter().for_each(|node| self.enqueue(*node, claim, &tally));
-        let decided = tokio::time::timeout(self.timeout / 5, result).await;
+        let decided = tokio::time::timeout(self.timeout / 5 + self.transport.slack(), result).await;
         matches!(decided, Ok(Ok(true)))
     }
 
@@ -190,12 +190,13 @@ impl VoteChecker {
                 kind: MessageKind::VoteCheck,
                 body: encode(claims),
             };
-            let mut sending = self.transport.send(node, message, self.timeout);
+            let timeout = self.timeout + self.transport.slack();
+            let mut sending = self.transport.send(node, message, timeout);
             let early = tokio::time::timeout(self.slow_threshold(), &mut sending).await;
             self.set_slow(node, early.is_err());
             let response = match early {
                 Ok(response) => Ok(response),
-                Err(_) => tokio::time::timeout(self.timeout * 2, sending).await,
+                Err(_) => tokio::time::timeout(timeout * 2, sending).await,
             };
             // A response of the wrong length counts as a failure.
             let verdicts = response.ok().and_then(Result::ok).filter(|a| a.len() == batch.len());

@@ -160,7 +160,8 @@ impl Transfer {
     }
 
     async fn request(&self, kind: MessageKind, body: Bytes) -> Result<Bytes, SnapshotError> {
-        let timeout = Duration::from_millis(self.connection.network.settings.snapshot_chunk_timeout_ms);
+        let network = &self.connection.network;
+        let timeout = Duration::from_millis(network.settings.snapshot_chunk_timeout_ms) + network.transport.slack();
         Ok(self.connection.send(kind, body, timeout).await?)
     }
 

@@ -32,13 +32,13 @@ pub enum MessageKind {
     Quiesce = 8,
     /// A quiescent follower has woken and wakes its leader.
     Wake = 9,
-    /// A node with quiescent leaders reports that it is live. It belongs to no group.
+    /// A node with leaders reports that it is live. It belongs to no group.
     CoalescedHeartbeat = 10,
     /// Checks the leadership of several groups against the receiver's stored votes. It belongs to no group.
     VoteCheck = 11,
     /// A leader asks whether a follower can receive a snapshot now.
     SnapshotOffer = 12,
-    /// A follower asks the leader up to which index all members have the log.
+    /// A follower asks the leader up to which index all members have the log, or whether it still leads.
     ReplicatedIndex = 13,
     /// A follower asks the leader to confirm its leadership and return the commit index.
     ReadIndex = 14,
@@ -108,6 +108,12 @@ pub trait Transport: Send + Sync + 'static {
         message: RaftMessage,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
+
+    /// What slow links or busy nodes currently add to one Raft operation: three of the slowest recent round trips. A
+    /// timeout that must stay short on a healthy network adds it (INV-194).
+    fn slack(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 #[cfg(test)]

@@ -37,8 +37,8 @@ async fn a_busy_group_sends_one_message_per_entry_and_follower() {
         submit(&leader, number).await;
     }
     let sent = cluster.network.delivered() - before;
-    // Commit notices would add 200 messages, and heartbeats 26.
-    assert!(sent <= 2 * ENTRIES + 10, "{sent} messages");
+    // The node's heartbeats are 28 messages. Commit notices would add 200, and the group's heartbeats 26.
+    assert!(sent <= 2 * ENTRIES + 28 + 10, "{sent} messages");
     let stopped = Instant::now();
     cluster.wait_all_equal(G, ENTRIES as usize).await;
     assert!(stopped.elapsed() < Duration::from_millis(200), "by the next heartbeat");

@@ -23,7 +23,6 @@ fn no_elections() -> ConsensusSettings {
     ConsensusSettings {
         election_timeout_min_ms: 60_000,
         election_timeout_max_ms: 80_000,
-        append_timeout_ms: 10_000,
         read_timeout_ms: 10_000,
         ..short_elections()
     }
@@ -276,11 +275,7 @@ async fn a_returning_partitioned_follower_does_not_disturb_the_leader() {
 /// Every replica of a new tablet calls `initialize`. The last one has the highest node id, which wins within a term.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_initializes_late_does_not_depose_the_leader() {
-    let settings = ConsensusSettings {
-        append_timeout_ms: 1_000,
-        ..no_elections()
-    };
-    let cluster = Cluster::start(3, settings).await;
+    let cluster = Cluster::start(3, no_elections()).await;
     let voters = || cluster.nodes().into_iter().collect();
     cluster.start_group_on(NodeId(2), G).await;
     let leader = cluster.start_group_on(NodeId(1), G).await;
@@ -307,11 +302,7 @@ async fn a_replica_that_initializes_late_does_not_depose_the_leader() {
 /// A shutdown can overlap with the return of a leadership to the preferred replica. Two targets would both campaign.
 #[tokio::test(start_paused = true)]
 async fn a_second_leader_transfer_in_a_term_keeps_the_first_target() {
-    let settings = ConsensusSettings {
-        append_timeout_ms: 1_000,
-        ..no_elections()
-    };
-    let cluster = Cluster::start(3, settings).await;
+    let cluster = Cluster::start(3, no_elections()).await;
     cluster.start_group(G).await;
     let leader = cluster.leader(G).await;
     let from = leader.status().node;
