@@ -9,8 +9,6 @@ use tidemark_control::{NodeObservation, Observations, Pong};
 use tidemark_proto::v1::{self, LinkStatus, StreamState};
 use tidemark_services::context::ServiceContext;
 
-/// Timeout of each ping, unless the request's deadline is shorter.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the status of the links, unless the request's deadline is shorter.
 const LINKS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a check waits for an election or a new tablet before it reports them.
@@ -82,7 +80,7 @@ pub(crate) async fn observe(context: &ServiceContext, time_max: Duration) -> Obs
     let (view, earlier) = (context.catalog.view(), context.region.get());
     let earlier = &earlier;
     let pings = view.nodes.keys().map(|node| async move {
-        let pong = ping(context, *node, PING_TIMEOUT.min(time_max)).await;
+        let pong = ping(context, *node, time_max).await;
         let before = earlier.nodes.get(node);
         let unchanged = before.filter(|before| before.pong.is_some() == pong.is_some());
         let observation = NodeObservation {

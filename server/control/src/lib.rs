@@ -50,7 +50,9 @@ pub use erase::{EraseProgress, EraseStage, Eraser, Erasure};
 pub use liveness::Liveness;
 pub use mover::Mover;
 pub use planner::PlannerSettings;
-pub use region::{ExpiringCredential, LeadingGroup, NodeHealth, NodeObservation, Observations, Pong, RegionState};
+pub use region::{
+    CpuPressure, ExpiringCredential, LeadingGroup, NodeHealth, NodeObservation, Observations, Pong, RegionState,
+};
 pub use registry::{TabletDeps, TabletRegistry};
 pub use scrub::{ScrubCall, ScrubReply, ScrubSettings, ScrubTransport, Scrubber};
 pub use split::{SplitSettings, Splitter};

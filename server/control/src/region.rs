@@ -108,6 +108,23 @@ pub struct NodeHealth {
     pub stopped_writes: Vec<tidemark_catalog::WriteStop>,
     /// The holes of the rollups whose first tablet it leads, by the rollup's name.
     pub rollup_holes: BTreeMap<String, tidemark_base::rollup::Hole>,
+    /// The fastest of its recent pings to each node.
+    pub round_trips: BTreeMap<NodeId, Duration>,
+    /// Whether it lacks CPU.
+    pub cpu: CpuPressure,
+}
+
+/// The signs that a node lacks CPU. What is unknown is 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CpuPressure {
+    /// The share of the last minute's scheduling periods in which its cgroup stopped it.
+    pub throttled_percent: u32,
+    /// Its cores, or the limit of its cgroup if that is lower.
+    pub limit_millicores: u32,
+    /// What it used in the last minute.
+    pub used_millicores: u32,
+    /// See [`tidemark_runtime::RunQueue::delay`].
+    pub run_queue_delay: Duration,
 }
 
 /// A credential that is in use, and expires soon or has expired.

@@ -58,7 +58,7 @@ impl Layers {
         let gate = Arc::new(data.version_gate());
         let generations = crate::saved_generation::load(data, shared.system_clock.now_micros() as u64)?;
         let (seeds, dialer) = (settings.seeds.clone(), shared.dialer.clone());
-        let peers = NodeClients::new(identity.clone(), seeds, dialer, gate, generations);
+        let peers = NodeClients::new(identity.clone(), seeds, dialer, gate, generations, shared.clock.clone());
         let (log, syncs) = open_log(settings, data, shared).await?;
         let host = Host::open(HostOptions {
             node: settings.node,

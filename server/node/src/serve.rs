@@ -63,6 +63,7 @@ pub fn run(options: &Options, exit_now: fn() -> !) -> Result<()> {
         .thread_stack_size(8 << 20)
         .build()
         .context("cannot start the async runtime")?;
+    tidemark_runtime::urgent::start().context("cannot start the thread for heartbeats")?;
     let until_stdin_closes = options.until_stdin_closes;
     // Dropping the senders tells the two threads that the node has stopped by itself.
     let ((_watching, watched), (_stopping, stopped)) = (sync_channel::<()>(0), sync_channel::<()>(0));

@@ -156,6 +156,8 @@ fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStat
         clock: shared.clock.clone(),
         clock_verdict: shared.clock_verdict.clone(),
     };
+    let probing = status.run_queue().clone().measure(shared.clock.clone(), stop());
+    tasks.spawn("run-queue", probing);
     tasks.spawn("watchdog", watchdog.run(stop()));
     tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));
     tasks.spawn("summaries", maintenance::summarize_heads(registry.clone(), stop()));

@@ -89,6 +89,10 @@ kinds! {
     RollupIncomplete = "ROLLUP_INCOMPLETE",
     /// A family with automatic types is about to have no room for the types of new columns.
     ColumnTypesScarce = "COLUMN_TYPES_SCARCE",
+    /// A node's CPU limit throttles it, or its tasks wait so long for a core that it refuses requests.
+    NodeOverloaded = "NODE_OVERLOADED",
+    /// Every round trip between two nodes takes far longer than between zones.
+    NodeLinkSlow = "NODE_LINK_SLOW",
     /// A node's clock is halfway to not being trusted.
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.

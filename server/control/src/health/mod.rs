@@ -8,6 +8,7 @@
 //! | `finding` | the kinds of problems and operations |
 //! | `groups` | the leader and the healthy replicas of each Raft group |
 //! | `nodes`, `certificates`, `credentials`, `replicas`, `operations`, `links`, `budgets` | the checks |
+//! | `pressure` | nodes that lack CPU, and slow links between nodes |
 //! | `protection` | the tables that would not fail over by themselves, and those that should now |
 //! | `unreplicated` | the tables that are neither replicated nor marked as local |
 //! | `serving` | whether a node reaches enough of the region to be ready |
@@ -24,6 +25,7 @@ mod links;
 mod monitor;
 mod nodes;
 mod operations;
+mod pressure;
 mod protection;
 mod replicas;
 mod serving;
@@ -88,6 +90,7 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     let mut findings = Vec::new();
     findings.extend(check_inputs(inputs));
     findings.extend(nodes::check(inputs, &groups));
+    findings.extend(pressure::check(inputs));
     findings.extend(replicas::check(inputs, &groups));
     findings.extend(operations::check(inputs, &groups));
     findings.extend(links::check(inputs));

@@ -11,6 +11,7 @@ use tidemark_control::budgets::Absentee;
 use tidemark_engine::RocksStats;
 use tidemark_ops::Readiness;
 use tidemark_runtime::{Collector, GaugeFamily, Metrics, TotalFamily};
+use tidemark_services::NodeClients;
 use tidemark_tablet::EngineFactory;
 
 /// A metric's name, its help text and the function that measures it.
@@ -142,7 +143,11 @@ pub(crate) struct NodeMetrics {
     registry: Arc<TabletRegistry>,
     log: Arc<FileLog>,
     engines: Arc<dyn EngineFactory>,
+    peers: Arc<NodeClients>,
     process: ProcessMetrics,
+    round_trips: GaugeFamily,
+    throttled: GaugeFamily,
+    run_queue_delay: GaugeFamily,
     replicas: GaugeFamily,
     quiescent: GaugeFamily,
     table_bytes: GaugeFamily,
@@ -176,7 +181,23 @@ impl NodeMetrics {
             registry: layers.registry.clone(),
             log: layers.log.clone(),
             engines: layers.engines.clone(),
+            peers: layers.peers.clone(),
             process: ProcessMetrics::new(metrics),
+            round_trips: metrics.gauge(
+                "tidemark_node_round_trip_seconds",
+                "The fastest of the last eight pings to another node of the region",
+                &["to_node"],
+            ),
+            throttled: metrics.gauge(
+                "tidemark_cpu_throttled_ratio",
+                "Share of the last minute's scheduling periods in which the cgroup's CPU limit stopped the node",
+                &[],
+            ),
+            run_queue_delay: metrics.gauge(
+                "tidemark_run_queue_delay_seconds",
+                "How long a task that is ready waits for a core. From 0.5, the node refuses new writes and scans",
+                &[],
+            ),
             replicas: metrics.gauge("tidemark_replicas", "Replicas on this node, by role", &["role"]),
             quiescent: metrics.gauge(
                 "tidemark_replicas_quiescent",
@@ -227,6 +248,20 @@ impl NodeMetrics {
         self.reader_budgets.replace(seconds_by_table(Absentee::Reader));
     }
 
+    fn collect_pressure(&self) {
+        let cpu = self.status.cpu_pressure();
+        self.throttled
+            .unlabelled()
+            .set(f64::from(cpu.throttled_percent) / 100.0);
+        self.run_queue_delay.unlabelled().set(cpu.run_queue_delay.as_secs_f64());
+        let mut seconds = BTreeMap::new();
+        for (node, round_trip) in self.peers.round_trips() {
+            seconds.insert(node.0.to_string(), round_trip.as_secs_f64());
+        }
+        self.round_trips
+            .replace(seconds.iter().map(|(node, seconds)| ([node.as_str()], *seconds)));
+    }
+
     fn collect_replicas(&self) {
         let all = self.registry.all();
         let leaders = all.iter().filter(|tablet| tablet.is_leader()).count();
@@ -247,6 +282,7 @@ impl NodeMetrics {
 impl Collector for NodeMetrics {
     fn collect(&self) {
         self.process.collect();
+        self.collect_pressure();
         self.collect_replicas();
         self.collect_budgets();
         for (gauge, (_, _, measure)) in self.node_gauges.iter().zip(NODE_GAUGES) {

@@ -19,14 +19,14 @@ use tidemark_consensus::{FileLog, GroupStatus, Host};
 use tidemark_control::budgets::{self, BudgetMonitor, NodeBudgets, NodeLimits};
 use tidemark_control::health::{CatchUp, check_serving};
 use tidemark_control::watchdog::Verdict;
-use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
+use tidemark_control::{CpuPressure, NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
 use tidemark_proto::v1::ResourceUsage;
 use tidemark_replication::Replicator;
 use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::recent::{Durations, RecentDurations};
-use tidemark_runtime::{ClockVerdict, SharedClock};
-use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong};
+use tidemark_runtime::{ClockVerdict, RunQueue, SharedClock};
+use tidemark_services::{DiskGuard, LeadingGroup, NodeClients, NodeInfo, Pong};
 use tidemark_tablet::{ReplicationState, Tablet};
 
 /// A quiescent tablet's size changes only with flushes and compactions, and is measured about this often.
@@ -70,6 +70,8 @@ pub struct NodeStatus {
     tls: Mutex<TlsReport>,
     credentials: Mutex<CredentialsReport>,
     usage: Mutex<Usage>,
+    run_queue: RunQueue,
+    peers: Arc<NodeClients>,
     syncs: RecentDurations,
     rollup_holes: tidemark_rollup::Holes,
 }
@@ -85,6 +87,8 @@ impl NodeStatus {
     ) -> NodeStatus {
         NodeStatus {
             usage: Mutex::new(Usage::new(&settings.raw.node.data_dir)),
+            run_queue: RunQueue::default(),
+            peers: layers.peers.clone(),
             syncs: layers.syncs.clone(),
             settings,
             catalog: layers.catalog.clone(),
@@ -173,6 +177,22 @@ impl NodeStatus {
         self.usage.lock().sample(self.clock.monotonic());
     }
 
+    /// How long this node's tasks wait for a core.
+    pub(crate) fn run_queue(&self) -> &RunQueue {
+        &self.run_queue
+    }
+
+    /// The signs that this node lacks CPU.
+    pub(crate) fn cpu_pressure(&self) -> CpuPressure {
+        let usage = self.usage.lock().report(self.clock.monotonic());
+        CpuPressure {
+            throttled_percent: (usage.cpu_throttled_ratio.unwrap_or(0.0) * 100.0).round() as u32,
+            limit_millicores: (usage.cpu_limit_cores.unwrap_or(0.0) * 1_000.0).round() as u32,
+            used_millicores: (usage.cpu_cores.unwrap_or(0.0) * 1_000.0).round() as u32,
+            run_queue_delay: self.run_queue.delay(),
+        }
+    }
+
     /// Updates the cached tablet sizes and backlogs.
     pub fn measure_tablets(&self) {
         let all = self.registry.all();
@@ -189,7 +209,7 @@ impl NodeStatus {
         for tablet in &all {
             let state = tablet.replication_state();
             if let Some(peer) = tablet.schema().and_then(|schema| state.slowest_peer(&schema)) {
-                *backlog.entry(view.peer_name(peer)).or_default() += state.feed_bytes;
+                *backlog.entry(view.peer_name(peer)).or_default() += tablet.feed_disk_bytes();
             }
         }
         *self.backlog.lock() = describe_backlog(&backlog, bytes.values().sum());
@@ -316,6 +336,8 @@ impl NodeStatus {
         let rollup_holes = self.rollup_holes.borrow().clone();
         NodeHealth {
             stopped_writes,
+            round_trips: self.peers.round_trips(),
+            cpu: self.cpu_pressure(),
             rollup_holes: rollup_holes.into_iter().take(PING_ROLLUP_HOLES_MAX).collect(),
             budgets: NodeBudgets {
                 outages: budgets.outages.iter().take(PING_BUDGETS_MAX).cloned().collect(),
@@ -540,6 +562,10 @@ impl NodeInfo for NodeStatus {
 }
 
 impl DiskGuard for NodeStatus {
+    fn run_queue_delay(&self) -> Duration {
+        self.run_queue.delay()
+    }
+
     fn is_low(&self) -> bool {
         self.disk.is_low() || self.log.stalled_no_space()
     }

@@ -7,7 +7,7 @@ use tidemark_base::{GroupId, NodeId};
 use tidemark_catalog::WriteStop;
 use tidemark_catalog::access::Validity;
 use tidemark_control::budgets::{Absentee, NodeBudgets, OutageBudget};
-use tidemark_control::{ExpiringCredential, LeadingGroup, NodeHealth};
+use tidemark_control::{CpuPressure, ExpiringCredential, LeadingGroup, NodeHealth};
 use tidemark_proto::{internal as wire, v1};
 
 pub(crate) fn wire_leading(leading: LeadingGroup) -> wire::LeadingGroup {
@@ -60,6 +60,8 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         budgets: health.budgets.outages.iter().map(wire_budget).collect(),
         stopped_writes: health.stopped_writes.into_iter().map(wire_write_stop).collect(),
         rollup_holes: wire_holes(health.rollup_holes),
+        round_trips: health.round_trips.into_iter().map(wire_round_trip).collect(),
+        cpu: Some(wire_cpu(health.cpu)),
         changes_age_ms_max: health.budgets.changes_age_max.map(|age| age.as_millis() as u64),
         tls_errors: tls_errors
             .map(|(node, error)| wire::TlsError { node: node.0, error })
@@ -93,11 +95,42 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
         lost_peers: health.lost_peers.into_iter().collect(),
         stopped_writes: health.stopped_writes.into_iter().map(write_stop).collect(),
         rollup_holes: health.rollup_holes.into_iter().map(rollup_hole).collect(),
+        round_trips: health.round_trips.into_iter().map(round_trip).collect(),
+        cpu: cpu(health.cpu.unwrap_or_default()),
         budgets: NodeBudgets {
             outages: health.budgets.into_iter().filter_map(budget).collect(),
             changes_age_max: health.changes_age_ms_max.map(Duration::from_millis),
         },
         tls_errors: tls_errors.map(|one| (NodeId(one.node), one.error)).collect(),
+    }
+}
+
+fn wire_round_trip((node, time): (NodeId, Duration)) -> wire::RoundTrip {
+    wire::RoundTrip {
+        node: node.0,
+        micros: time.as_micros() as u64,
+    }
+}
+
+fn round_trip(wire: wire::RoundTrip) -> (NodeId, Duration) {
+    (NodeId(wire.node), Duration::from_micros(wire.micros))
+}
+
+fn wire_cpu(cpu: CpuPressure) -> wire::CpuPressure {
+    wire::CpuPressure {
+        throttled_percent: cpu.throttled_percent,
+        limit_millicores: cpu.limit_millicores,
+        used_millicores: cpu.used_millicores,
+        run_queue_delay_micros: cpu.run_queue_delay.as_micros() as u64,
+    }
+}
+
+fn cpu(wire: wire::CpuPressure) -> CpuPressure {
+    CpuPressure {
+        throttled_percent: wire.throttled_percent,
+        limit_millicores: wire.limit_millicores,
+        used_millicores: wire.used_millicores,
+        run_queue_delay: Duration::from_micros(wire.run_queue_delay_micros),
     }
 }
 

@@ -413,6 +413,7 @@ impl TabletWrite<'_> {
                     .tablet_share(self.call, self.tablet, cost)
                     .await?;
                 self.context.admission.pace(&self.context.clock, cost).await?;
+                self.call.check_deadline()?;
                 let admitted = self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
                 let outcome = submit(tablet.clone(), batch, self.options, signal).await?;
                 self.context.replicator.check_committed(&tablet, admitted).await?;

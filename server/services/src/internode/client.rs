@@ -3,7 +3,7 @@
 //!
 //! Connections are opened lazily and cached per node. Small Raft messages, large Raft messages, bulk transfers and
 //! forwarded public requests each use their own connection, so that a heartbeat never queues behind a snapshot or a
-//! large batch.
+//! large batch. So do the node's coalesced heartbeats, whose connection runs on the thread that sends them (INV-195).
 
 mod address;
 mod erase;
@@ -12,6 +12,7 @@ mod scrub;
 use crate::convert::{clock, quarantine};
 use crate::internode::generation::Generations;
 use crate::internode::raft_stream::{RaftStream, SendError, is_one_way, is_snapshot};
+use crate::internode::round_trips::RoundTrips;
 use crate::node_info::NodeIdentity;
 use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel, data_client};
 use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, name_node, never_sent};
@@ -33,14 +34,18 @@ use tidemark_proto::v1::cluster_client::ClusterClient;
 use tidemark_proto::v1::data_client::DataClient;
 use tidemark_replication::call::known;
 use tidemark_replication::{NodeReport, TabletCall, TabletReply};
+use tidemark_runtime::SharedClock;
 use tidemark_tablet::{Discarded, QuarantinePage, StreamId};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-/// Timeout of a ping. A later response is useless for liveness.
+/// Timeout of a ping, besides two of the node's recent round trips.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of a status report, which is built from memory.
+/// Until then, a late response still tells the round trip, and so extends the timeout of the next pings.
+const LATE_PING_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout of a status report, which is built from memory. This and the catalog's add the slack.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a proposal at a leader. Longer than the tablet's own timeout (10 s), so that the tablet's error arrives.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -67,16 +72,33 @@ pub struct NodeClients {
     seeds: BTreeMap<NodeId, String>,
     catalog: OnceLock<Catalog>,
     nodes: Mutex<BTreeMap<NodeId, Arc<NodeChannels>>>,
+    heartbeat_streams: Mutex<BTreeMap<NodeId, HeartbeatStream>>,
+    clock: SharedClock,
+    round_trips: Arc<RoundTrips>,
     address_states: Mutex<BTreeMap<NodeId, AddressState>>,
     /// The addresses of nodes that the catalog does not list yet.
     unlisted: Mutex<BTreeMap<NodeId, String>>,
     fatal_rejection: watch::Sender<Option<Error>>,
 }
 
-struct NodeChannels {
+/// Where a node's connections lead. They are replaced when it changes.
+#[derive(PartialEq, Eq)]
+struct Destination {
     address: String,
-    /// See [`Dialer::revision`] and [`Dialer::address_revision`].
-    revision: (u64, u64),
+    /// See [`Dialer::revision`].
+    dialer_revision: u64,
+    /// See [`Dialer::address_revision`].
+    address_revision: u64,
+}
+
+/// Kept apart from [`NodeChannels`], because a channel runs on the executor that creates it.
+struct HeartbeatStream {
+    destination: Destination,
+    stream: RaftStream,
+}
+
+struct NodeChannels {
+    destination: Destination,
     /// Shares its connection with `small`.
     ping: Channel,
     small: RaftStream,
@@ -88,21 +110,23 @@ struct NodeChannels {
 }
 
 impl NodeChannels {
-    fn new(dialer: &Dialer, address: String) -> Result<NodeChannels> {
-        let channel = || channel(dialer, &address);
-        let stream = |channel: Channel| RaftStream::new(with_size_limits(InternodeClient::new(channel)));
+    fn new(dialer: &Dialer, destination: Destination) -> Result<NodeChannels> {
+        let channel = || channel(dialer, &destination.address);
         let (ping, bulk) = (channel()?, channel()?);
         Ok(NodeChannels {
-            small: stream(ping.clone()),
-            large: stream(channel()?),
+            small: raft_stream(ping.clone()),
+            large: raft_stream(channel()?),
             ping,
-            snapshots: stream(bulk.clone()),
+            snapshots: raft_stream(bulk.clone()),
             bulk,
             data: channel()?,
-            revision: (dialer.revision(), dialer.address_revision(&address)),
-            address,
+            destination,
         })
     }
+}
+
+fn raft_stream(channel: Channel) -> RaftStream {
+    RaftStream::new(with_size_limits(InternodeClient::new(channel)))
 }
 
 impl NodeClients {
@@ -113,6 +137,7 @@ impl NodeClients {
         dialer: Dialer,
         version_gate: Arc<VersionGate>,
         generations: Generations,
+        clock: SharedClock,
     ) -> Arc<NodeClients> {
         Arc::new(NodeClients {
             identity,
@@ -122,6 +147,9 @@ impl NodeClients {
             seeds,
             catalog: OnceLock::new(),
             nodes: Mutex::default(),
+            heartbeat_streams: Mutex::default(),
+            clock,
+            round_trips: Arc::default(),
             address_states: Mutex::default(),
             unlisted: Mutex::default(),
             fatal_rejection: watch::Sender::new(None),
@@ -177,6 +205,10 @@ impl NodeClients {
     /// Closes the connections to removed nodes, and drops what is known of their addresses.
     pub fn forget(&self, removed: &BTreeSet<NodeId>) {
         self.nodes.lock().retain(|node, _| !removed.contains(node));
+        self.heartbeat_streams.lock().retain(|node, _| !removed.contains(node));
+        for node in removed {
+            self.round_trips.forget(*node);
+        }
         self.generations.forget(removed);
         self.address_states.lock().retain(|node, _| !removed.contains(node));
     }
@@ -196,7 +228,17 @@ impl NodeClients {
         Ok(ClusterClient::new(self.channels(node)?.data.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Pings a node, with a timeout of one second.
+    /// See [`Transport::slack`].
+    pub fn slack(&self) -> Duration {
+        self.round_trips.slack()
+    }
+
+    /// The fastest of the recent pings to each node that responds.
+    pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        self.round_trips.fastest()
+    }
+
+    /// Pings a node. The timeout is a second, and longer if the node's recent pings were slow.
     ///
     /// If the catalog and the settings have different addresses for the node, a ping goes to the alternative address
     /// after several failures. If that succeeds, all traffic switches to it. This is needed when a majority of nodes
@@ -207,11 +249,11 @@ impl NodeClients {
             Some(address) => channel(&self.dialer, address)?,
             None => self.channels(node)?.ping.clone(),
         };
-        let request = wire::PingRequest {
-            header: self.header(node),
+        let timeout = PING_TIMEOUT + 2 * self.round_trips.slowest(node);
+        let response = match tokio::time::timeout(timeout, self.spawn_ping(node, channel)).await {
+            Ok(Ok(response)) => response,
+            _ => Err(deadline_exceeded(timeout)),
         };
-        let mut client = with_size_limits(InternodeClient::new(channel));
-        let response = call_with_timeout(node, PING_TIMEOUT, client.ping(request)).await;
         self.record_ping(node, alternative, response.as_ref().map(|pong| &pong.address[..]));
         let pong = response.inspect_err(|error| self.note_rejection(error))?;
         let leading = pong.leading.into_iter().map(crate::convert::pong::leading);
@@ -231,11 +273,35 @@ impl NodeClients {
         })
     }
 
+    /// Sends a ping, and records its round trip even if the caller has stopped waiting.
+    fn spawn_ping(&self, node: NodeId, channel: Channel) -> JoinHandle<Result<wire::PingResponse>> {
+        let request = wire::PingRequest {
+            header: self.header(node),
+        };
+        let mut client = with_size_limits(InternodeClient::new(channel));
+        let clock = self.clock.clone();
+        let round_trips = self.round_trips.clone();
+        tokio::spawn(async move {
+            let sent_at = clock.monotonic();
+            let response = call_with_timeout(node, LATE_PING_TIMEOUT, client.ping(request)).await;
+            match &response {
+                Ok(_) => round_trips.record(node, clock.monotonic().saturating_sub(sent_at)),
+                Err(_) => round_trips.forget(node),
+            }
+            response
+        })
+    }
+
     /// Fetches what each table has received on a node lately.
     pub async fn activity(&self, node: NodeId) -> Result<wire::ActivityResponse> {
         let header = self.header(node);
         let mut client = self.bulk_client(node)?;
-        call_with_timeout(node, REPORT_TIMEOUT, client.activity(wire::ActivityRequest { header })).await
+        call_with_timeout(
+            node,
+            REPORT_TIMEOUT + self.slack(),
+            client.activity(wire::ActivityRequest { header }),
+        )
+        .await
     }
 
     /// Fetches a node's replication report.
@@ -244,7 +310,7 @@ impl NodeClients {
             header: self.header(node),
         };
         let mut client = self.bulk_client(node)?;
-        call_with_timeout(node, REPORT_TIMEOUT, client.replication_report(request)).await
+        call_with_timeout(node, REPORT_TIMEOUT + self.slack(), client.replication_report(request)).await
     }
 
     /// Runs a replication call at the presumed leader of a tablet.
@@ -300,7 +366,7 @@ impl NodeClients {
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
         };
         let mut client = self.bulk_client(node)?;
-        quarantine::page_from(call_with_timeout(node, REPORT_TIMEOUT, client.quarantine(request)).await?)
+        quarantine::page_from(call_with_timeout(node, REPORT_TIMEOUT + self.slack(), client.quarantine(request)).await?)
     }
 
     /// Discards quarantined records at a tablet's presumed leader. An empty `record_ids` discards all records from
@@ -353,7 +419,7 @@ impl NodeClients {
         Ok(with_size_limits(InternodeClient::new(pick(&*self.channels(node)?))))
     }
 
-    fn channels(&self, node: NodeId) -> Result<Arc<NodeChannels>> {
+    fn destination(&self, node: NodeId) -> Result<Destination> {
         let address = self.address(node).ok_or_else(|| {
             let delay = Duration::from_millis(500);
             Error::unavailable(
@@ -362,12 +428,49 @@ impl NodeClients {
                 delay,
             )
         })?;
-        let revision = (self.dialer.revision(), self.dialer.address_revision(&address));
+        Ok(Destination {
+            dialer_revision: self.dialer.revision(),
+            address_revision: self.dialer.address_revision(&address),
+            address,
+        })
+    }
+
+    fn heartbeat_stream(&self, node: NodeId) -> Result<RaftStream> {
+        let destination = self.destination(node)?;
+        let mut streams = self.heartbeat_streams.lock();
+        match streams.get(&node) {
+            Some(open) if open.destination == destination => Ok(open.stream.clone()),
+            _ => {
+                let stream = raft_stream(channel(&self.dialer, &destination.address)?);
+                let open = HeartbeatStream {
+                    destination,
+                    stream: stream.clone(),
+                };
+                streams.insert(node, open);
+                Ok(stream)
+            }
+        }
+    }
+
+    fn stream_for(&self, node: NodeId, message: &RaftMessage) -> Result<RaftStream> {
+        if message.kind == MessageKind::CoalescedHeartbeat {
+            return self.heartbeat_stream(node);
+        }
+        let channels = self.channels(node)?;
+        Ok(match message.kind {
+            kind if is_snapshot(kind) => channels.snapshots.clone(),
+            kind if is_priority(kind, message.body.len()) => channels.small.clone(),
+            _ => channels.large.clone(),
+        })
+    }
+
+    fn channels(&self, node: NodeId) -> Result<Arc<NodeChannels>> {
+        let destination = self.destination(node)?;
         let mut nodes = self.nodes.lock();
         match nodes.get(&node) {
-            Some(channels) if channels.address == address && channels.revision == revision => Ok(channels.clone()),
+            Some(channels) if channels.destination == destination => Ok(channels.clone()),
             _ => {
-                let channels = Arc::new(NodeChannels::new(&self.dialer, address)?);
+                let channels = Arc::new(NodeChannels::new(&self.dialer, destination)?);
                 nodes.insert(node, channels.clone());
                 Ok(channels)
             }
@@ -389,11 +492,7 @@ impl Transport for NodeClients {
         timeout: Duration,
     ) -> BoxFuture<'static, std::result::Result<Bytes, TransportError>> {
         let (group, kind) = (message.group.0, message.kind);
-        let stream = self.channels(target).map(|channels| match message.kind {
-            kind if is_snapshot(kind) => channels.snapshots.clone(),
-            kind if is_priority(kind, message.body.len()) => channels.small.clone(),
-            _ => channels.large.clone(),
-        });
+        let stream = self.stream_for(target, &message);
         let request = wire::RaftRequest {
             header: self.header(target),
             group,
@@ -417,6 +516,10 @@ impl Transport for NodeClients {
                 Err(SendError::Timeout) => Err(TransportError::Timeout),
             }
         })
+    }
+
+    fn slack(&self) -> Duration {
+        self.round_trips.slack()
     }
 }
 
@@ -454,10 +557,11 @@ impl CatalogForward for NodeClients {
             header: self.header(leader),
             command,
         };
+        let timeout = CATALOG_TIMEOUT + self.slack();
         let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
             let mut client = client?;
-            let response = call_with_timeout(leader, CATALOG_TIMEOUT, client.propose_catalog(request)).await;
+            let response = call_with_timeout(leader, timeout, client.propose_catalog(request)).await;
             let _ = response
                 .as_ref()
                 .inspect_err(|error| note_rejection(&fatal_rejection, error));

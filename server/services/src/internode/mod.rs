@@ -7,4 +7,5 @@ pub mod generation;
 pub mod join;
 pub(crate) mod raft_stream;
 mod recovery;
+mod round_trips;
 pub mod service;

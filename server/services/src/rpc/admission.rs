@@ -1,6 +1,7 @@
 //! Admission control: per-node limits on write bytes, write rate, reads, scans and results, and the low-disk check.
 //!
-//! A request over a limit is rejected early with a retry delay. Every wait is bounded.
+//! A request over a limit is rejected early with a retry delay. So is a new write or scan while the node lacks CPU
+//! (INV-196). Every wait is bounded.
 
 pub use crate::rpc::slots::Permit;
 
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
+use tidemark_runtime::run_queue::OVERLOAD_DELAY;
 use tidemark_runtime::{ByteBudget, SharedClock};
 use tidemark_tablet::Tablet;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
@@ -50,7 +52,7 @@ const READ_INDEX_WAITERS_MAX: usize = 16_384;
 /// Retry delay for a read that exceeds that limit.
 const READ_INDEX_RETRY: Duration = Duration::from_millis(100);
 
-/// Reports whether free disk space is too low for writes. Implemented by the node crate.
+/// Reports whether the node lacks the disk space or the CPU for writes. Implemented by the node crate.
 pub trait DiskGuard: Send + Sync {
     /// True while client writes must be rejected.
     fn is_low(&self) -> bool;
@@ -61,6 +63,10 @@ pub trait DiskGuard: Send + Sync {
     }
     /// Describes the shortage, for the error message.
     fn explain(&self) -> String;
+    /// See [`tidemark_runtime::RunQueue::delay`].
+    fn run_queue_delay(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The sizes of a node's limits.
@@ -167,6 +173,7 @@ impl Admission {
 
     /// Reserves write budget for a request, or fails with `BUSY`.
     pub fn write(&self, call: &Call, bytes: usize) -> Result<WritePermit> {
+        self.check_cpu_for(call)?;
         let share = self
             .write_shares
             .try_take(Scope::Node, call, bytes, self.share_bytes_max());
@@ -179,6 +186,9 @@ impl Admission {
     /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe.
     pub async fn write_with_timeout(&self, call: &Call, bytes: usize, timeout: Duration) -> Result<WritePermit> {
         let acquiring = async {
+            while self.check_cpu_for(call).is_err() {
+                tokio::time::sleep(RETRY).await;
+            }
             let share = self
                 .write_shares
                 .take(Scope::Node, call, bytes, || self.share_bytes_max());
@@ -191,6 +201,24 @@ impl Admission {
             Ok(Some(permit)) => Ok(permit),
             _ => self.write(call, bytes),
         }
+    }
+
+    /// Refusing a forwarded write would waste what the other node has done, and that node slows down as it waits.
+    fn check_cpu_for(&self, call: &Call) -> Result<()> {
+        if call.forwarded { Ok(()) } else { self.check_cpu() }
+    }
+
+    /// Fails with `BUSY` while more work would only delay the requests that are running, and Raft.
+    fn check_cpu(&self) -> Result<()> {
+        let delay = self.guard.run_queue_delay();
+        if delay < OVERLOAD_DELAY {
+            return Ok(());
+        }
+        let message = format!(
+            "this node lacks CPU: its tasks wait {} ms for a core",
+            delay.as_millis()
+        );
+        Err(busy(message).retry_after(OVERLOAD_DELAY))
     }
 
     fn write_bytes(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
@@ -271,6 +299,9 @@ impl Admission {
     /// Acquires a scan permit, or fails with `BUSY`. It waits only if the request has started, or if the principal has
     /// no permit.
     pub async fn scan(&self, principal: &Bytes, has_started: bool) -> Result<Permit> {
+        if !has_started {
+            self.check_cpu()?;
+        }
         self.scans
             .take(principal, SCAN_WAIT, has_started)
             .await
@@ -510,6 +541,35 @@ pub(crate) mod tests {
         let _largest = admission.result(usize::MAX).await.unwrap();
         assert!(results.try_acquire(results.capacity() / 4).is_some());
         assert_eq!(admission.result(usize::MAX).await.unwrap_err().kind(), ErrorKind::Busy);
+    }
+
+    struct Starved;
+
+    impl DiskGuard for Starved {
+        fn is_low(&self) -> bool {
+            false
+        }
+        fn explain(&self) -> String {
+            String::new()
+        }
+        fn run_queue_delay(&self) -> Duration {
+            OVERLOAD_DELAY
+        }
+    }
+
+    /// INV-196
+    #[tokio::test(start_paused = true)]
+    async fn a_node_without_cpu_refuses_new_work_and_finishes_what_has_begun() {
+        let admission = Admission::new(Limits::default(), Arc::new(Starved));
+        let clock = tidemark_runtime::ManualClock::new(0).shared();
+        let mut call = Call::of_principal(&clock, Bytes::new(), RETRY);
+        let error = admission.write(&call, 1).unwrap_err();
+        assert_eq!((error.kind(), error.delay()), (ErrorKind::Busy, Some(OVERLOAD_DELAY)));
+        assert!(admission.write_with_timeout(&call, 1, SCAN_WAIT).await.is_err());
+        assert!(admission.scan(&ADA, false).await.is_err());
+        assert!(admission.scan(&ADA, true).await.is_ok());
+        call.forwarded = true;
+        assert!(admission.write(&call, 1).is_ok());
     }
 
     #[test]

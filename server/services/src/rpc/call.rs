@@ -126,6 +126,20 @@ impl Call {
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_sub(self.clock.monotonic())
     }
+
+    /// Fails once the deadline has passed. A timeout alone lets the work take one more step when it is next polled,
+    /// and on a busy node that may be long after the caller has left (INV-196).
+    pub(crate) fn check_deadline(&self) -> Result<(), Error> {
+        if !self.remaining().is_zero() {
+            return Ok(());
+        }
+        let message = "the request timed out while it waited on the server";
+        Err(Error::new(
+            ErrorKind::DeadlineExceeded,
+            Reason::DeadlineExceeded,
+            message,
+        ))
+    }
 }
 
 /// The object of the error of [`check_cluster`].
@@ -435,8 +449,9 @@ mod tests {
         metadata.insert(FORWARDED, "1".parse().unwrap());
         let call = Call::new(&clock.shared(), &metadata, limit);
         assert_eq!(call.remaining(), Duration::from_millis(980));
-        assert!(call.forwarded);
+        assert!(call.forwarded && call.check_deadline().is_ok());
         clock.advance(Duration::from_secs(2));
+        assert_eq!(call.check_deadline().unwrap_err().kind(), ErrorKind::DeadlineExceeded);
         assert_eq!(call.remaining(), Duration::ZERO);
         let renewed = call.renewed(limit);
         assert!(renewed.remaining() == limit && renewed.forwarded);

@@ -15,7 +15,8 @@
 //!              REPLICA_DAMAGED         -> no effect: wait for the leader transfer and start over (`damage`)
 //!              TABLET_SPLIT            -> no effect: once the view has the children, the caller reroutes
 //!              any other error         -> return it; unknown outcome if an earlier attempt may have been applied
-//!              no candidates left      -> no leader: pause and start over, for up to 1.5 s including failed connects
+//!              no candidates left      -> no leader: pause and start over, for up to 1.5 s including failed connects,
+//!                                         or 10 s while a majority of the replicas' nodes responds to pings
 //! ```
 
 mod hop;
@@ -53,6 +54,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// How long to search for a leader before failing with `NO_LEADER`: twice the duration of an election. The limit is a
 /// time rather than a number of rounds, because a round takes a second for each powered-off host.
 const SEARCH_MAX: Duration = Duration::from_millis(1_500);
+/// How long to search while enough nodes run to elect a leader, as they may be slow or have just created many tablets.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a request that a retired tablet has rejected waits for the catalog to publish the children.
 const SPLIT_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -263,13 +266,30 @@ async fn search(
                 Some(error)
             }
         };
-        if (is_late() || attempts.searched >= SEARCH_MAX) && !is_gone() {
+        if (is_late() || attempts.searched >= search_max(context, record)) && !is_gone() {
             let damaged = damage::all_damaged(context, record);
             return Err(damaged.unwrap_or_else(|| search_failed(tablet.id, policy, last)).into());
         }
         let started_at = context.clock.monotonic();
         pause_until_next_view(context, view.revision).await;
         attempts.searched += context.clock.monotonic().saturating_sub(started_at);
+    }
+}
+
+/// How long to search for the leader of `tablet`. Without a quorum, the caller should soon try another region.
+fn search_max(context: &ServiceContext, tablet: &TabletRecord) -> Duration {
+    let observed = context.region.get();
+    let mut voters = 0;
+    for node in &tablet.replicas {
+        let runs = observed
+            .pong(*node)
+            .is_some_and(|pong| !pong.health.failed.contains_key(&tablet.id.group()));
+        voters += usize::from(runs && observed.is_intact(*node, tablet.id));
+    }
+    if 2 * voters > tablet.replicas.len() {
+        ELECTION_WAIT_MAX
+    } else {
+        SEARCH_MAX
     }
 }
 

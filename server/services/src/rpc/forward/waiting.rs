@@ -9,7 +9,7 @@ use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
 use tidemark_tablet::Tablet;
 use tonic::Status;
 
-/// How long a deposed leader is given to respond to the request or to a ping.
+/// How long a deposed leader is given to respond to the request or to a ping, besides the slack.
 pub(super) const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(250);
 /// A read stops waiting for a node that has responded to no ping for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -92,16 +92,17 @@ async fn unresponsive(context: &ServiceContext, tablet: TabletId, node: NodeId, 
         if !is_suspect {
             continue;
         }
+        let grace = DEPOSED_LEADER_GRACE + context.nodes.slack();
         if idempotency != Idempotency::ReadOnly {
             // A live node that has lost the leadership rejects a write immediately. Also wait out the connect timeout:
             // a connect failure proves that the write was not applied, which is more useful than an unknown outcome.
             let waited = context.clock.monotonic().saturating_sub(sent_at);
-            return tokio::time::sleep(CONNECT_TIMEOUT.saturating_sub(waited) + DEPOSED_LEADER_GRACE).await;
+            return tokio::time::sleep(CONNECT_TIMEOUT.saturating_sub(waited) + grace).await;
         }
         // A read may run for long and stays valid on the node where it started, so keep waiting if that node is alive.
         // The ping is boxed to keep the future of every forwarded request small.
         let ping = Box::pin(context.nodes.ping(node));
-        if !matches!(tokio::time::timeout(DEPOSED_LEADER_GRACE, ping).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(grace, ping).await, Ok(Ok(_))) {
             return;
         }
         // The node is alive. Every waiting read pings it, so do not ping on every poll.

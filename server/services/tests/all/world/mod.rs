@@ -220,7 +220,14 @@ impl Node {
             .map(|tls| tls.acceptor(tidemark_tls::Protocol::Http2).unwrap());
         let dialer = tls.map_or_else(Dialer::system, |tls| Dialer::system().with_tls(tls));
         let (gate, generations) = Default::default();
-        let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone(), gate, generations);
+        let nodes = NodeClients::new(
+            identity.clone(),
+            seeds.clone(),
+            dialer.clone(),
+            gate,
+            generations,
+            clock.clone(),
+        );
         let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = start_catalog(&identity, seeds, &host, &nodes, &clock, dir.path()).await;
         nodes.follow(catalog.clone());

@@ -1,0 +1,83 @@
+//! Finds what slows a region down without stopping it: a node that lacks CPU, and a slow link between two nodes.
+
+use super::Inputs;
+use super::finding::{Finding, Kind};
+use crate::region::CpuPressure;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidemark_base::NodeId;
+use tidemark_runtime::run_queue::OVERLOAD_DELAY;
+
+/// Zones are a few milliseconds apart. Above this, a write takes many times as long as it should.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
+/// The share of scheduling periods in which a cgroup may stop a node.
+const THROTTLED_PERCENT_MAX: u32 = 25;
+
+pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    // A node without CPU responds late over any link, so its links are not judged.
+    let mut round_trips = BTreeMap::new();
+    for node in inputs.view.nodes.keys() {
+        let Some(pong) = inputs.observed.pong(*node) else {
+            continue;
+        };
+        match overloaded(*node, &pong.health.cpu) {
+            Some(finding) => findings.push(finding),
+            None => _ = round_trips.insert(*node, &pong.health.round_trips),
+        }
+    }
+    let mut links: BTreeMap<[NodeId; 2], Duration> = BTreeMap::new();
+    for (from, measured) in &round_trips {
+        for (to, round_trip) in measured.iter() {
+            if *round_trip >= ROUND_TRIP_MAX && round_trips.contains_key(to) {
+                let slowest = links.entry([*from.min(to), *from.max(to)]).or_default();
+                *slowest = (*slowest).max(*round_trip);
+            }
+        }
+    }
+    for ([one, other], round_trip) in links {
+        findings.push(slow_link(inputs, one, other, round_trip));
+    }
+    findings
+}
+
+fn overloaded(node: NodeId, cpu: &CpuPressure) -> Option<Finding> {
+    let refusal = format!(
+        "its tasks wait {} ms for a core, so it refuses new requests",
+        cpu.run_queue_delay.as_millis()
+    );
+    let is_refusing = cpu.run_queue_delay >= OVERLOAD_DELAY;
+    // A node that uses little of the limit shares its cgroup with whatever exhausts it.
+    if cpu.throttled_percent > THROTTLED_PERCENT_MAX && cpu.used_millicores >= cpu.limit_millicores / 2 {
+        let mut message = format!(
+            "{node} is throttled: its cgroup's CPU limit of {} cores stopped it in {} % of the last minute's periods",
+            f64::from(cpu.limit_millicores) / 1_000.0,
+            cpu.throttled_percent
+        );
+        if is_refusing {
+            message = format!("{message}; {refusal}");
+        }
+        let action =
+            "raise or remove its CPU limit (Kubernetes: resources.limits.cpu; systemd: CPUQuota), or add nodes";
+        return Some(Finding::new(Kind::NodeOverloaded, node, message).action(action));
+    }
+    if !is_refusing {
+        return None;
+    }
+    let action = "find the load, or add cores or nodes: tidemark cluster status --load";
+    Some(Finding::new(Kind::NodeOverloaded, node, format!("{node} lacks CPU: {refusal}")).action(action))
+}
+
+fn slow_link(inputs: &Inputs<'_>, one: NodeId, other: NodeId, round_trip: Duration) -> Finding {
+    let message = format!(
+        "the link between {one} and {other} is slow: a round trip takes at least {} ms, and so does every write that \
+         needs it",
+        round_trip.as_millis()
+    );
+    let nodes = &inputs.view.nodes;
+    let action = format!(
+        "check the network between {} and {} for congestion and packet loss",
+        nodes[&one].address, nodes[&other].address
+    );
+    Finding::new(Kind::NodeLinkSlow, format!("{one} and {other}"), message).action(action)
+}
