@@ -111,6 +111,50 @@ impl Browser {
         self.act(locator, "value", json!({"text": text})).await
     }
 
+    /// Presses a key in the element that has the focus.
+    pub async fn press(&self, key: char) -> Result<()> {
+        let actions = json!([{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]);
+        let keyboard = json!({"type": "key", "id": "keyboard", "actions": actions});
+        self.post("/actions", json!({"actions": [keyboard]})).await.map(drop)
+    }
+
+    /// Taps the middle of the element that matches `selector` with a finger.
+    pub async fn tap(&self, selector: &str) -> Result<()> {
+        let target = format!("document.querySelector({})", json!(selector));
+        let script = format!("{target}.scrollIntoView({{block: 'center'}}); return {target}");
+        let element = self.run(&script).await?;
+        let actions = json!([
+            {"type": "pointerMove", "origin": element, "x": 0, "y": 0},
+            {"type": "pointerDown", "button": 0},
+            {"type": "pointerUp", "button": 0},
+        ]);
+        let parameters = json!({"pointerType": "touch"});
+        let finger = json!({"type": "pointer", "id": "finger", "parameters": parameters, "actions": actions});
+        self.post("/actions", json!({"actions": [finger]})).await.map(drop)
+    }
+
+    /// Reloads the page.
+    pub async fn reload(&self) -> Result<()> {
+        self.post("/refresh", json!({})).await.map(drop)
+    }
+
+    /// Goes back in the tab's history.
+    pub async fn back(&self) -> Result<()> {
+        self.post("/back", json!({})).await.map(drop)
+    }
+
+    /// Shows the page as on a phone of this width in pixels, or with `None` in the whole window again.
+    pub async fn emulate_phone(&self, width: Option<u32>) -> Result<()> {
+        let command = match width {
+            Some(width) => json!({
+                "cmd": "Emulation.setDeviceMetricsOverride",
+                "params": {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": true},
+            }),
+            None => json!({"cmd": "Emulation.clearDeviceMetricsOverride", "params": {}}),
+        };
+        self.post("/goog/cdp/execute", command).await.map(drop)
+    }
+
     /// Saves `NAME.png`.
     pub async fn screenshot(&self, name: &str) -> Result<()> {
         let command = json!({"cmd": "Page.captureScreenshot", "params": {}});

@@ -1,5 +1,7 @@
 //! The console in headless Chromium, against two secure regions. Screenshots go to `target/tmp/console`.
 
+mod in_use;
+
 use anyhow::{Result, ensure};
 use std::path::Path;
 use std::time::Duration;
@@ -140,6 +142,12 @@ async fn backups(browser: &Browser, world: &World) -> Result<()> {
     let options = ClientOptions::builder().region("west", world.regions[1].addresses());
     let west = Client::connect(options.tls(world.certs()?.admin()).build()?).await?;
     let (history, table) = (west.admin().get_table(TABLE).await?.history, west.table(TABLE));
+    let age = Duration::from_secs(40 * 3_600);
+    retry("a report", || table.record_backup(&history, ("b0", "az://old"), age)).await?;
+    browser
+        .wait_text(".answer.danger", "the last backup of telemetry is 4")
+        .await?;
+    browser.wait_text("td .danger", "overdue").await?;
     let age = Duration::from_secs(9_000);
     retry("a report", || table.record_backup(&history, ("b1", HOSTILE), age)).await?;
     browser.wait_text(".answer.ok", "at most 3 h ago").await?;
@@ -151,7 +159,7 @@ async fn backups(browser: &Browser, world: &World) -> Result<()> {
 
 async fn readings(browser: &Browser, east: &Client) -> Result<()> {
     browser.click("Browse rows").await?;
-    browser.wait_text(".keys .failure", "Permission denied").await?;
+    browser.wait_text(".picker .failure", "Permission denied").await?;
     grant(east, Permission::Read, Some(TABLE)).await?;
     browser.type_into("#prefix", "dev").await?;
     browser.wait_text(".selected-row", "device-17").await?;
@@ -205,6 +213,8 @@ async fn broken_states(browser: &Browser, world: &mut World, east: &Client) -> R
     browser.wait_text(".regions", "2 of 3 nodes up").await?;
     browser.click("Nodes").await?;
     browser.wait_text(".replica.silent", "n3").await?;
+    browser.wait_text(".findings li", "Next step").await?;
+    browser.wait_text("#health a", "problem").await?;
     browser.screenshot("node-down").await?;
     browser.click("Performance").await?;
     browser.wait_text(".findings", "n3 does not respond").await?;
@@ -250,6 +260,7 @@ async fn the_console_shows_healthy_and_broken_regions() -> Result<()> {
     performance(&browser, &east).await?;
     backups(&browser, &world).await?;
     readings(&browser, &east).await?;
+    in_use::under_write_load(&browser, &url, &east).await?;
     frozen_node(&browser, &mut world).await?;
     broken_states(&browser, &mut world, &east).await?;
 
