@@ -22,7 +22,7 @@ T = TypeVar("T")
 log = logging.getLogger("tidemark")
 
 # All in seconds.
-PROBE_TIMEOUT = 3.0
+PROBE_TIMEOUT = 5.0
 #: How long to wait for more nodes once every region has responded.
 PROBE_GRACE = 0.1
 PROBE_MAX_AGE = 10.0
