@@ -59,6 +59,8 @@ class Fake(flight.FlightServerBase):
         self.stale = self.refusal = None
         self.on_status = self.on_plan = self.on_batch = self.on_put = lambda *_: None
         self.commands, self.sent, self.written = [], [], []
+        #: Replaces parts of the result of each write.
+        self.result = {}
         self.blocked, self.released = threading.Event(), threading.Event()
 
     def block(self, *_):
@@ -100,4 +102,4 @@ class Fake(flight.FlightServerBase):
         self.commands.append(command)
         self.on_put(command)
         self.written.append(table := reader.read_all())
-        writer.write(json.dumps({"records": len(table), "cells": len(table)}).encode())
+        writer.write(json.dumps({"records": len(table), "cells": len(table)} | self.result).encode())

@@ -107,15 +107,6 @@ def test_a_column_without_cells_gives_a_warning(create, caplog):
         table.scan(where=[("timestamp", ">", 1)]).to_arrow()
 
 
-def test_records_that_replace_each_other_give_a_warning(create, caplog):
-    table = create()
-    table.write(readings().assign(u=1.0))
-    table.write(table.scan(form="long").to_arrow())
-    assert not caplog.messages
-    table.write(readings("aba"))
-    assert "at least 4 records" in caplog.text
-
-
 def test_sql_never_gets_names_that_differ_only_in_case(create):
     table = create()
     table.write(pa.table({"row": ["a"], "timestamp": [START], "t": [1.0], "Row": [3.0]}))

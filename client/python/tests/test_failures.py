@@ -235,7 +235,19 @@ def test_an_unconfirmed_write_is_finished_before_it_is_reported(fake, monkeypatc
     east.on_put = fail("DEADLINE_EXCEEDED", "PEER_PENDING", lambda command: "wait_for_peer_ms" in command)
     with pytest.raises(tidemark.PeerPendingError):
         table(east).write(DATA.to_batches(1), wait_for_peer=1.5)
-    assert [command.get("wait_for_peer_ms") for command in east.commands] == [1500, None, None]
+    assert [command.get("wait_for_peer_ms") for command in east.commands] == [1500, None, None, None]
+
+
+def test_an_unconfirmed_write_still_reports_its_rejected_records(fake):
+    east = fake()
+    east.on_put = fail("DEADLINE_EXCEEDED", "PEER_PENDING", lambda command: "wait_for_peer_ms" in command)
+    east.result = {"rejected": [{"reason": "CELL_EXPIRED", "message": "too old", "action": "", "records": [1]}]}
+    with pytest.raises(tidemark.RejectedRecordsError, match="PEER_PENDING") as raised:
+        table(east).write(DATA, wait_for_peer=True)
+    assert raised.value.rejected.to_pylist() == [{"row": "b", "_position": 1, "_reason": "CELL_EXPIRED"}]
+    assert isinstance(raised.value.__cause__, tidemark.PeerPendingError)
+    with pytest.raises(tidemark.PeerPendingError):
+        table(east).write(DATA, wait_for_peer=True, on_error="skip")
 
 
 def test_an_abandoned_scan_leaves_no_thread(fake):

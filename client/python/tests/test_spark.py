@@ -176,6 +176,17 @@ def test_mistakes_are_rejected(options: dict[str, str]) -> None:
         TidemarkDataSource(options).writer(from_arrow_schema(READINGS.schema), overwrite=True)
 
 
+def test_a_rejected_record_fails_the_job_after_the_others_are_stored(spark: SparkSession, node: Node) -> None:
+    create(node, "one_bad_clock")
+    records = [(f"device-{n}", START.replace(year=2100) if n == 0 else START, 1.5) for n in range(9)]
+    frame = spark.createDataFrame(records, "row string, timestamp timestamp, temperature double").repartition(3)
+    writer = frame.write.format("tidemark").options(address=node.address, table="one_bad_clock").mode("append")
+    with pytest.raises(Exception, match="stored 8 records and rejected 1, the first of them for row 'device-0'"):
+        writer.save()
+    assert tidemark.connect(node.address).table("one_bad_clock").scan().to_arrow().num_rows == 8
+    writer.option("on_error", "skip").save()
+
+
 def test_the_guide_runs(spark: SparkSession, options: dict[str, str], node: Node) -> None:
     cli(node, "table", "create", "hourly", "--family", "m:type=float64")
     guide = (REPOSITORY / "docs/guides/spark.md").read_text().replace("127.0.0.1:7311", node.address)

@@ -125,6 +125,17 @@ def test_a_stream_is_written_by_batches(spark: SparkSession, node: Node, telemet
     assert stored(node, "streamed").equals(READINGS)
 
 
+def test_the_error_carries_the_rejected_records_of_all_tasks(spark: SparkSession, node: Node) -> None:
+    records = [(f"device-{n}", START.replace(year=2100) if n in (0, 8) else START, 1.5) for n in range(9)]
+    frame = spark.createDataFrame(records, "row string, timestamp timestamp, t double").repartitionByRange(3, "row")
+    target = {"address": node.address, "table": "bad_clocks", "create": FAMILY}
+    with pytest.raises(tidemark.RejectedRecordsError) as raised:
+        tidemark.spark.write(frame, **target)
+    assert raised.value.rejected["row"].to_pylist() == ["device-0", "device-8"]
+    assert tidemark.connect(node.address).table("bad_clocks").scan().to_arrow().num_rows == 7
+    assert tidemark.spark.write(frame, **target, on_error="skip") == tidemark.Written(7, 7, 2)
+
+
 def test_mistakes_fail_the_job(spark: SparkSession, telemetry: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="unknown option 'prefx'"):
         tidemark.spark.read(spark, **telemetry, prefx="a")

@@ -9,7 +9,7 @@
 import pkgutil
 
 from ._changes import Change, ChangeGap, ChangePage, Checkpoint, Commit
-from ._client import Client, Partition, Scan, Table, Written, connect
+from ._client import Client, Partition, Scan, Table, connect
 from ._errors import (
     AccessError,
     ChangesGapError,
@@ -19,6 +19,7 @@ from ._errors import (
     TidemarkError,
     UnavailableError,
 )
+from ._written import RejectedRecordsError, Written
 
 # gRPC stubs that are generated from the .proto files live in `tidemark.v1`, in another directory.
 __path__ = pkgutil.extend_path(__path__, __name__)
@@ -36,6 +37,7 @@ __all__ = [
     "NotFoundError",
     "Partition",
     "PeerPendingError",
+    "RejectedRecordsError",
     "Scan",
     "Table",
     "TidemarkError",

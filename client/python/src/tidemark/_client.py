@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import operator
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Sized
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import cached_property
@@ -20,9 +20,11 @@ from . import _changes
 from . import _convert as convert
 from ._connection_string import is_connection_string, parse
 from ._convert import Condition, Key, Time
+from ._duplicates import DuplicateCheck
 from ._errors import PeerPendingError, TidemarkError, UnavailableError
 from ._routing import Router, log
 from ._transport import POLL, Call, Credentials, File, Node
+from ._written import POSITION, OnError, Tally, Written, report
 
 if TYPE_CHECKING:
     import pandas
@@ -33,6 +35,7 @@ TIMEOUT = 30.0
 #: Finding the columns reads the whole selection in one call, which has no progress messages. In seconds.
 PLAN_TIMEOUT = 3600.0
 PEER_WAIT = 10.0
+SKIP_INVALID = (b"tidemark-skip-invalid", b"true")
 #: The number of tablets that `to_arrow` and `to_pandas` read at once.
 PARALLEL_READS = 4
 #: How the name of a field ends that holds the values of a column that are not of its type.
@@ -101,14 +104,6 @@ class Partition:
     ticket: bytes
     #: The tablet's leader when the scan was planned. Reading there saves a hop.
     leader: str | None = None
-
-
-@dataclass(frozen=True)
-class Written:
-    """The size of a write."""
-
-    records: int
-    cells: int
 
 
 class Client:
@@ -356,11 +351,13 @@ class Table:
         family: str | None = None,
         wait_for_peer: bool | float | None = None,
         allow_1970: bool = False,
+        on_error: OnError = "raise",
+        on_duplicate: Literal["report", "last"] = "report",
     ) -> Written:
         """Writes records in the wide or long form, and returns when they are durable.
 
-        A write is not atomic. After an error, some records may be stored; writing them again changes nothing.
-        It stops at the first error, so after an `InvalidArgumentError` the later records must be written again too.
+        An invalid record does not stop the others: `RejectedRecordsError` is raised at the end, and carries it.
+        A write is not atomic. After another error, some records may be stored; writing them again changes nothing.
 
         Args:
             data: A pandas or Polars frame, an Arrow table, batch or reader, or an iterable of these. It needs `row`
@@ -370,43 +367,50 @@ class Table:
             wait_for_peer: Also wait until the peer regions have the data: 10 seconds per request if True, or this
                 many (at most 20). `PeerPendingError` means that all data is written, but not confirmed.
             allow_1970: Accept timestamps in 1970, which usually come from numbers converted with the wrong unit.
+            on_error: `"skip"` logs a warning instead of raising `RejectedRecordsError`. The result has the records.
+            on_duplicate: Of several values for one row, timestamp and column, the last is stored. `"report"` counts
+                the records with other values as rejected, and `"last"` does not check. An iterator or a reader is
+                checked 64 MiB at a time.
         """
+        if on_error not in ("raise", "skip") or on_duplicate not in ("report", "last"):
+            raise ValueError('`on_error` is "raise" or "skip", and `on_duplicate` is "report" or "last"')
         peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
         target = {"table": self.name, "family": family or self.family, "allow_1970": allow_1970}
-        records = cells = repeated = 0
+        tally = Tally()
+        duplicates = DuplicateCheck(tally, is_stream=not isinstance(data, Sized))
         pending = None
         for chunk in convert.chunks(data):
             try:
-                cells += self._put(chunk, target, 0 if pending else peer_wait)
-            except PeerPendingError as error:
-                pending = error
+                try:
+                    result = self._put(chunk, target, 0 if pending else peer_wait)
+                except PeerPendingError as error:
+                    pending = error
+                    # The error does not say which records were rejected.
+                    result = self._put(chunk, target, 0)
             except TidemarkError as error:
-                if records:
+                if tally.seen:
                     written = "written, but not confirmed by a peer (PEER_PENDING)" if pending else "written"
-                    error.args = (f"the first {records} records are {written}; of the rest: {error}",)
+                    exception = f", except {tally.rejected_count} rejected ones" if tally.rejected_count else ""
+                    error.args = (f"the first {tally.seen} records are {written}{exception}; of the rest: {error}",)
                 raise
-            records += sum(batch.num_rows for batch in chunk)
-            repeated += convert.repeated_records(chunk)
-        if repeated:
-            log.warning(
-                "at least %d records for table %s repeat an earlier row and timestamp, and replaced its values: "
-                "check the row keys and the time zone",
-                repeated,
-                self.name,
-            )
+            stored = tally.add_response(convert.numbered(chunk, POSITION, tally.seen), result)
+            if on_duplicate == "report":
+                duplicates.add(stored)
+        duplicates.flush()
+        total = report(tally.total(), self.name, on_error, pending)
         if pending:
             raise pending
-        return Written(records, cells)
+        return total
 
-    def _put(self, chunk: list[pa.RecordBatch], target: dict[str, Any], peer_wait: float) -> int:
+    def _put(self, chunk: list[pa.RecordBatch], target: dict[str, Any], peer_wait: float) -> dict[str, Any]:
         router = self._client._router
         limit = router.timeout + peer_wait
 
-        def put(call: Call[int]) -> Iterator[int]:
+        def put(call: Call[dict[str, Any]]) -> Iterator[dict[str, Any]]:
             command = target | {"epoch": router.epoch(self.name)}
             command["wait_for_peer_ms"] = max(1, round(peer_wait * 1000)) if peer_wait else None
             descriptor = flight.FlightDescriptor.for_command(json.dumps({k: v for k, v in command.items() if v}))
-            writer, results = call.flight.do_put(descriptor, chunk[0].schema, call.node.options(limit))
+            writer, results = call.flight.do_put(descriptor, chunk[0].schema, call.node.options(limit, SKIP_INVALID))
             # `close` raises the call's status, which explains a failure of the other steps.
             with writer:
                 for batch in chunk:
@@ -415,10 +419,10 @@ class Table:
                 result = results.read()
             if result is None:
                 raise UnavailableError("the write was not acknowledged", "UNKNOWN_OUTCOME", "INTERRUPTED")
-            yield int(json.loads(result.to_pybytes())["cells"])
+            yield json.loads(result.to_pybytes())
 
-        [cells] = router.run(self.name, put, limit, write=True)
-        return cells
+        [response] = router.run(self.name, put, limit, write=True)
+        return response
 
 
 class Scan:

@@ -26,6 +26,8 @@ BATCH_RECORDS = 65_536
 BATCH_BYTES = 1 << 20
 #: The data of one request, which is kept until it is acknowledged.
 CHUNK_BYTES = 8 << 20
+#: A node lists no more rejected records for one request.
+CHUNK_RECORDS = 1 << 18
 
 # Arrow's default allocator keeps the memory of other threads after it is freed, which doubles the peak.
 _POOL = pa.system_memory_pool()
@@ -227,30 +229,28 @@ def _trim_heap() -> None:
 def chunks(data: object) -> Iterator[list[pa.RecordBatch]]:
     """Divides the data of a write into requests. The batches of each have one schema."""
     chunk: list[pa.RecordBatch] = []
-    size = 0
+    size = records = 0
     for whole in _batches(data):
         for offset in range(0, whole.num_rows, BATCH_RECORDS):
             part = whole.slice(offset, BATCH_RECORDS)
             columns = [_storable(name, _plain(column)) for name, column in zip(part.schema.names, part.columns)]
             schema = pa.schema([field.with_type(column.type) for field, column in zip(part.schema, columns)])
             for batch in _halve(pa.RecordBatch.from_arrays(columns, schema=schema)):
-                if chunk and (size >= CHUNK_BYTES or not schema.equals(chunk[0].schema, check_metadata=True)):
+                is_full = size >= CHUNK_BYTES or records + batch.num_rows > CHUNK_RECORDS
+                if chunk and (is_full or not schema.equals(chunk[0].schema, check_metadata=True)):
                     yield chunk
-                    chunk, size = [], 0
+                    chunk, size, records = [], 0, 0
                 chunk.append(batch)
                 size += max(batch.nbytes, 1024)
+                records += batch.num_rows
     if chunk:
         yield chunk
 
 
-def repeated_records(chunk: list[pa.RecordBatch]) -> int:
-    """How many records have the row and timestamp, and in the long form the column, of an earlier one."""
+def numbered(chunk: list[pa.RecordBatch], name: str, first: int) -> pa.Table:
+    """The records, with a field that counts them from `first`."""
     table = pa.Table.from_batches(chunk)
-    is_long = {"family", "qualifier"} <= set(table.column_names)
-    keys = ["row", "timestamp", *(["family", "qualifier"] if is_long else [])]
-    if not set(keys) <= set(table.column_names):
-        return 0
-    return int(table.num_rows - table.select(keys).group_by(keys, use_threads=False).aggregate([]).num_rows)
+    return table.append_column(name, pc.cumulative_sum(pa.repeat(1, len(table)), start=first - 1))
 
 
 def _batches(data: Any) -> Iterator[pa.RecordBatch]:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import pyarrow as pa
 from pyspark.sql import datasource as api
 from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
-from ._spark_tasks import READ, SPARK, WRITE, Options, partitions, read_schema, read_task, write_task
+from ._spark_tasks import READ, SPARK, WRITE, Options, finish_write, partitions, read_schema, read_task, write_task
+from ._written import Written
 
 
 class TidemarkDataSource(api.DataSource):
@@ -53,13 +55,24 @@ class _Reader(api.DataSourceReader):
         return read_task(self.options, self.schema, partition.value)
 
 
+@dataclass
+class _TaskResult(api.WriterCommitMessage):
+    written: Written
+
+
+def _finish(options: Options, messages: list[api.WriterCommitMessage | None]) -> None:
+    finish_write(options, (message.written for message in messages if isinstance(message, _TaskResult)))
+
+
 class _BatchWriter(api.DataSourceArrowWriter):
     def __init__(self, options: Options) -> None:
         self.options = options
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> api.WriterCommitMessage:
-        write_task(self.options, iterator)
-        return api.WriterCommitMessage()
+        return _TaskResult(write_task(self.options, iterator))
+
+    def commit(self, messages: list[api.WriterCommitMessage | None]) -> None:
+        _finish(self.options, messages)
 
 
 class _StreamWriter(api.DataSourceStreamArrowWriter):
@@ -67,5 +80,7 @@ class _StreamWriter(api.DataSourceStreamArrowWriter):
         self.options = options
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> api.WriterCommitMessage:
-        write_task(self.options, iterator)
-        return api.WriterCommitMessage()
+        return _TaskResult(write_task(self.options, iterator))
+
+    def commit(self, messages: list[api.WriterCommitMessage | None], batchId: int) -> None:
+        _finish(self.options, messages)

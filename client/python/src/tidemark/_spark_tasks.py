@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import dataclasses
 import itertools
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any
 
 import pyarrow as pa
 
-from ._client import Client, Partition, Table, Written, connect
+from ._client import Client, Partition, Table, connect
 from ._connection_string import is_connection_string
 from ._convert import Condition, parse_time
 from ._errors import InvalidArgumentError, UnavailableError
+from ._written import POSITION, OnError, Tally, Written, report
 
 _CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
 _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "as_of", "columns", "families", "where"}
@@ -26,7 +28,9 @@ _SCAN = _FILTERS | _SELECTOR | _COUNTS | {"row_regex", "reverse", "form", "row_t
 READ = _SCAN | {"allow_stale", "on_stale", "tasks_per_tablet"}
 #: Twelve tablets then keep about a hundred cores busy.
 TASKS_PER_TABLET = 8
-WRITE = {"wait_for_peer", "allow_1970", "create"}
+WRITE = {"wait_for_peer", "allow_1970", "create", "on_error", "on_duplicate"}
+#: The rejected records that a task sends to the driver.
+TASK_REJECTED_RECORDS = 10_000
 # Spark passes these options of a streaming query on to the sink.
 SPARK = {"checkpointlocation", "queryname"}
 _LITERAL = r"'(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?"
@@ -49,6 +53,10 @@ class Options:
         for name in ("address", "table"):
             if not self.values.get(name):
                 raise ValueError(f"the option {name!r} is required")
+        if self.values.get("on_error", "raise") not in ("raise", "skip"):
+            raise ValueError("the option 'on_error' must be raise or skip")
+        if self.values.get("on_duplicate", "report") not in ("report", "last"):
+            raise ValueError("the option 'on_duplicate' must be report or last")
 
     def table(self, client: Client) -> Table:
         return client.table(self.values["table"], **self.pick("family"))
@@ -191,10 +199,27 @@ def read_task(options: Options, schema: pa.Schema, partition: Partition | None) 
 
 
 def write_task(options: Options, batches: Iterator[pa.RecordBatch]) -> Written:
-    """Every cell has its own timestamp, so a task that runs again stores the same cells, and no commit is needed."""
+    """Every cell has its own timestamp, so a task that runs again stores the same cells, and no commit is needed.
+
+    Rejected records fail the job only in `finish_write`, because a failed task would cancel the other tasks.
+    """
     if (first := next(batches, None)) is None:
         return Written(0, 0)
-    arguments = options.seconds("wait_for_peer")
+    arguments = options.seconds("wait_for_peer") | options.pick("on_duplicate")
     arguments["allow_1970"] = options.values.get("allow_1970", "").lower() == "true"
     with options.connect() as client:
-        return options.table(client).write(itertools.chain([first], batches), **arguments)
+        written = options.table(client).write(itertools.chain([first], batches), on_error="skip", **arguments)
+    if written.rejected is None:
+        return written
+    # A position within a task means nothing to the job. `take` copies, whereas a slice is pickled with the whole table.
+    kept = list(range(min(len(written.rejected), TASK_REJECTED_RECORDS)))
+    return dataclasses.replace(written, rejected=written.rejected.drop_columns(POSITION).take(kept))
+
+
+def finish_write(options: Options, tasks: Iterable[Written]) -> Written:
+    """Adds up the results of all tasks, and reports their rejected records."""
+    tally = Tally()
+    for task in tasks:
+        tally.add(task)
+    on_error: OnError = "skip" if options.values.get("on_error") == "skip" else "raise"
+    return report(tally.total(), options.values["table"], on_error)

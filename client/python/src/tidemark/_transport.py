@@ -181,8 +181,8 @@ class Node:
         if time.monotonic() - self._connected_at >= RECONNECT_AFTER:
             self.adopt(self.connect())
 
-    def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
-        return flight.FlightCallOptions(timeout=timeout, headers=self.headers())
+    def options(self, timeout: float | None = None, *headers: tuple[bytes, bytes]) -> flight.FlightCallOptions:
+        return flight.FlightCallOptions(timeout=timeout, headers=[*self.headers(), *headers])
 
     def headers(self) -> list[tuple[bytes, bytes]]:
         headers = self.credentials.headers()

@@ -11,6 +11,7 @@ From Spark 4.1 on, `register` also adds the format ``tidemark``. docs/guides/spa
 from __future__ import annotations
 
 import json
+import pickle
 from collections.abc import Iterable, Iterator, Mapping
 
 import pyarrow as pa
@@ -18,8 +19,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_type
 from pyspark.sql.types import DataType, TimestampType
 
-from ._client import Written
-from ._spark_tasks import READ, WRITE, Options, partitions, read_schema, read_task, write_task
+from ._spark_tasks import READ, WRITE, Options, finish_write, partitions, read_schema, read_task, write_task
+from ._written import Written
 
 __all__ = ["read", "register", "write"]
 
@@ -40,19 +41,23 @@ def read(spark: SparkSession, **options: object) -> DataFrame:
 
 
 def write(frame: DataFrame, **options: object) -> Written:
-    """Stores a frame with the fields `row`, `timestamp` and one per column, and returns when it is durable."""
+    """Stores a frame with the fields `row`, `timestamp` and one per column, and returns when it is durable.
+
+    After all tasks have stored their valid records, `RejectedRecordsError` carries the others, unless `on_error` is
+    `"skip"`.
+    """
     if frame.isStreaming:
         raise ValueError("the frame is a stream; call write for each batch, with writeStream.foreachBatch")
     checked, names = Options(_as_text(options), WRITE).with_table(), frame.columns
 
     def task(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         written = write_task(checked, (batch.rename_columns(names) for batch in batches))
-        yield pa.record_batch({"records": [written.records], "cells": [written.cells]})
+        yield pa.record_batch({"written": [pickle.dumps(written)]})
 
     # mapInArrow would take a dot in a name for the field of a struct.
     numbered = frame.toDF(*(f"c{number}" for number in range(len(names))))
-    counts = numbered.mapInArrow(task, "records long, cells long").collect()
-    return Written(sum(count.records for count in counts), sum(count.cells for count in counts))
+    results = numbered.mapInArrow(task, "written binary").collect()
+    return finish_write(checked, (pickle.loads(result.written) for result in results))
 
 
 def register(spark: SparkSession) -> None:

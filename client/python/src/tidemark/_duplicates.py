@@ -1,0 +1,122 @@
+"""Finds the records of a write whose readings a later record has replaced with other values.
+
+It avoids `group_by`, whose engine prints a warning for each buffer that is not aligned, as slices and NumPy's are.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from ._written import POSITION, Tally, concat
+
+#: A stream may be larger than the memory, so only this much of it is compared at a time.
+STREAM_WINDOW_BYTES = 64 << 20
+REPLACED = "READING_REPLACED"
+_MESSAGE = (
+    "a later record has another value for the same row, timestamp and column; "
+    'check the row keys and the time zone, or pass on_duplicate="last"'
+)
+_KEYS = ("row", "timestamp", "family", "qualifier")
+
+
+class DuplicateCheck:
+    """Holds the stored records of a write until `flush` compares them, and corrects the tally."""
+
+    def __init__(self, tally: Tally, is_stream: bool) -> None:
+        self._tally = tally
+        self._is_stream = is_stream
+        self._stored: list[pa.Table] = []
+        self._bytes = 0
+
+    def add(self, stored: pa.Table) -> None:
+        if len(stored) and "timestamp" in stored.column_names:
+            self._stored.append(stored)
+            self._bytes += stored.nbytes
+        if self._is_stream and self._bytes >= STREAM_WINDOW_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        if self._stored and len(cells := _replaced(concat(map(_with_plain_keys, self._stored)))):
+            self._tally.cells -= len(cells)
+            self._tally.reject(concat(self._stored).take(cells.unique().sort()), REPLACED, _MESSAGE)
+        self._stored = []
+        self._bytes = 0
+
+
+def _replaced(records: pa.Table) -> pa.Array:
+    """For each cell that was replaced, the index of its record."""
+    losers = [pa.array([], pa.uint64())]
+    codes = _coordinate_codes(records)
+    if pc.count_distinct(codes).as_py() == len(records):
+        return losers[0]
+
+    # The sort is stable, so the records of one coordinate follow each other in the order of writing.
+    order = pc.sort_indices(codes)
+    for fields in _fields_by_column(records):
+        values = records.select(fields)
+        writers = order.filter(reduce(pc.or_, map(pc.is_valid, values.columns)).take(order).combine_chunks())
+        earlier, later = writers[:-1], writers[1:]
+        is_repeated = pc.equal(codes.take(earlier), codes.take(later))
+        earlier, later = earlier.filter(is_repeated), later.filter(is_repeated)
+        differences = [_differ(field.take(earlier), field.take(later)) for field in values.columns]
+        losers.append(earlier.filter(reduce(pc.or_, differences).combine_chunks()))
+    return pa.concat_arrays(losers)
+
+
+def _with_plain_keys(table: pa.Table) -> pa.Table:
+    """Gives each key field one type, whatever the frame that it came from."""
+    for name in _key_names(table):
+        column = table[name].cast(pa.timestamp("us") if name == "timestamp" else pa.large_binary())
+        table = table.set_column(table.column_names.index(name), name, column)
+    return table
+
+
+def _key_names(table: pa.Table) -> tuple[str, ...]:
+    is_long = "family" in table.column_names and "qualifier" in table.column_names
+    return _KEYS if is_long else _KEYS[:2]
+
+
+def _coordinate_codes(records: pa.Table) -> pa.Array:
+    """A number for each record, which is equal for records with equal keys."""
+    first, *others = _key_names(records)
+    codes = _codes(records[first].combine_chunks())
+    for name in others:
+        if name != others[0]:
+            # Renumbered, so that the product cannot overflow.
+            codes = _codes(codes)
+        codes = pc.add(pc.multiply(codes, len(records)), _codes(records[name].combine_chunks()))
+    return codes
+
+
+def _codes(values: pa.Array) -> pa.Array:
+    return values.dictionary_encode(null_encoding="encode").indices.cast(pa.int64())
+
+
+def _fields_by_column(records: pa.Table) -> list[list[str]]:
+    """The fields that can hold a value of one cell: `NAME` and `NAME#TYPE`, or all values of the long form."""
+    keys = _key_names(records)
+    columns: dict[str, list[str]] = {}
+    for field in records.schema:
+        if field.name not in (*keys, POSITION) and not pa.types.is_null(field.type):
+            column = "" if keys == _KEYS else _column_name(field.name)
+            columns.setdefault(column, []).append(field.name)
+    return list(columns.values())
+
+
+def _column_name(field: str) -> str:
+    name, _, suffix = field.rpartition("#")
+    try:
+        pa.type_for_alias(suffix.replace("bytes", "binary"))
+    except ValueError:
+        return field
+    return name or field
+
+
+def _differ(first: pa.ChunkedArray, second: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Null equals null, and NaN equals NaN."""
+    are_both_nan = pc.and_(pc.not_equal(first, first), pc.not_equal(second, second))
+    differs = pc.and_not(pc.not_equal(first, second), are_both_nan)
+    return pc.coalesce(differs, pc.xor(pc.is_valid(first), pc.is_valid(second)))
