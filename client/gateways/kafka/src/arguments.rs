@@ -82,6 +82,9 @@ pub struct Arguments {
     /// Format of the messages, unless they have a schema [default: json, or that of the mapping]
     #[arg(long, value_enum, help_heading = "Messages")]
     pub(crate) format: Option<MessageFormat>,
+    /// Headers are in AMQP 1.0 encoding, as Event Hubs delivers the properties of AMQP and HTTPS senders
+    #[arg(long, help_heading = "Messages")]
+    pub(crate) amqp_headers: bool,
     #[command(flatten, next_help_heading = "Messages")]
     pub(crate) schema: SchemaOptions,
     #[command(flatten)]

@@ -29,6 +29,7 @@ pub(crate) struct Metrics {
     pub(crate) cells: Counter,
     pub(crate) dead_letters: Counter,
     pub(crate) skipped: Counter,
+    pub(crate) withheld: Counter,
     pub(crate) rewinds: Counter,
     pub(crate) offset_resets: Counter,
     pub(crate) uncommitted: Gauge,
@@ -83,6 +84,7 @@ impl Metrics {
                 &self.dead_letters,
             ),
             ("skipped_messages", "Routine messages and tombstones", &self.skipped),
+            ("withheld_values", "Values marked as bad or missing", &self.withheld),
             ("rewinds", "Returns to the last commit", &self.rewinds),
             (
                 "offset_resets",
@@ -107,7 +109,7 @@ impl Metrics {
             ),
             (
                 "unmatched_columns",
-                "Names in --columns that no message has had",
+                "Names in the mapping's flags that no message has had",
                 &self.unmatched_columns,
             ),
             (

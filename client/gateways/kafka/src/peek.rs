@@ -124,12 +124,13 @@ pub(crate) fn dry_run(
         rejected == 0,
         "{rejected} of {messages} messages would go to the dead-letter topic; correct the mapping"
     );
-    let unmatched: Vec<&str> = reader.mapper.unmatched_columns().collect();
+    let unmatched: Vec<&str> = reader.mapper.unmatched_names().collect();
     if !unmatched.is_empty() {
-        eprintln!(
-            "warning: no message has a reading of {}; check --columns",
-            unmatched.join(", ")
-        );
+        eprintln!("warning: no message matches {}; check the names", unmatched.join(", "));
+    }
+    let withheld = reader.mapper.withheld();
+    if withheld > 0 {
+        eprintln!("note: {withheld} values are marked as bad or missing, and would not be stored");
     }
     eprintln!("read {messages} messages; nothing was written or committed");
     Ok(())

@@ -97,8 +97,13 @@ impl Pipeline {
         let (chunk, offsets) = &mut self.open;
         offsets.add(message.topic(), message.partition(), end);
         let headers = message.headers().map_or(0, Headers::count);
+        let withheld_before = self.reader.mapper.withheld();
         let skipped = chunk.push(&mut self.reader, message, headers * HEADER_BYTES)?;
         self.run.metrics.skipped.inc_by(skipped);
+        let withheld = self.reader.mapper.withheld() - withheld_before;
+        if withheld > 0 {
+            self.run.metrics.withheld.inc_by(withheld);
+        }
         if chunk.is_full() {
             self.write_open()?;
         }
@@ -240,12 +245,12 @@ impl Pipeline {
 
     /// A name may be misspelled, or its column may only be rare, so the ingest continues.
     fn report_unmatched_columns(&mut self) {
-        let names: Vec<&str> = self.reader.mapper.unmatched_columns().collect();
+        let names: Vec<&str> = self.reader.mapper.unmatched_names().collect();
         if !names.is_empty() && Instant::now() >= self.warn_columns_at {
             self.warn_columns_at = Instant::now() + WARN_INTERVAL;
             tracing::warn!(
-                "no message so far has a reading of {}; if --columns is wrong, correct it and read the topic again \
-                 with a new --group",
+                "no message so far matches {}; if a name is wrong, correct it and read the topic again with a new \
+                 --group",
                 names.join(", ")
             );
         }

@@ -19,6 +19,7 @@ pub(crate) const TIMESTAMP_HEADER: &str = "tidemark.timestamp";
 pub(crate) struct MessageReader {
     decoder: Decoder,
     pub(crate) mapper: Mapper,
+    has_amqp_headers: bool,
     has_warned_of_zone: bool,
 }
 
@@ -31,6 +32,7 @@ impl MessageReader {
         Ok(MessageReader {
             decoder: Decoder::new(&arguments.schema, runtime).map_err(|error| Failure::Setup(format!("{error:#}")))?,
             mapper: Mapper::new(&arguments.mapping, families).map_err(|error| Failure::Setup(error.to_string()))?,
+            has_amqp_headers: arguments.amqp_headers,
             has_warned_of_zone: false,
         })
     }
@@ -51,6 +53,7 @@ impl MessageReader {
             time_micros: time_ms.map(|ms| ms.saturating_mul(1_000)),
             key: message.key(),
             headers: &headers,
+            has_amqp_headers: self.has_amqp_headers,
         };
         let mut bytes_left = gzip::EXPANDED_BYTES_MAX;
         let body = gzip::expand(payload, &mut bytes_left);

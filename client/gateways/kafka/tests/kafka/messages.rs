@@ -187,7 +187,7 @@ async fn a_selected_column_is_reported_until_a_message_has_it() -> Result<()> {
     broker.send(0, "pump", Some(r#"{"v": 1}"#)).await?;
     let ingest = Ingest::start(&broker, &world.regions, &["--commit", "local", "--columns", "v,rare"])?;
     ingest.wait_metric("unmatched_columns", |names| names == 1).await?;
-    ensure!(ingest.log().contains("has a reading of rare;"), "{}", ingest.log());
+    ensure!(ingest.log().contains("matches --columns rare;"), "{}", ingest.log());
     broker.send(0, "pump", Some(r#"{"v": 1, "rare": 2}"#)).await?;
     ingest.wait_metric("unmatched_columns", |names| names == 0).await?;
     ingest.stop().await
