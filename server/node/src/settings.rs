@@ -179,6 +179,7 @@ sections! {
         #[serde(with = "duration")]
         election_timeout_min: Duration = Duration::from_millis(500),
         /// Maximum election timeout; greater than the minimum. A failed leader is replaced after about this long.
+        /// It need not exceed the round trip between the nodes.
         #[serde(with = "duration")]
         election_timeout_max: Duration = Duration::from_millis(750),
         /// Idle time after which a tablet quiesces: coalesced node heartbeats replace its own. `0s` means never.

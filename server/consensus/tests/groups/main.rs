@@ -11,5 +11,6 @@ mod cluster;
 mod freshness;
 mod moves;
 mod quiesce;
+mod slow_links;
 mod stalls;
 mod support;

@@ -57,8 +57,8 @@ fn overloaded(node: NodeId, cpu: &CpuPressure) -> Option<Finding> {
         if is_refusing {
             message = format!("{message}; {refusal}");
         }
-        let action =
-            "raise or remove its CPU limit (Kubernetes: resources.limits.cpu; systemd: CPUQuota), or add nodes";
+        let action = "raise or remove its CPU limit (Kubernetes: resources.limits.cpu; systemd: CPUQuota), or reduce the \
+                      load: tidemark cluster status --load";
         return Some(Finding::new(Kind::NodeOverloaded, node, message).action(action));
     }
     if !is_refusing {
@@ -76,7 +76,7 @@ fn slow_link(inputs: &Inputs<'_>, one: NodeId, other: NodeId, round_trip: Durati
     );
     let nodes = &inputs.view.nodes;
     let action = format!(
-        "check the network between {} and {} for congestion and packet loss",
+        "check the network between {} and {} for congestion, and the nodes' load: tidemark cluster status --load",
         nodes[&one].address, nodes[&other].address
     );
     Finding::new(Kind::NodeLinkSlow, format!("{one} and {other}"), message).action(action)

@@ -2,6 +2,8 @@
 
 #[path = "gauges_tests.rs"]
 mod gauges;
+#[path = "pressure_tests.rs"]
+mod pressure;
 #[path = "progress_tests.rs"]
 mod progress;
 

@@ -60,7 +60,7 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         budgets: health.budgets.outages.iter().map(wire_budget).collect(),
         stopped_writes: health.stopped_writes.into_iter().map(wire_write_stop).collect(),
         rollup_holes: wire_holes(health.rollup_holes),
-        round_trips: health.round_trips.into_iter().map(wire_round_trip).collect(),
+        round_trips: wire_round_trips(health.round_trips),
         cpu: Some(wire_cpu(health.cpu)),
         changes_age_ms_max: health.budgets.changes_age_max.map(|age| age.as_millis() as u64),
         tls_errors: tls_errors
@@ -105,11 +105,15 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
     }
 }
 
-fn wire_round_trip((node, time): (NodeId, Duration)) -> wire::RoundTrip {
-    wire::RoundTrip {
-        node: node.0,
-        micros: time.as_micros() as u64,
+fn wire_round_trips(round_trips: BTreeMap<NodeId, Duration>) -> Vec<wire::RoundTrip> {
+    let mut all = Vec::new();
+    for (node, time) in round_trips {
+        all.push(wire::RoundTrip {
+            node: node.0,
+            micros: time.as_micros() as u64,
+        });
     }
+    all
 }
 
 fn round_trip(wire: wire::RoundTrip) -> (NodeId, Duration) {

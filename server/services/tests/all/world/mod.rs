@@ -219,15 +219,7 @@ impl Node {
             .as_ref()
             .map(|tls| tls.acceptor(tidemark_tls::Protocol::Http2).unwrap());
         let dialer = tls.map_or_else(Dialer::system, |tls| Dialer::system().with_tls(tls));
-        let (gate, generations) = Default::default();
-        let nodes = NodeClients::new(
-            identity.clone(),
-            seeds.clone(),
-            dialer.clone(),
-            gate,
-            generations,
-            clock.clone(),
-        );
+        let nodes = node_clients(&identity, seeds, &dialer, &clock);
         let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = start_catalog(&identity, seeds, &host, &nodes, &clock, dir.path()).await;
         nodes.follow(catalog.clone());
@@ -468,6 +460,22 @@ async fn start_catalog(
         version_gate: Default::default(),
     };
     Catalog::start(options).await.unwrap()
+}
+
+fn node_clients(
+    identity: &NodeIdentity,
+    seeds: &BTreeMap<NodeId, String>,
+    dialer: &Dialer,
+    clock: &tidemark_runtime::SharedClock,
+) -> Arc<NodeClients> {
+    NodeClients::new(
+        identity.clone(),
+        seeds.clone(),
+        dialer.clone(),
+        Default::default(),
+        Default::default(),
+        clock.clone(),
+    )
 }
 
 async fn open_host(node: NodeId, dir: &Path, nodes: Arc<NodeClients>) -> Host {
