@@ -50,11 +50,11 @@ def _replaced(records: pa.Table) -> pa.Array:
     """For each cell that was replaced, the index of its record."""
     losers = [pa.array([], pa.uint64())]
     codes = _coordinate_codes(records)
-    if pc.count_distinct(codes).as_py() == len(records):
-        return losers[0]
-
     # The sort is stable, so the records of one coordinate follow each other in the order of writing.
     order = pc.sort_indices(codes)
+    ascending = codes.take(order)
+    if not pc.equal(ascending[:-1], ascending[1:]).true_count:
+        return losers[0]
     for fields in _fields_by_column(records):
         values = records.select(fields)
         writers = order.filter(reduce(pc.or_, map(pc.is_valid, values.columns)).take(order).combine_chunks())
