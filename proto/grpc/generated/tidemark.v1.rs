@@ -1747,7 +1747,7 @@ pub struct LinkStatus {
     /// Feed records that the peer has not acknowledged.
     #[prost(uint64, tag = "22")]
     pub backlog_records: u64,
-    /// Bytes of feed retained: an upper bound of their size.
+    /// The disk space of the retained feed: an upper bound of their size.
     #[prost(uint64, tag = "23")]
     pub backlog_bytes: u64,
     /// The backlog on the node that is closest to its budget.
@@ -1837,7 +1837,7 @@ pub struct StreamStatus {
     /// Feed records that the peer has not acknowledged.
     #[prost(uint64, tag = "12")]
     pub backlog_records: u64,
-    /// Bytes of feed retained for the slowest peer: an upper bound of this peer's backlog.
+    /// The disk space of the feed that is retained for the slowest peer: an upper bound of this peer's backlog.
     #[prost(uint64, tag = "13")]
     pub backlog_bytes: u64,
     /// Every record up to here is applied at the peer.
