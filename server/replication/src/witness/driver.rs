@@ -8,11 +8,11 @@ use super::lease::{Reading, has_outdated_bound, nears_limit};
 use super::steps::{Done, Job, Watermark};
 use super::store::Outcome;
 use super::tracked::{Key, Local, Replicas, Running, Tracked};
-use super::{POLL_INTERVAL, Protector};
+use super::{PATIENT_POLL_TIMEOUT, POLL_INTERVAL, POLL_TIMEOUT, Protector};
 use futures::future::{BoxFuture, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TableId;
@@ -35,6 +35,11 @@ enum Event {
         peer: String,
         sent: Reading,
         /// `None` after an error or a timeout.
+        response: Option<RegionLeases>,
+    },
+    PolledPatiently {
+        peer: String,
+        sent: Reading,
         response: Option<RegionLeases>,
     },
     Read {
@@ -107,6 +112,8 @@ pub(crate) struct Driver<'a> {
     last_number: u64,
     /// A peer without an entry is polled at once.
     polls: BTreeMap<String, NextPoll>,
+    /// The peers with a running poll of [`PATIENT_POLL_TIMEOUT`].
+    patient_polls: BTreeSet<String>,
     sample_due: Duration,
     pending: FuturesUnordered<BoxFuture<'a, Event>>,
 }
@@ -119,6 +126,7 @@ impl<'a> Driver<'a> {
             tables: BTreeMap::new(),
             last_number: 0,
             polls: BTreeMap::new(),
+            patient_polls: BTreeSet::new(),
             sample_due: Duration::ZERO,
             pending: FuturesUnordered::new(),
         }
@@ -232,10 +240,24 @@ impl<'a> Driver<'a> {
             let view = view.clone();
             let sent = protector.leases.now();
             self.pending.push(Box::pin(async move {
-                let response = protector.poll(&view, &peer).await;
+                let response = protector.poll(&view, &peer, protector.poll_timeout(&peer)).await;
                 Event::Polled { peer, sent, response }
             }));
         }
+    }
+
+    /// Runs beside the ordinary polls, which must give up early to get past a frozen node.
+    fn start_patient_poll(&mut self, peer: String) {
+        if !self.patient_polls.insert(peer.clone()) {
+            return;
+        }
+        let protector = self.protector;
+        let view = protector.owners.admin.catalog.view();
+        let sent = protector.leases.now();
+        self.pending.push(Box::pin(async move {
+            let response = protector.poll(&view, &peer, PATIENT_POLL_TIMEOUT).await;
+            Event::PolledPatiently { peer, sent, response }
+        }));
     }
 
     fn start_reads(&mut self, moment: &Moment<'_>) {
@@ -305,8 +327,16 @@ impl<'a> Driver<'a> {
             Event::Polled { peer, sent, response } => {
                 if let Some(response) = response {
                     self.on_response(&peer, sent, &response);
+                } else if self.protector.leases.now().monotonic >= sent.monotonic + POLL_TIMEOUT {
+                    self.start_patient_poll(peer.clone());
                 }
                 self.polls.insert(peer, NextPoll::At(sent.monotonic + POLL_INTERVAL));
+            }
+            Event::PolledPatiently { peer, sent, response } => {
+                if let Some(response) = response {
+                    self.on_response(&peer, sent, &response);
+                }
+                self.patient_polls.remove(&peer);
             }
             Event::Read { id, sent, result } => self.on_read(id, sent, *result),
             Event::StepEnded { id, step, done } => self.on_step_ended(id, step, done),
@@ -360,6 +390,7 @@ impl<'a> Driver<'a> {
                 continue;
             }
             let epoch = tracked.key.epoch;
+            tracked.slack = self.protector.slack(peer);
             let theirs = reported.get(&local.table.name);
             let state = theirs.and_then(|theirs| self.protector.peer_state(theirs, peer, local.table, epoch));
             if tracked.on_response(state.unwrap_or_default(), sent.monotonic, &local) {

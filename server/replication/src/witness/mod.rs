@@ -10,6 +10,7 @@
 //! ```
 //! The regions only poll each other's catalog state. No poll changes anything, so a copy of a region at other addresses
 //! has no influence (INV-45). Safety needs no timing but that of the leases; the other times only pick the winner.
+//! They grow with the time that a poll takes, so that a slow owner is not taken for a lost one.
 //!
 //! | module | contents |
 //! |---|---|
@@ -39,6 +40,7 @@ use crate::protocol::RegionIdentity;
 use decide::PeerState;
 use lease::Leases;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use store::{OpenWitness, Stores};
@@ -58,14 +60,20 @@ const LONG_WAIT: Duration = Duration::from_secs(66);
 const DOUBT_AFTER: Duration = Duration::from_millis(750);
 /// The time from one poll of a peer to the next, and from the end of a step to its repetition.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this, the next poll goes to another node of the peer.
+/// After this and the peer's slack, the next poll goes to another node of the peer.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most that a slow peer adds to the timeout of a poll, and to the silence that makes it suspect.
+const SLACK_MAX: Duration = Duration::from_secs(4);
+/// The timeout of the extra poll that follows a timeout. Its response reveals a peer that has become slow.
+const PATIENT_POLL_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(SLACK_MAX);
 
 /// This node's part in the automatic failover of all tables.
 pub(crate) struct Protector {
     owners: Arc<Owners>,
     /// When this node started, on the monotonic clock of the leases.
     started_at: Duration,
+    /// How long each peer's latest response to a poll took.
+    poll_times: Mutex<BTreeMap<String, Duration>>,
     pub(crate) leases: Leases,
     pub(crate) stores: Stores,
     /// See [`crate::Replicator::stopped_writes`].
@@ -81,14 +89,30 @@ impl Protector {
             leases,
             stores: Stores::new(open),
             stopped_writes: Mutex::default(),
+            poll_times: Mutex::default(),
         })
     }
 
+    /// How much longer a peer may be silent because it is slow. Silence counts from a request, and polls follow each
+    /// other, so it reaches two response times. INV-197: the slack delays suspicion, and extends no lease.
+    fn slack(&self, peer: &str) -> Duration {
+        let took = self.poll_times.lock().get(peer).copied().unwrap_or_default();
+        (took * 2).min(SLACK_MAX)
+    }
+
+    fn poll_timeout(&self, peer: &str) -> Duration {
+        POLL_TIMEOUT + self.slack(peer)
+    }
+
     /// Asks a peer for its state of all tables. Returns `None` after an error or a timeout.
-    async fn poll(&self, view: &CatalogView, peer: &str) -> Option<RegionLeases> {
+    async fn poll(&self, view: &CatalogView, peer: &str, timeout: Duration) -> Option<RegionLeases> {
         let link = self.owners.admin.peers.link(view.peers.get(peer)?);
         let call = call_peer(&*link, RegionIdentity::of(view), PeerCall::PollLeases(()));
-        tokio::time::timeout(POLL_TIMEOUT, call).await.ok()?.ok()
+        let sent = self.leases.now().monotonic;
+        let response: RegionLeases = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+        let took = self.leases.now().monotonic.saturating_sub(sent);
+        self.poll_times.lock().insert(peer.to_owned(), took);
+        Some(response)
     }
 
     /// What `peer` has reported, if the report is about this table in this epoch.

@@ -160,7 +160,7 @@ impl Protector {
 
     async fn witness_version_of_peer(&self, job: &Job) -> Option<u64> {
         let Key { peer, epoch, .. } = &job.key;
-        let response = self.poll(&job.view, peer).await?;
+        let response = self.poll(&job.view, peer, self.poll_timeout(peer)).await?;
         let of_table = |theirs| self.peer_state(theirs, peer, job.table(), *epoch);
         let state = response.tables.iter().find_map(of_table)?;
         Some(state.protection.witness_version)

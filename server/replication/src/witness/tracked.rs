@@ -170,6 +170,8 @@ pub(super) struct Tracked {
     pub(super) number: u64,
     pub(super) key: Key,
     response: Option<Response>,
+    /// See [`Inputs::slack`].
+    pub(super) slack: Duration,
     /// When the latest good response was requested, or when the tracking began.
     pub(super) good_at: Duration,
     /// When the standby last granted a lease without suspecting the owner, or when the tracking began.
@@ -203,6 +205,7 @@ impl Tracked {
             number,
             key,
             response: None,
+            slack: Duration::ZERO,
             good_at: now,
             trusted_at: now,
             replicas: None,
@@ -251,6 +254,14 @@ impl Tracked {
 
     /// Records a response of the other region. Returns true if it is a lease.
     pub(super) fn on_response(&mut self, peer: PeerState, requested_at: Duration, local: &Local<'_>) -> bool {
+        // A late response has been overtaken by that to a later poll.
+        if self
+            .response
+            .as_ref()
+            .is_some_and(|latest| latest.requested_at > requested_at)
+        {
+            return false;
+        }
         let is_good = if self.key.is_owner {
             peer.grants()
         } else {
@@ -413,7 +424,7 @@ impl Tracked {
     /// The peer's latest response, if it is recent.
     pub(super) fn peer(&self, now: Duration) -> Option<&PeerState> {
         let response = self.response.as_ref()?;
-        (now.saturating_sub(response.requested_at) < SILENCE_MAX).then_some(&response.peer)
+        (now.saturating_sub(response.requested_at) < SILENCE_MAX + self.slack).then_some(&response.peer)
     }
 
     pub(super) fn record(&self) -> Option<&WitnessRecord> {
@@ -444,6 +455,7 @@ impl Tracked {
             stream_ended_for: steady.map(|stream| since(stream.last)),
             peer: self.peer(local.now),
             silence: since(self.good_at),
+            slack: self.slack,
             cut_off_for: Some(since(self.trusted_at)).filter(|time| *time >= CUT_OFF_MIN),
             sighting: self.seen.as_ref().map(|seen| Sighting {
                 record: seen.record.as_ref(),

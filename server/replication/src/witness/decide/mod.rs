@@ -144,6 +144,8 @@ pub(super) struct Inputs<'a> {
     pub(super) peer: Option<&'a PeerState>,
     /// The time since the last response that granted a lease, or showed an owner that keeps the table.
     pub(super) silence: Duration,
+    /// How much longer the other region may be silent, or take to renew the record, because it responds slowly.
+    pub(super) slack: Duration,
     /// In an owner: for how long the standby has been silent, or has suspected the owner. `None` while neither holds.
     pub(super) cut_off_for: Option<Duration>,
     /// `None` until the witness has been read.
@@ -263,6 +265,10 @@ impl Inputs<'_> {
         } else {
             self.standby_cause()
         }
+    }
+
+    fn is_peer_silent(&self) -> bool {
+        self.silence >= SILENCE_MAX + self.slack
     }
 
     fn is_owner(&self) -> bool {

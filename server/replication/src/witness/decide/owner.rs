@@ -29,7 +29,7 @@
 //! The owner's other nodes only end the protection (`unprotect`). In `Bounded`, two more steps can run beside the step
 //! of the table: `release` leads to `Unbounded` without the witness, and `hand_over` leads to `Yielding`.
 
-use super::{Inputs, PeerState, SILENCE_MAX, Sighting, State, Step, Wait, gives_way, unheard};
+use super::{Inputs, PeerState, Sighting, State, Step, Wait, gives_way, unheard};
 use crate::witness::DOUBT_AFTER;
 use crate::witness::record::{Edit, gives_lease, is_current, may_install};
 use std::time::Duration;
@@ -226,7 +226,7 @@ impl Inputs<'_> {
     /// Why the table is not protected; the most serious reason comes first.
     pub(super) fn owner_problem(&self) -> Option<String> {
         if let Some(problem) = self.witness_problem()
-            && self.silence >= SILENCE_MAX
+            && self.is_peer_silent()
             && self.state() != State::Forced
         {
             let here = self.here.name;
@@ -249,7 +249,7 @@ impl Inputs<'_> {
     fn problem_of_standby(&self) -> Option<String> {
         let standby = self.peer_name;
         let Some(peer) = self.peer else {
-            return (self.silence >= SILENCE_MAX).then(|| format!("{standby} does not respond"));
+            return self.is_peer_silent().then(|| format!("{standby} does not respond"));
         };
         if !self.is_standby_informed() {
             return Some(format!("{standby} has not learned of the current owner and witness"));

@@ -1,6 +1,6 @@
 //! The decisions of the standby's catalog leader.
 
-use super::{EarlierWrites, Inputs, SILENCE_MAX, State, Step, unheard};
+use super::{EarlierWrites, Inputs, State, Step, unheard};
 use crate::witness::record::{Edit, is_current};
 use std::time::Duration;
 use tidemark_catalog::{Phase, WitnessRecord};
@@ -20,7 +20,7 @@ const MANUAL_CLAIM_MAX: Duration = Duration::from_secs(15);
 
 impl Inputs<'_> {
     pub(super) fn standby_step(&self) -> Option<Step> {
-        let is_silent = self.silence >= SILENCE_MAX;
+        let is_silent = self.is_peer_silent();
         match self.state() {
             State::Following if is_silent => Some(self.enter(State::Suspecting, self.suspicion())),
             State::Suspecting if !is_silent && self.peer.is_some() => {
@@ -47,8 +47,8 @@ impl Inputs<'_> {
         } else {
             RENEWAL_AGE_MIN
         };
-        self.silence >= SILENCE_MAX
-            && seen.renewal_age >= renewal_age_min
+        self.is_peer_silent()
+            && seen.renewal_age >= renewal_age_min + self.slack
             && self.readable_for.is_none_or(|time| time >= READABLE_MIN)
             && self.earlier_writes.is_some()
             && self.standby_problem().is_none()

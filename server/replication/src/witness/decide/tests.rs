@@ -64,6 +64,7 @@ impl Table {
             cut_off_for: None,
             peer: None,
             silence: LONG_AGO,
+            slack: Duration::ZERO,
             sighting: Some(Sighting {
                 record: Some(&self.record),
                 renewal_age,
@@ -107,6 +108,31 @@ fn next_phase(inputs: &Inputs<'_>) -> Option<Phase> {
 
 fn promotes(inputs: &Inputs<'_>) -> bool {
     matches!(inputs.step(), Some(Step::Promote(_)))
+}
+
+/// INV-197.
+#[test]
+fn a_slow_owner_is_suspected_later_and_its_leases_end_no_later() {
+    let slack = Duration::from_millis(1_600);
+    let following = Table::protected(Phase::Idle);
+    for (silence, expected) in [(SILENCE_MAX, None), (SILENCE_MAX + slack, Some(Phase::Suspecting))] {
+        let inputs = Inputs {
+            silence,
+            slack,
+            ..following.alone_in(WEST)
+        };
+        assert_eq!(next_phase(&inputs), expected, "after {silence:?}");
+    }
+
+    let mut claimed = Table::protected(Phase::Claiming { manual: true });
+    claimed.claim(WEST);
+    for (claim_age, expected) in [(SHORT_WAIT / 2, false), (SHORT_WAIT, true)] {
+        let inputs = Inputs {
+            slack,
+            ..claimed.seen_in(WEST, LONG_AGO, claim_age)
+        };
+        assert_eq!(promotes(&inputs), expected, "after {claim_age:?}");
+    }
 }
 
 /// INV-113.
