@@ -23,6 +23,11 @@ const SHRINK_ABOVE: Duration = Duration::from_millis(500);
 /// Any part of a round trip beyond this counts as queueing. A connection that is opened on a congested link would
 /// otherwise take the queue for distance, and add to it.
 const BASE_RTT_MAX: Duration = Duration::from_millis(500);
+/// Between those two delays, the window grows by one part in this many per round trip. The delay may be the link's own,
+/// and a window that stood still would then stay too small for it.
+const SLOW_GROWTH_DIVISOR: usize = 8;
+/// After this many slow acknowledgements in a row at the smallest window, the delay is not this connection's queue.
+const SLOW_ACKS_MAX: usize = 16;
 /// The part of the window that went unused for this long is given up, because others may now be using the link.
 const USAGE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -30,8 +35,10 @@ const USAGE_PERIOD: Duration = Duration::from_secs(5);
 pub(super) struct CongestionWindow {
     limit: usize,
     in_flight: usize,
-    /// The shortest round trip so far.
+    /// The shortest round trip since the link last became slower.
     base_rtt: Duration,
+    /// See [`SLOW_ACKS_MAX`].
+    slow_acks: usize,
     /// The highest `in_flight` since `period_start`.
     peak: usize,
     period_start: Duration,
@@ -43,6 +50,7 @@ impl CongestionWindow {
             limit: WINDOW_BYTES_INITIAL,
             in_flight: 0,
             base_rtt: BASE_RTT_MAX,
+            slow_acks: 0,
             peak: 0,
             period_start: now,
         }
@@ -76,10 +84,20 @@ impl CongestionWindow {
         let Some(rtt) = rtt else { return };
         self.base_rtt = self.base_rtt.min(rtt);
         let delay = rtt - self.base_rtt;
+        let is_at_floor = delay > SHRINK_ABOVE && self.limit == WINDOW_BYTES_MIN;
+        self.slow_acks = if is_at_floor { self.slow_acks + 1 } else { 0 };
+        if self.slow_acks >= SLOW_ACKS_MAX {
+            self.base_rtt = BASE_RTT_MAX;
+        }
         if delay > SHRINK_ABOVE {
             self.limit = self.limit.saturating_sub(bytes / 2).max(WINDOW_BYTES_MIN);
-        } else if delay < GROW_BELOW && self.limit < 2 * self.peak {
-            self.limit = (self.limit + bytes).min(WINDOW_BYTES_MAX);
+        } else if self.limit < 2 * self.peak {
+            let growth = if delay < GROW_BELOW {
+                bytes
+            } else {
+                bytes / SLOW_GROWTH_DIVISOR
+            };
+            self.limit = (self.limit + growth).min(WINDOW_BYTES_MAX);
         }
     }
 
@@ -108,11 +126,27 @@ mod tests {
     fn the_window_follows_the_queueing_delay() {
         let mut window = CongestionWindow::new(Duration::ZERO);
         let limits = [100, 300, 500, 700, 700, 700, 700, 700].map(|rtt_ms| round_trip(&mut window, rtt_ms) >> 10);
-        assert_eq!(limits, [64, 128, 128, 64, 32, 16, 8, 8]);
+        assert_eq!(limits, [64, 128, 144, 72, 36, 18, 8, 8]);
         (0..20).for_each(|_| _ = round_trip(&mut window, 100));
         assert_eq!(window.limit, WINDOW_BYTES_MAX);
         window.on_failure();
         assert_eq!(window.limit, WINDOW_BYTES_MIN);
+    }
+
+    #[test]
+    fn the_window_opens_at_any_constant_round_trip() {
+        for earlier_ms in [None, Some(10)] {
+            for rtt_ms in [140, 250, 400, 500, 600, 800] {
+                let mut window = CongestionWindow::new(Duration::ZERO);
+                if let Some(earlier_ms) = earlier_ms {
+                    round_trip(&mut window, earlier_ms);
+                }
+                for _ in 0..100 {
+                    round_trip(&mut window, rtt_ms);
+                }
+                assert_eq!(window.limit, WINDOW_BYTES_MAX, "{rtt_ms} ms after {earlier_ms:?}");
+            }
+        }
     }
 
     #[test]
