@@ -10,8 +10,9 @@ use std::time::Duration;
 use tidemark_client::{Client, RegionEndpoints, TableInfo};
 use tokio::sync::watch;
 
-/// How long a region that has responded may take to describe its tables. It allows for an election.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a region that has responded may take to describe its tables. It allows for an election, or for
+/// three requests over slow links.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a silent region is waited for if another one meets the need.
 const PATIENCE: Duration = Duration::from_secs(3);
 

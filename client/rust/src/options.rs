@@ -133,7 +133,7 @@ impl ClientOptions {
                 closed_port_timeout: None,
                 probe_timeout: Duration::from_millis(750),
                 failover_after: Duration::from_millis(200),
-                failover_stalled_after: Duration::from_secs(4),
+                failover_stalled_after: Duration::from_secs(6),
                 failback_after: Duration::from_secs(10),
                 failback_lag: Duration::from_secs(1),
                 retry: RetryPolicy::default(),
@@ -260,8 +260,8 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// How long a health probe waits for a node. It must exceed twice the round-trip time to every region. A frozen
-    /// region is left after two such timeouts. Default: 750 ms; range: 10 ms to 1 min.
+    /// How long a health probe waits for a node. A frozen region is left after two such timeouts. For a region that
+    /// responds slowly, the timeout grows to four times its latency, up to 4 s. Default: 750 ms; range: 10 ms to 1 min.
     pub fn probe_timeout(mut self, timeout: Duration) -> Self {
         self.options.probe_timeout = timeout;
         self
@@ -276,7 +276,7 @@ impl ClientOptionsBuilder {
 
     /// How long a tablet that has a quorum may be without a working leader, or the active region may reject every
     /// request, before the client fails over. It should exceed the duration of an election, and `failover_after`
-    /// applies if that is longer. Default: 4 s; range: 50 ms to 24 h.
+    /// applies if that is longer. Default: 6 s; range: 50 ms to 24 h.
     pub fn failover_stalled_after(mut self, duration: Duration) -> Self {
         self.options.failover_stalled_after = duration;
         self

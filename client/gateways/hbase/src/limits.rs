@@ -101,10 +101,10 @@ pub(crate) const TABLE_LOAD_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// How long Tidemark may leave the loads of a table unanswered before requests go on with the cached one.
 pub(crate) const TABLE_LOAD_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a load waits for the state table before it keeps the last known state.
-pub(crate) const STATE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long another Tidemark region is asked for a table that the active one lacks. A client that waits for the
 /// location of one table cannot look up any other.
-pub(crate) const OTHER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const OTHER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the preferred Tidemark region is not asked again after that.
 pub(crate) const OTHER_LOOKUP_BACKOFF: Duration = Duration::from_secs(5);
 /// How long the creation of a table waits for its link with one other Tidemark region. HBase's client waits a minute.

@@ -16,6 +16,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 /// How long a failover may wait for the old owner's lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a server may test a witness before it uses it.
+const WITNESS_TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The drill that a `SetFailback` request records.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -223,7 +225,9 @@ impl Admin {
             ..witness.map(|witness| witness.0).unwrap_or_default()
         };
         let set = |t: Target, r| async move { Ok(t.dr().set_witness(t.request(r)).await?.into_inner()) };
-        self.execute(Idempotency::Idempotent, request, set).await.map(drop)
+        self.execute_longer(WITNESS_TEST_TIMEOUT, Idempotency::Idempotent, request, set)
+            .await
+            .map(drop)
     }
 
     /// Removes [`Ownership::failback`] without moving the table. Fails like [`Admin::begin_drill`].

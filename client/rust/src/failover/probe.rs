@@ -87,10 +87,7 @@ pub(crate) async fn run(shared: Arc<Shared>, region: usize) {
     // Each region's prober has one reference. Weak ones would not do: one prober's wait keeps the others going.
     while Arc::strong_count(&shared) > shared.regions.len() {
         let started = Instant::now();
-        let report = match first_contact(&shared, region, started).await {
-            Ok(()) => probe(&shared, region, Instant::now()).await,
-            Err(health) => Report::of(health, &shared.tables_in_use()),
-        };
+        let report = timed_probe(&shared, region, started).await;
         if matches!(report.health, Health::Electing | Health::Unable | Health::Lost) {
             reconnect_balancers(&shared, region);
         }
@@ -117,6 +114,33 @@ pub(crate) async fn run(shared: Arc<Shared>, region: usize) {
     }
 }
 
+/// Probes the region, and keeps its latency up to date.
+async fn timed_probe(shared: &Shared, region: usize, started: Instant) -> Report {
+    let state = &shared.regions[region];
+    let timeout = shared.probe_timeout(region);
+    let mut probing = std::pin::pin!(async {
+        match first_contact(shared, region, started).await {
+            Ok(()) => probe(shared, region, Instant::now()).await,
+            Err(health) => Report::of(health, &shared.tables_in_use()),
+        }
+    });
+    if let Ok(report) = tokio::time::timeout(timeout / 2, &mut probing).await {
+        state.probe_latency.record(started.elapsed());
+        return report;
+    }
+    let mut nodes = Vec::new();
+    for address in state.addresses() {
+        nodes.extend(state.connections.node(&address).ok());
+    }
+    state.probe_latency.clone().measure(nodes);
+    let report = probing.await;
+    // The measurement has shown that the timeout was too short.
+    if report.health == Health::Lost && shared.probe_timeout(region) > timeout {
+        return inconclusive(report);
+    }
+    report
+}
+
 /// Makes the next probe reach the region through other nodes, whose view may be better.
 fn reconnect_balancers(shared: &Shared, region: usize) {
     let state = &shared.regions[region];
@@ -131,7 +155,7 @@ async fn first_contact(shared: &Shared, region: usize, started: Instant) -> std:
     if shared.regions[region].connections.expectation.is_settled() {
         return Ok(());
     }
-    match shared.identify(region, started + shared.options.probe_timeout).await {
+    match shared.identify(region, started + shared.probe_timeout(region)).await {
         Ok(()) => Ok(()),
         Err(failure) if failure.delivery == Delivery::Local => {
             warn_refused(shared, region, &failure);
@@ -207,7 +231,7 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
         let question = Question {
             tables: &tables,
             is_relayed: relays.contains(address),
-            deadline: started + shared.options.probe_timeout,
+            deadline: started + shared.probe_timeout(region),
         };
         probes.push(shared.probe_address(region, address.clone(), question));
     }

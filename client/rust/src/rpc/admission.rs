@@ -53,7 +53,7 @@ impl Shared {
             }
             let check = || self.read_failover(|failover, now| self.check_copy(failover, table, idempotency, now));
             if check().is_err() {
-                let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
+                let until = deadline.min(Instant::now() + self.probe_wait());
                 let decided = self.after_probes(|| check() != Err(Refusal::Leaving));
                 let _ = tokio::time::timeout_at(until, decided).await;
                 check().map_err(|refusal| self.refused(region, refusal))?;

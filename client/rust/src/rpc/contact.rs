@@ -57,6 +57,17 @@ impl Probed {
 }
 
 impl Shared {
+    /// How long a probe of the region waits now.
+    pub(crate) fn probe_timeout(&self, region: usize) -> Duration {
+        self.regions[region].probe_latency.timeout(self.options.probe_timeout)
+    }
+
+    /// How long a request waits for a probe of each region. A running probe may have to finish first.
+    pub(crate) fn probe_wait(&self) -> Duration {
+        let timeouts = (0..self.regions.len()).map(|region| self.probe_timeout(region));
+        2 * timeouts.max().unwrap_or_default()
+    }
+
     /// Makes first contact, unless the request's headers already single out the region.
     pub(crate) async fn ensure_identified(&self, region: usize, deadline: Instant) -> Result<(), Failure> {
         if self.regions[region].connections.expectation.is_specific() {
@@ -133,8 +144,8 @@ impl Shared {
             let wait = match answer.failure() {
                 None if is_specific || state.seeds.iter().all(is_accounted_for) => Some(AGREEMENT_WAIT),
                 // A seed that this cluster does not know may belong to a more distant one.
-                None => Some(AGREEMENT_WAIT.max(self.options.probe_timeout / 2)),
-                Some(failure) => failure.is_refusal().then_some(self.options.probe_timeout),
+                None => Some(AGREEMENT_WAIT.max(self.probe_timeout(region) / 2)),
+                Some(failure) => failure.is_refusal().then_some(self.probe_timeout(region)),
             };
             deadline = wait.map_or(deadline, |wait| deadline.min(Instant::now() + wait));
             answers.push(answer);
@@ -156,7 +167,7 @@ impl Shared {
         // Once the region is down, no verdict depends on them.
         let is_down = self.read_failover(|failover, now| failover.is_down(region, now));
         let mut spares = if is_down { 0 } else { state.spares(&address) };
-        let spares_at = question.deadline.min(Instant::now() + self.options.probe_timeout / 3);
+        let spares_at = question.deadline.min(Instant::now() + self.probe_timeout(region) / 3);
         let mut probes = FuturesUnordered::new();
         probes.push(self.probe_over(region, &address, state.connections.node(&address), question));
         let mut best: Option<Probed> = None;

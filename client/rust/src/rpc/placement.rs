@@ -146,8 +146,7 @@ impl Shared {
                 })
             };
             if !is_probed() {
-                // A probe without the table may have to finish first.
-                let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
+                let until = deadline.min(Instant::now() + self.probe_wait());
                 let _ = tokio::time::timeout_at(until, self.after_probes(is_probed)).await;
             }
         }

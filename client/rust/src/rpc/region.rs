@@ -3,6 +3,7 @@
 //! Any node forwards any request, so one reachable seed is enough. The addresses that the nodes advertise only save a
 //! hop, and get requests only while they are confirmed. A seed that no node advertises may be a load balancer.
 
+use crate::failover::latency::ProbeLatency;
 use crate::options::{ClientOptions, RegionEndpoints};
 use crate::rpc::commit_deadline::ServerTime;
 use crate::rpc::connections::Connections;
@@ -29,6 +30,7 @@ pub(crate) struct RegionState {
     pub(crate) probe_trigger: Notify,
     /// Requests a probe immediately, because a request is waiting for one that covers its table.
     pub(crate) new_table: Notify,
+    pub(crate) probe_latency: Arc<ProbeLatency>,
     pub(super) tables: Mutex<HashMap<String, Arc<TableSlot>>>,
     pub(super) time: Arc<ServerTime>,
     next_node: AtomicUsize,
@@ -42,6 +44,7 @@ impl RegionState {
             nodes: Mutex::default(),
             probe_trigger: Notify::new(),
             new_table: Notify::new(),
+            probe_latency: Arc::default(),
             tables: Mutex::default(),
             time: Arc::default(),
             next_node: AtomicUsize::new(0),

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 pub(super) const TABLES_MAX: usize = 4_096;
 /// How many nodes a routing refresh tries in turn before it fails.
 const ROUTING_NODES_MAX: usize = 3;
-/// The timeout of one routing request. It is short because writes wait for it.
+/// The timeout of the first routing request. It is short because writes wait for it.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cached routing of one table in one region.
@@ -401,6 +401,8 @@ impl Shared {
         let mut tried = 0;
         loop {
             tried += 1;
+            // One silent node is probably frozen, but a second one suggests a slow network.
+            let timeout = self.options.request_timeout.min(timeout * tried as u32);
             let target = self.target(region, None, None, timeout)?;
             let request = v1::GetRoutingRequest {
                 table: table.to_owned(),
