@@ -88,7 +88,9 @@ impl ClockMonitor {
             return steady.map(|other| other.node).collect();
         }
         // A slower round trip cannot measure an offset to within half of the maximum skew.
-        let precise = steady.filter(|other| other.round_trip <= Duration::from_millis(MAX_SKEW_MS / 2));
+        let precise = steady
+            .clone()
+            .filter(|other| other.round_trip <= Duration::from_millis(MAX_SKEW_MS / 2));
         let offsets = precise.map(|other| (other.node, other.time.ahead_of_ms(wall)));
         let offsets_ms: BTreeMap<NodeId, i64> = offsets.chain([(self.node, 0)]).collect();
         let own = OwnClock {
@@ -102,6 +104,10 @@ impl ClockMonitor {
         }
         if !trusted.contains(&self.node) {
             self.distrust(&explain_distrust(&own, &offsets_ms));
+            if trusted.is_empty() {
+                // The others are too slow to compare with, but must take over. Each of them checks its own clock.
+                return steady.map(|other| other.node).collect();
+            }
             return trusted;
         }
         self.verdict.trust_at(wall);

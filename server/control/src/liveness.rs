@@ -31,6 +31,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// The most that one round adds to a node's silence, so that a pause of this process declares no other node dead.
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
+/// A slower response shows that its node lives, but dates its clock too vaguely to judge a step.
+const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Leaderships that a node returns in one round: few enough not to flood a recovered node, and enough to drain a node
 /// with hundreds of tablets within seconds.
 const RETURNS_PER_ROUND: usize = 16;
@@ -259,7 +261,8 @@ async fn probe(clock: &SharedClock, node: NodeId, ping: impl Future<Output = Opt
     let sent = clock.monotonic();
     let report = ping.await;
     let received = clock.monotonic();
-    let clock = report.as_ref().map(|report| NodeClock {
+    let is_prompt = received.saturating_sub(sent) <= CLOCK_ROUND_TRIP_MAX;
+    let clock = report.as_ref().filter(|_| is_prompt).map(|report| NodeClock {
         node,
         time: ClockAnchor::remote(report.now_ms, sent, received),
         state: report.clock_state,
