@@ -276,7 +276,8 @@ impl Enforcer {
 
     async fn refresh(&self) -> Result<()> {
         let catalog = &self.options.catalog;
-        let refreshed = self.refresher.refresh(catalog.read_barrier()).await;
+        let timeout = catalog.allow_for_delay(crate::refresh::TIMEOUT);
+        let refreshed = self.refresher.refresh(timeout, catalog.read_barrier()).await;
         if catalog.view().cluster_id.is_some() {
             return refreshed;
         }

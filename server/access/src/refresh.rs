@@ -12,8 +12,8 @@ use tokio::time::Sleep;
 
 /// Minimum time between the starts of two updates.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// How long an update may take.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an update may take, without the delay between the nodes.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 /// Requests that may wait for an update.
 const WAITERS_MAX: usize = 1_024;
 
@@ -43,7 +43,7 @@ impl Refresher {
 
     /// Returns after an update that began after this call. `barrier` is awaited only if this call runs the update.
     /// Every error is retryable.
-    pub(crate) async fn refresh(&self, barrier: impl Future<Output = Result<()>>) -> Result<()> {
+    pub(crate) async fn refresh(&self, timeout: Duration, barrier: impl Future<Output = Result<()>>) -> Result<()> {
         let Ok(_waiting) = self.waiters.try_acquire() else {
             let message = "too many requests with unknown credentials or missing grants are being checked";
             return Err(Error::new(ErrorKind::Busy, Reason::NodeBusy, message).retry_after(INTERVAL));
@@ -58,7 +58,7 @@ impl Refresher {
             let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
             state.finished = (
                 number,
-                matches!(tokio::time::timeout(TIMEOUT, barrier).await, Ok(Ok(()))),
+                matches!(tokio::time::timeout(timeout, barrier).await, Ok(Ok(()))),
             );
         }
         if state.finished.1 {
@@ -87,7 +87,7 @@ mod tests {
                 tokio::time::sleep(barrier_time).await;
                 Ok(())
             };
-            tasks.spawn(async move { refresher.refresh(barrier).await });
+            tasks.spawn(async move { refresher.refresh(TIMEOUT, barrier).await });
         }
         (tasks.join_all().await, refresher.begun.load(Ordering::SeqCst))
     }

@@ -19,6 +19,9 @@ use tidemark_consensus::{ConsensusError, Group, GroupStatus, Host, MessageKind, 
 use tidemark_runtime::{RngSource, SharedClock};
 use tokio::sync::watch;
 
+/// The most that [`Catalog::allow_for_delay`] adds: five round trips of 800 ms. A node that was paused measures more.
+const DELAY_ALLOWANCE_MAX: Duration = Duration::from_secs(4);
+
 /// Interval of the leader loop when no change wakes it.
 const LEADER_LOOP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -141,6 +144,14 @@ impl Catalog {
             return Ok(codec::encode_response(&Response { revision, outcome }));
         }
         self.executor.propose(command).await
+    }
+
+    /// Extends the timeout of a call that waits for up to two Raft operations by the delay that this node measures. A
+    /// short timeout then detects a lost node quickly, and still lets the call finish on a slow link.
+    ///
+    /// INV-197: a lease, or a wait for one to end, must not use this.
+    pub fn allow_for_delay(&self, timeout: Duration) -> Duration {
+        timeout + (self.executor.group.slack() * 2).min(DELAY_ALLOWANCE_MAX)
     }
 
     /// Returns once [`Catalog::view`] reflects every command that completed, on any node, before the call.

@@ -25,8 +25,8 @@ pub(crate) const WRITES_ENDED_AFTER: Duration = COMMIT_TIMEOUT.saturating_add(Du
 /// The clock of a tablet's leader differs from this node's clock by less than this.
 pub(crate) const CLOCK_MARGIN_MICROS: i64 = 4 * MAX_SKEW_MS as i64 * 1_000;
 const WRITE_ATTEMPTS: usize = 4;
-/// How long a step waits for the peers to confirm its cells.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a step waits for the peers to confirm its cells. It covers two round trips to a distant peer.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// While the rollup's own table lags by more, a former owner's buckets may still arrive and replace newer ones.
 const OWN_LAG_MICROS_MAX: i64 = 60_000_000;
 
@@ -274,7 +274,8 @@ impl Job {
             covers_earlier: true,
             ranges: vec![tidemark_base::RowRange::all()],
         };
-        let pending = self.context.replicator.wait_for_peers(&receipt, CONFIRM_TIMEOUT).await;
+        let timeout = self.context.catalog.allow_for_delay(CONFIRM_TIMEOUT);
+        let pending = self.context.replicator.wait_for_peers(&receipt, timeout).await;
         Ok(pending.is_none())
     }
 

@@ -209,7 +209,8 @@ impl ServiceContext {
     /// Fails with `NO_QUORUM` if the catalog cannot be reached, in which case the view may be arbitrarily
     /// stale.
     pub async fn refresh_catalog(&self, revision: u64) -> Result<bool> {
-        match tokio::time::timeout(CATALOG_REFRESH_TIMEOUT, self.catalog.read_barrier()).await {
+        let timeout = self.catalog.allow_for_delay(CATALOG_REFRESH_TIMEOUT);
+        match tokio::time::timeout(timeout, self.catalog.read_barrier()).await {
             Ok(Ok(())) => Ok(self.catalog.view().revision > revision),
             Ok(Err(error)) => Err(catalog_unavailable(error.message())),
             Err(_) => Err(catalog_unavailable("the request timed out")),

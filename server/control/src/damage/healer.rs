@@ -113,7 +113,8 @@ impl Healer {
             return;
         }
         // After a restart, the view may show a grant that has since gone to another replica.
-        if let Ok(Ok(())) = tokio::time::timeout(BARRIER_TIMEOUT, self.catalog.read_barrier()).await {
+        let timeout = self.catalog.allow_for_delay(BARRIER_TIMEOUT);
+        if let Ok(Ok(())) = tokio::time::timeout(timeout, self.catalog.read_barrier()).await {
             for id in damaged.into_iter().filter(is_allowed) {
                 self.tablets.begin_reseed(id);
             }

@@ -226,7 +226,8 @@ impl TabletRegistry {
     }
 
     async fn confirm_view(&self) {
-        if let Ok(Ok(())) = tokio::time::timeout(BARRIER_TIMEOUT, self.catalog.read_barrier()).await {
+        let timeout = self.catalog.allow_for_delay(BARRIER_TIMEOUT);
+        if let Ok(Ok(())) = tokio::time::timeout(timeout, self.catalog.read_barrier()).await {
             self.has_current_view.store(true, Ordering::Relaxed);
             self.wake();
         }

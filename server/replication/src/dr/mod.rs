@@ -97,7 +97,11 @@ impl Owners {
         self.admin.catalog.read_barrier().await?;
         let view = self.admin.catalog.view();
         let peers = owned(&view, table)?.0.links.keys().collect();
-        Ok(self.monitor.ask_all(&view, peers, true, REFRESH_TIMEOUT).await)
+        Ok(self.monitor.ask_all(&view, peers, true, self.refresh_timeout()).await)
+    }
+
+    fn refresh_timeout(&self) -> Duration {
+        self.admin.catalog.allow_for_delay(REFRESH_TIMEOUT)
     }
 
     /// See [`CatalogView::check_can_own`].
@@ -117,7 +121,8 @@ impl Owners {
 
     /// Returns once the table's tablets in this region have its current ownership.
     pub(crate) async fn push(&self, table: TableId) -> Result<()> {
-        let pushed = tokio::time::timeout(PUSH_TIMEOUT, self.admin.push_schema(table, PUSH_TIMEOUT)).await;
+        let timeout = self.admin.catalog.allow_for_delay(PUSH_TIMEOUT);
+        let pushed = tokio::time::timeout(timeout, self.admin.push_schema(table, timeout)).await;
         pushed.unwrap_or_else(|_| {
             let message = "not all tablets of the table have a leader that commits";
             Err(Error::unavailable(Reason::NoLeader, message, RETRY_DELAY).action("check: tidemark cluster health"))

@@ -4,7 +4,7 @@
 //! Another region may have been promoted meanwhile. The check ends after one attempt even if that fails, because a dead
 //! peer must not stop the primary.
 
-use super::{Owners, REFRESH_TIMEOUT, RETRY_DELAY};
+use super::{Owners, RETRY_DELAY};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -191,7 +191,7 @@ impl Owners {
             self.admin
                 .set_link(&table.name, peer, LinkChange::SetUncheckedWrites(true)),
         );
-        match tokio::time::timeout(REFRESH_TIMEOUT, recording).await {
+        match tokio::time::timeout(self.refresh_timeout(), recording).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(check_pending(table)),
         }
@@ -221,7 +221,7 @@ impl Owners {
     pub(super) async fn run_owner_checks(&self) {
         loop {
             while self.owner_check.advance(&self.admin.clock) {
-                if tokio::time::timeout(REFRESH_TIMEOUT, self.ask_peers()).await != Ok(true) {
+                if tokio::time::timeout(self.refresh_timeout(), self.ask_peers()).await != Ok(true) {
                     tracing::info!("not all peers have confirmed the owners of their tables; writes continue");
                 }
             }
@@ -234,7 +234,10 @@ impl Owners {
         let view = self.admin.catalog.view();
         let mut peers: BTreeSet<&String> = view.tables.values().flat_map(|table| table.links.keys()).collect();
         for _ in 0..REQUESTS_MAX {
-            let responded = self.monitor.ask_all(&view, peers.clone(), true, REFRESH_TIMEOUT).await;
+            let responded = self
+                .monitor
+                .ask_all(&view, peers.clone(), true, self.refresh_timeout())
+                .await;
             peers.retain(|peer| !responded.contains(*peer));
             if peers.is_empty() {
                 return true;

@@ -131,14 +131,20 @@ impl Monitor {
 
     /// Asks the table's peers now, so that status does not rely on what they said before a command.
     pub(crate) async fn refresh(&self, table: &str) {
-        self.poll(Some(table), REFRESH_TIMEOUT).await;
+        self.poll(Some(table), self.catalog.allow_for_delay(REFRESH_TIMEOUT))
+            .await;
     }
 
     /// Asks the peers of the links that look healthy now, and marks the links of those that do not respond.
     pub(crate) async fn confirm(&self, links: &mut [LinkStatus]) {
         let peers = links.iter().filter(|link| link.is_shipping()).map(|link| &link.peer);
         let responded = self
-            .ask_all(&self.catalog.view(), peers.collect(), true, REFRESH_TIMEOUT)
+            .ask_all(
+                &self.catalog.view(),
+                peers.collect(),
+                true,
+                self.catalog.allow_for_delay(REFRESH_TIMEOUT),
+            )
             .await;
         for link in links {
             if link.is_shipping() && !responded.contains(&link.peer) {

@@ -28,7 +28,7 @@ const HEDGE_AFTER: Duration = Duration::from_millis(750);
 const HEDGE_LANES: usize = 3;
 
 /// An owner has lost a quorum if the same group has no leader again after this long, which allows for two elections.
-const ELECTION_GRACE: Duration = Duration::from_secs(2);
+const ELECTION_GRACE: Duration = Duration::from_secs(3);
 
 /// A peer's facts by table name.
 type PeerFacts = Result<BTreeMap<String, TableFacts>>;
@@ -103,7 +103,7 @@ impl Replicator {
         if outages.is_empty() {
             return Ok(verdicts);
         }
-        tokio::time::sleep(ELECTION_GRACE).await;
+        tokio::time::sleep(self.inner.catalog.allow_for_delay(ELECTION_GRACE)).await;
         Ok(Box::pin(self.survey(tables, &outages)).await?.0)
     }
 
@@ -197,7 +197,8 @@ impl Replicator {
         let names: BTreeSet<&String> = request.tables.iter().collect();
         let records = names.into_iter().filter_map(|name| view.table(name));
         let records: Vec<&TableRecord> = records.filter(|table| self.is_shared(table, &from.name)).collect();
-        let observed = timeout(OBSERVE_TIMEOUT, self.observe(&records)).await.ok();
+        let limit = self.inner.catalog.allow_for_delay(OBSERVE_TIMEOUT);
+        let observed = timeout(limit, self.observe(&records)).await.ok();
         let latest = self.inner.catalog.view();
         let records = records.iter().filter_map(|record| latest.table(&record.name));
         let tables = records.map(|record| table_facts(&self.inner.owners, &latest, record, observed.as_ref()));
@@ -222,7 +223,8 @@ impl Replicator {
             [record] => Some(record.name.as_str()),
             _ => None,
         };
-        let barrier = timeout(CATALOG_TIMEOUT, self.inner.catalog.read_barrier());
+        let limit = self.inner.catalog.allow_for_delay(CATALOG_TIMEOUT);
+        let barrier = timeout(limit, self.inner.catalog.read_barrier());
         let (links, reports, barrier) = tokio::join!(self.status(only, true), self.inner.reports(), barrier);
         Observation {
             started_ms,
@@ -255,7 +257,10 @@ impl Replicator {
         if ask_all {
             let mut calls = Vec::new();
             for lane in 0..HEDGE_LANES {
-                calls.push(receive_facts(ask(lane)));
+                calls.push(receive_facts(
+                    self.inner.catalog.allow_for_delay(PEER_TIMEOUT),
+                    ask(lane),
+                ));
             }
             let best = join_all(calls).await.into_iter().min_by_key(severity);
             return best.unwrap_or_else(|| Err(timed_out()));
@@ -268,12 +273,12 @@ impl Replicator {
             let attempts = std::iter::once(first).chain((1..HEDGE_LANES).map(ask));
             select_ok(attempts).await.map(|(response, _)| response)
         };
-        receive_facts(hedged).await
+        receive_facts(self.inner.catalog.allow_for_delay(PEER_TIMEOUT), hedged).await
     }
 }
 
-async fn receive_facts(call: impl Future<Output = Result<PeerReply>>) -> PeerFacts {
-    let response = timeout(PEER_TIMEOUT, call).await.map_err(|_| timed_out())??;
+async fn receive_facts(limit: Duration, call: impl Future<Output = Result<PeerReply>>) -> PeerFacts {
+    let response = timeout(limit, call).await.map_err(|_| timed_out())??;
     let tables = RegionFacts::from_reply(response)?.tables;
     Ok(tables.into_iter().map(|facts| (facts.table.clone(), facts)).collect())
 }

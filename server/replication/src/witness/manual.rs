@@ -113,7 +113,8 @@ impl Protector {
             && self.owners.location.check(&view).is_ok()
         {
             // The verdict names the owner even if the catalog has no quorum.
-            let _ = tokio::time::timeout(Duration::from_secs(1), self.learn(table, record)).await;
+            let timeout = self.owners.admin.catalog.allow_for_delay(Duration::from_secs(1));
+            let _ = tokio::time::timeout(timeout, self.learn(table, record)).await;
         }
         let mut marked_ms = 0;
         let is_third = witness.partner(&view.region_name).is_none();

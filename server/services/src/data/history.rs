@@ -109,7 +109,8 @@ async fn hold_history(context: &ServiceContext, replica: &Tablet, hlc: Hlc) {
         Ok::<_, Error>(())
     };
     // This request is exact either way, and the next one tries again.
-    if !matches!(tokio::time::timeout(HOLD_TIMEOUT, holding).await, Ok(Ok(()))) {
+    let timeout = context.catalog.allow_for_delay(HOLD_TIMEOUT);
+    if !matches!(tokio::time::timeout(timeout, holding).await, Ok(Ok(()))) {
         tracing::warn!(tablet = %replica.descriptor(), "cannot hold the history for a running read");
     }
 }
@@ -121,7 +122,8 @@ async fn await_writes(
     hlc: Hlc,
     alternative: &str,
 ) -> Result<()> {
-    let timeout = ARRIVAL_TIMEOUT.min(call.remaining().mul_f64(0.8));
+    let timeout = context.catalog.allow_for_delay(ARRIVAL_TIMEOUT);
+    let timeout = timeout.min(call.remaining().mul_f64(0.8));
     let arrived = context.replicator.await_writes_through(replica, hlc, timeout).await;
     arrived.map_err(|error| match error.reason() {
         Reason::LinkNotReady | Reason::CopyIncomplete => {

@@ -60,7 +60,11 @@ impl Findings {
     /// Adds the new columns to the catalog. Does nothing if another request has changed the table
     /// meanwhile, since a fleet sends a new column in thousands of requests at once.
     pub(super) async fn add_columns(self, context: &ServiceContext, table: &TableView) -> Result<()> {
-        let turn = tokio::time::timeout(TURN_TIMEOUT, context.changing_catalog.lock()).await;
+        let turn = tokio::time::timeout(
+            context.catalog.allow_for_delay(TURN_TIMEOUT),
+            context.changing_catalog.lock(),
+        )
+        .await;
         let _turn = turn.map_err(|_| catalog_unavailable("adding a column has timed out"))?;
         if context
             .catalog

@@ -44,7 +44,7 @@ impl AddressTracker {
             };
             let (old, list) = (peer.clone(), addresses.join(","));
             let update = catalog.execute(Command::UpdatePeerAddresses { old, addresses });
-            if let Ok(Ok(_)) = tokio::time::timeout(UPDATE_TIMEOUT, update).await {
+            if let Ok(Ok(_)) = tokio::time::timeout(catalog.allow_for_delay(UPDATE_TIMEOUT), update).await {
                 tracing::info!(peer = peer.name, addresses = list, "the nodes of a peer have changed");
             }
         }

@@ -17,8 +17,8 @@ use tidemark_catalog::{
 use tidemark_proto::replication::{self as wire, JoinRequest, StatusRequest, TabletSync};
 use tidemark_tablet::Tablet;
 
-/// How many tablets are asked for their status at a time.
-const TABLET_CALLS_MAX: usize = 16;
+/// How many tablets are asked for their status at a time. Each batch costs several round trips.
+const TABLET_CALLS_MAX: usize = 128;
 /// How long a survey waits for the tablets.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -85,7 +85,8 @@ impl LinkAdmin {
         let count = tablets.len();
         let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletCall::SyncStatus(true));
         let calls = stream::iter(tablets).map(call).buffer_unordered(TABLET_CALLS_MAX);
-        let results: Vec<Result<TabletSync>> = calls.take_until(tokio::time::sleep(SURVEY_TIMEOUT)).collect().await;
+        let timeout = self.catalog.allow_for_delay(SURVEY_TIMEOUT);
+        let results: Vec<Result<TabletSync>> = calls.take_until(tokio::time::sleep(timeout)).collect().await;
         let responses = results.iter().flatten();
         state.has_rows = any_tablet(count, responses.clone().map(|tablet| tablet.has_rows));
         // A tablet with an old schema may have a raise ahead of it.
