@@ -8,6 +8,8 @@ use crate::load::FAMILY;
 use crate::plan::{REGIONS, Target};
 use crate::report::{FaultReport, millis};
 use anyhow::{Context, Result, ensure};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use std::time::{Duration, Instant};
 use tidemark_client::{StreamState, Timestamp};
 use tidemark_harness::ready::wait_for;
@@ -24,7 +26,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(3);
 const BALLAST: &str = "ballast";
 /// The table whose change log overflows, and the pace of its writes.
 const BURSTS: &str = "bursts";
-const BURST_MIB: u64 = 16;
+const BURST_MIB: u64 = 3;
 const BURST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the schedule to its end. A slow recovery delays the next event, and events that no longer fit are left out.
@@ -135,6 +137,7 @@ async fn overflow_changes(rig: &Rig<'_>) -> Result<Injected> {
     let began = Instant::now();
     let mut warned_at_mib = None;
     let mut written_mib = 0;
+    let mut rng = ChaCha8Rng::seed_from_u64(0);
     loop {
         std::fs::write(&checkpoint, &first_token)?;
         if rig.shell.query(WEST, &read).await?.stderr.contains("CHANGES_GAP") {
@@ -149,9 +152,10 @@ async fn overflow_changes(rig: &Rig<'_>) -> Result<Injected> {
             "{written_mib} MiB have not cut the change log"
         );
         for _ in 0..BURST_MIB {
-            // Zeros count towards the budget with their full size, but do not fill the disk meanwhile.
-            let zeros = vec![0; MIB as usize];
-            table.put("loud", FAMILY, "b", Timestamp::now(), zeros).await?;
+            // The budget counts disk space, so the values must not compress.
+            let mut noise = vec![0; MIB as usize];
+            rng.fill_bytes(&mut noise);
+            table.put("loud", FAMILY, "b", Timestamp::now(), noise).await?;
         }
         written_mib += BURST_MIB;
         tokio::time::sleep(BURST_INTERVAL).await;
