@@ -1,5 +1,6 @@
 //! Detects missing privileges, tools and kernel features before a run starts, and reports how to get them.
 
+use crate::cgroup::Hierarchy;
 use crate::host::works;
 use crate::options::{Options, Profile};
 use anyhow::{Result, bail};
@@ -95,6 +96,12 @@ pub fn missing(options: &Options) -> Vec<Missing> {
     }
     if (mix || matches!(profile, Profile::PowerLoss | Profile::Fsync)) && !options.without_root {
         disks(&mut missing);
+    }
+    if (mix || profile == Profile::CpuQuota) && Hierarchy::find().is_none() {
+        missing.push(Missing::new(
+            "a writable cgroup CPU controller",
+            "echo +cpu >/sys/fs/cgroup/cgroup.subtree_control; in a container: --privileged --cgroupns=host",
+        ));
     }
     if (mix || profile == Profile::Clock) && fake_clock::library().is_none() {
         missing.push(Missing::new("libfaketime", "apt-get install faketime"));

@@ -45,9 +45,13 @@ const REQUIRED_MARKS: &[RequiredMark] = &[
     (UNFINISHED_SEAL_FOUND, 1, |fault| {
         matches!(fault, Fault::CrashInSeal { .. })
     }),
-    // When a whole region restarts, each tablet may elect its former leader again.
+    // When a whole region restarts, each tablet may elect its former leader again. A quota needs no election.
     (LEADER_CHANGED, 1, |fault| {
-        fault.region().is_some() && !matches!(fault, Fault::Split { .. } | Fault::RegionKill { .. })
+        fault.region().is_some()
+            && !matches!(
+                fault,
+                Fault::Split { .. } | Fault::RegionKill { .. } | Fault::CpuQuota { .. }
+            )
     }),
     (SNAPSHOT_INSTALLED, 1, |fault| matches!(fault, Fault::FallBehind { .. })),
     // Only clients can still reach the old leader.

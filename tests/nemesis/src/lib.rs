@@ -5,7 +5,7 @@
 //! pass `tidemark-checkers`. Run it with `./x nemesis --profile P --seed S`.
 //!
 //! ```text
-//! options ─> plan ─> run ─┬─ cluster    the servers            network, wan, tun, disk, shim
+//! options ─> plan ─> run ─┬─ cluster    the servers            network, wan, tun, disk, shim, cgroup
 //!                         ├─ operator   setup, final states    link_counts
 //!                         ├─ load       clients, history
 //!                         ├─ fault      fault injection        monitor: polls the status pages
@@ -24,6 +24,7 @@
 //! A new fault must return evidence of its effect, or the run fails, and must be healed before it returns.
 
 pub mod capability;
+pub mod cgroup;
 pub mod cluster;
 pub mod disk;
 pub mod expect;

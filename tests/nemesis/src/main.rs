@@ -15,9 +15,6 @@ use tidemark_nemesis::progress::Progress;
 use tidemark_nemesis::report::Report;
 use tidemark_nemesis::{capability, network, orphans, run};
 
-/// The nice value of a long run. Each of its threads gets nine times the CPU of a thread with the default value.
-const LONG_RUN_NICE: i32 = -10;
-
 fn main() -> ExitCode {
     let options = Options::parse();
     if let Some(conflict) = options.conflict() {
@@ -36,7 +33,7 @@ fn main() -> ExitCode {
             let schedule = Schedule::of(&options);
             execute(&options, &schedule, |dir| {
                 let progress = Progress::new();
-                let network = enter_network(&options, &progress)?;
+                let network = enter_network(&options)?;
                 block_on(longevity::run(&options, &schedule, network, dir, &progress))
             })
         }
@@ -44,7 +41,7 @@ fn main() -> ExitCode {
             let plan = Plan::of(&options);
             execute(&options, &plan, |dir| {
                 let progress = Progress::new();
-                let network = enter_network(&options, &progress)?;
+                let network = enter_network(&options)?;
                 block_on(run::run(&options, &plan, network, dir, &progress))
             })
         }
@@ -93,12 +90,7 @@ fn execute(options: &Options, plan: &dyn Display, run: impl FnOnce(&Path) -> Res
 }
 
 /// Builds the network and enters the clients' namespace. Threads that start afterwards inherit the namespace.
-fn enter_network(options: &Options, progress: &Progress) -> Result<Option<network::Network>> {
-    // A long run has bounds on recovery time, which six servers cannot keep on a third of a core: they miss heartbeats
-    // and hold elections without any fault. The servers and the runtime's threads inherit the priority.
-    if options.is_long() && rustix::process::setpriority_process(None, LONG_RUN_NICE).is_err() {
-        progress.log("cannot raise the run's CPU priority; other load on this machine may fail its liveness check");
-    }
+fn enter_network(options: &Options) -> Result<Option<network::Network>> {
     let network = if options.without_root {
         None
     } else {

@@ -16,9 +16,9 @@ Examples:
   ./x nemesis --profile longevity --minutes 10     a fleet on small nodes, whose resources must stay level
   ./x nemesis --profile partition --show-plan      print the plan without running it
 
-Needs root (namespaces, mounts) and the packages iproute2, iptables, xfsprogs, faketime, util-linux. With --without-root
-the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock, topology,
-longevity. The operator profile always runs on loopback.";
+Needs root (namespaces, mounts, cgroups) and the packages iproute2, iptables, xfsprogs, faketime, util-linux. With
+--without-root the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock,
+topology, longevity. The operator profile always runs on loopback.";
 
 const EQUAL_WITHIN_S: u64 = 90;
 /// The shortest longevity run, and its default length. In a shorter run, readings would expire during a fault.
@@ -86,6 +86,8 @@ pub enum Profile {
     Kill,
     /// SIGSTOP for half, three and thirty election timeouts.
     Pause,
+    /// A CPU quota of a few percent for each node of a region.
+    CpuQuota,
     /// Full and one-way partitions of a node.
     Partition,
     /// Outages, loss, delay and throttling on the link between the regions.
@@ -112,7 +114,7 @@ pub enum Profile {
 
 impl Profile {
     /// The profiles that [`Profile::Mix`] combines.
-    pub const SINGLE: [Profile; 10] = [
+    pub const SINGLE: [Profile; 11] = [
         Profile::Kill,
         Profile::Pause,
         Profile::Partition,
@@ -123,6 +125,7 @@ impl Profile {
         Profile::Fsync,
         Profile::Clock,
         Profile::Topology,
+        Profile::CpuQuota,
     ];
 
     /// The name on the command line.
@@ -130,6 +133,7 @@ impl Profile {
         match self {
             Profile::Kill => "kill",
             Profile::Pause => "pause",
+            Profile::CpuQuota => "cpu-quota",
             Profile::Partition => "partition",
             Profile::WanCut => "wan-cut",
             Profile::RegionKill => "region-kill",
@@ -144,7 +148,7 @@ impl Profile {
         }
     }
 
-    /// Whether the profile needs network namespaces or mounts.
+    /// Whether the profile needs network namespaces, mounts or cgroups.
     pub fn needs_root(self) -> bool {
         match self {
             Profile::Kill
@@ -155,7 +159,12 @@ impl Profile {
             | Profile::Topology
             | Profile::Operator
             | Profile::Longevity => false,
-            Profile::Partition | Profile::WanCut | Profile::PowerLoss | Profile::DiskFull | Profile::Mix => true,
+            Profile::CpuQuota
+            | Profile::Partition
+            | Profile::WanCut
+            | Profile::PowerLoss
+            | Profile::DiskFull
+            | Profile::Mix => true,
         }
     }
 }

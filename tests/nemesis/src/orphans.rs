@@ -1,5 +1,6 @@
-//! Removes the namespaces and mounts of killed runs, identified by the process ID in their names.
+//! Removes the namespaces, mounts and cgroups of killed runs, identified by the process ID in their names.
 
+use crate::cgroup::Hierarchy;
 use crate::host::attempt;
 use std::path::Path;
 
@@ -16,6 +17,13 @@ pub fn remove() {
     for mount_point in mounts.lines().filter_map(|line| line.split(' ').nth(1)) {
         if is_orphan(owner_of_mount(mount_point)) {
             attempt("umount", &["--lazy", mount_point]);
+        }
+    }
+    let Some(hierarchy) = Hierarchy::find() else { return };
+    for entry in std::fs::read_dir(hierarchy.root()).into_iter().flatten().flatten() {
+        // A cgroup is named like a namespace.
+        if is_orphan(owner_of_namespace(&entry.file_name().to_string_lossy())) {
+            let _ = std::fs::remove_dir(entry.path());
         }
     }
 }

@@ -104,6 +104,12 @@ pub enum Fault {
         tenths: u32,
         stopped: Duration,
     },
+    /// Each node of a region gets `percent` of one core.
+    CpuQuota {
+        region: usize,
+        percent: u32,
+        duration: Duration,
+    },
     /// A partition from the rest of the region or, if `total`, from everything.
     Isolate {
         target: Target,
@@ -337,6 +343,11 @@ impl Generator {
                 self.pause(other_leader, 30),
                 self.pause(leader, 300),
             ],
+            Profile::CpuQuota => vec![Fault::CpuQuota {
+                region: leader.region(),
+                percent: self.rng.random_range(4..=8),
+                duration: self.between(18_000, 22_000),
+            }],
             Profile::Partition => self.partitions(leader, other_leader, follower),
             Profile::WanCut => self.wan_faults(),
             Profile::RegionKill => vec![Fault::RegionKill {

@@ -75,6 +75,11 @@ fn pause() -> Result<()> {
 }
 
 #[test]
+fn cpu_quota() -> Result<()> {
+    run_profile("cpu-quota")
+}
+
+#[test]
 fn partition() -> Result<()> {
     run_profile("partition")
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! inject(fault) ─┬─ process          kill, pause, region kill
 //!                ├─ lagging_replica  downtime that forces a snapshot
+//!                ├─ cpu              a CPU quota
 //!                ├─ seal             a crash during a seal
 //!                ├─ network          partitions, WAN faults
 //!                ├─ storage          power loss, full disks, failing, slow and hung fsyncs
@@ -13,6 +14,7 @@
 //! fails the run for it. An error means that the fault could not be injected or healed.
 
 mod clock;
+mod cpu;
 mod lagging_replica;
 mod network;
 mod process;
@@ -84,6 +86,11 @@ pub async fn inject(ctx: &FaultContext<'_>, fault: &Fault) -> Result<Injected> {
             tenths,
             stopped,
         } => process::pause(ctx, target, tenths, stopped).await,
+        Fault::CpuQuota {
+            region,
+            percent,
+            duration,
+        } => cpu::limit(ctx, region, percent, duration).await,
         Fault::RegionKill { region, down } => process::kill_region(ctx, region, down).await,
         Fault::Isolate {
             target,

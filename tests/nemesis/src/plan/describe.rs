@@ -20,6 +20,7 @@ impl Fault {
             | Fault::WanLoss { duration, .. }
             | Fault::WanThrottle { duration, .. }
             | Fault::DiskFull { duration, .. }
+            | Fault::CpuQuota { duration, .. }
             | Fault::SyncSlow { duration, .. }
             | Fault::Clock { duration, .. } => duration,
             // Estimated time for the log purge and a restart.
@@ -42,6 +43,7 @@ impl Fault {
             Fault::FallBehind { .. } => "fall-behind",
             Fault::CrashInSeal { .. } => "crash-in-seal",
             Fault::Pause { .. } => "pause",
+            Fault::CpuQuota { .. } => "cpu-quota",
             Fault::Isolate { .. } => "isolate",
             Fault::OneWay { .. } => "one-way",
             Fault::WanCut { .. } => "wan-cut",
@@ -77,9 +79,10 @@ impl Fault {
     pub fn region(&self) -> Option<usize> {
         match *self {
             Fault::WanCut { .. } | Fault::WanLoss { .. } | Fault::WanThrottle { .. } => None,
-            Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } | Fault::Split { region, .. } => {
-                Some(region)
-            }
+            Fault::CpuQuota { region, .. }
+            | Fault::RegionKill { region, .. }
+            | Fault::RegionPowerLoss { region, .. }
+            | Fault::Split { region, .. } => Some(region),
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
             | Fault::CrashInSeal { target, .. }
@@ -110,9 +113,10 @@ impl Fault {
                 ..
             } => "west->east".into(),
             Fault::WanCut { .. } | Fault::WanLoss { .. } | Fault::WanThrottle { .. } => "east<->west".into(),
-            Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } | Fault::Split { region, .. } => {
-                REGIONS[region].into()
-            }
+            Fault::CpuQuota { region, .. }
+            | Fault::RegionKill { region, .. }
+            | Fault::RegionPowerLoss { region, .. }
+            | Fault::Split { region, .. } => REGIONS[region].into(),
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
             | Fault::CrashInSeal { target, .. }
@@ -164,6 +168,9 @@ impl fmt::Display for Fault {
                     tenths / 10,
                     tenths % 10
                 )
+            }
+            Fault::CpuQuota { percent, .. } => {
+                write!(f, "limit each node of {victim} to {percent} % of a core for {ms} ms")
             }
             Fault::Isolate { total: true, .. } => write!(f, "isolate {victim} completely for {ms} ms"),
             Fault::Isolate { .. } => write!(
@@ -286,7 +293,7 @@ mod tests {
             kinds.dedup();
             kinds.len()
         };
-        assert_eq!(kinds(&plan("--profile mix")), 22, "the mix has every kind");
+        assert_eq!(kinds(&plan("--profile mix")), 23, "the mix has every kind");
     }
 
     #[test]
