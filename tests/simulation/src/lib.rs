@@ -18,6 +18,7 @@
 //! epilogue    wiping, rollback and cloning of a region, after the audit
 //! series      a table on RocksDB, whose nodes crash in spills, seals and flushes
 //! protected   runs of their own for a table with a witness and with history
+//! pressure    runs of their own with constant delays or starved nodes, which must make progress throughout
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
 //! time, rng   simulated clocks and random number streams
 //! network     turmoil connections with latency, partitions and held messages
@@ -48,6 +49,7 @@ pub mod logs;
 pub mod network;
 pub mod panics;
 pub mod plan;
+mod pressure;
 pub mod protected;
 pub mod retention;
 pub mod rng;

@@ -156,7 +156,9 @@ pub fn run(scenario: Scenario, options: &Options) -> Outcome {
         regions: scenario.shape.regions,
         ..Outcome::default()
     };
-    let ran = if scenario.protected.is_empty() {
+    let ran = if let Some(pressure) = scenario.pressure {
+        crate::pressure::run(pressure, &scenario.shape, &trace, &mut outcome)
+    } else if scenario.protected.is_empty() {
         run_with_history(&scenario, options, &trace, &mut outcome)
     } else {
         protected::run(&scenario, &trace, &mut outcome)

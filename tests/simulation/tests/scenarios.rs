@@ -36,9 +36,9 @@ macro_rules! scenarios {
     };
 }
 
-/// A region is lost and writes resume, with an operator and with a witness.
+/// A region is lost and writes resume, with an operator and with a witness. Slow links stop nothing.
 mod essential {
-    scenarios! { region_loss owner_killed }
+    scenarios! { region_loss owner_killed delay_250 }
 }
 
 /// `./x test` leaves these out. CI runs `series_crashes` for every commit, and the others in a group.
@@ -50,6 +50,7 @@ mod extended {
         late_link relink quorum_loss clock_jumps switchovers frozen_owner partitioned_owner
         owner_isolated owner_without_quorum owner_stalled standby_killed link_cut_one_way witness_cut standby_lagging
         puts_delayed flapping gradual_loss claims series_crashes writer_outlives_owner
+        delay_140 delay_500 delay_800 starved_nodes
     }
 
     /// They have two regions and three. Runs on RocksDB do not always repeat.

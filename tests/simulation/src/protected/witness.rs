@@ -13,11 +13,12 @@ use std::time::Duration;
 use tidemark_catalog::{SharedRecord, WitnessRecord};
 use tidemark_replication::{OpenWitness, WitnessObject, WitnessStore};
 
-const LATENCY: Duration = Duration::from_millis(30);
+/// The one-way latency of a healthy route.
+pub(crate) const LATENCY: Duration = Duration::from_millis(30);
 
 /// How a region reaches the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(crate) enum Route {
     Healthy,
     Cut,
     /// Puts take this long to arrive.
@@ -73,12 +74,12 @@ fn with_store<T>(access: impl FnOnce(&mut Store) -> T) -> T {
     access(&mut store)
 }
 
-pub(super) fn set_route(region: usize, route: Route) {
+pub(crate) fn set_route(region: usize, route: Route) {
     STORE.lock().routes[region] = route;
 }
 
 /// The table's record as it is now.
-pub(super) fn record() -> Option<WitnessRecord> {
+pub(crate) fn record() -> Option<WitnessRecord> {
     with_store(|store| store.record.clone())
 }
 

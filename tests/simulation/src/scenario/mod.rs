@@ -6,6 +6,7 @@
 mod named;
 
 use crate::plan::{self, Disaster, Kind, Planned};
+use crate::pressure::Pressure;
 use crate::site::{AutoSplit, Shape};
 use crate::topology::{self, Topology};
 use crate::{dr, epilogue, protected, rng, sync};
@@ -32,6 +33,8 @@ pub struct Scenario {
     pub(crate) protected: Vec<&'static str>,
     /// The `max-rpo` of that table.
     pub(crate) max_rpo: Duration,
+    /// What is slow throughout. A run with this has no other fault or story.
+    pub(crate) pressure: Option<Pressure>,
     /// The faults are repeated until these coverage marks have been hit.
     pub(crate) awaited: Vec<&'static str>,
     /// The run fails without these coverage marks, or if a fault of one of these kinds had no effect.
@@ -73,6 +76,7 @@ impl Scenario {
             epilogue: None,
             protected: Vec::new(),
             max_rpo: protected::MAX_RPO_SHORT,
+            pressure: None,
             awaited: Vec::new(),
             required: Vec::new(),
         }

@@ -8,6 +8,7 @@ use crate::changes::{GAP_HEALED, READER_MOVED};
 use crate::failover::check::{FAILED_OVER, STAYED_DELETED};
 use crate::invariants::placement;
 use crate::plan::{Disaster, DisasterKind, Failing, JUMP_MICROS, Kind, Planned};
+use crate::pressure::Pressure;
 use crate::site::{self, AutoSplit, NODES, Shape};
 use crate::topology::Split;
 use crate::workload::SHARED;
@@ -26,7 +27,7 @@ const NORTH: usize = 2;
 
 type Recipe = fn(Scenario) -> Scenario;
 
-pub(super) const ALL: [(&str, Recipe); 20] = [
+pub(super) const ALL: [(&str, Recipe); 25] = [
     ("region-loss", region_loss),
     ("series-crashes", series_crashes),
     ("power-loss", power_loss),
@@ -47,6 +48,11 @@ pub(super) const ALL: [(&str, Recipe); 20] = [
     ("frozen-owner", frozen_owner),
     ("partitioned-owner", partitioned_owner),
     ("claims", claims),
+    ("delay-140", |scenario| delayed(scenario, 140)),
+    ("delay-250", |scenario| delayed(scenario, 250)),
+    ("delay-500", |scenario| delayed(scenario, 500)),
+    ("delay-800", |scenario| delayed(scenario, 800)),
+    ("starved-nodes", |scenario| pressed(scenario, Pressure::StarvedNodes)),
 ];
 
 pub(super) fn find(wanted: &str, seed: u64) -> Option<Scenario> {
@@ -269,6 +275,22 @@ fn claims(mut scenario: Scenario) -> Scenario {
     scenario.protected.extend(protected::CLAIMS);
     scenario.max_rpo = protected::MAX_RPO_LONG;
     scenario.requires([protected::PROMOTED])
+}
+
+fn delayed(scenario: Scenario, round_trip_ms: u64) -> Scenario {
+    pressed(scenario, Pressure::Delay(Duration::from_millis(round_trip_ms)))
+}
+
+fn pressed(mut scenario: Scenario, pressure: Pressure) -> Scenario {
+    // A node that is down soon needs a snapshot, and is not replaced.
+    scenario.shape.flush_bytes = 4 << 10;
+    scenario.shape.lag_entries = 16;
+    scenario.shape.dead_node_timeout = Duration::from_secs(600);
+    // Quiescence after 40 ms would be shorter than any round trip.
+    scenario.shape.quiesces_quickly = false;
+    scenario.shape.small_batches = false;
+    scenario.pressure = Some(pressure);
+    scenario
 }
 
 impl Scenario {
