@@ -36,7 +36,7 @@ macro_rules! scenarios {
     };
 }
 
-/// A region is lost and writes resume, with an operator and with a witness. Slow links stop nothing.
+/// A region is lost and writes resume, with an operator and with a witness. Slow links stop nothing (INV-198).
 mod essential {
     scenarios! { region_loss owner_killed delay_250 }
 }

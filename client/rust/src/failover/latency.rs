@@ -1,4 +1,4 @@
-//! [`ProbeLatency`]: adapts the timeout of a region's probes to the time that they take.
+//! [`ProbeLatency`]: adapts the timeout of a region's probes to the time that they take (INV-198).
 //!
 //! A probe that times out cannot tell a slow region from a frozen one. So a probe that has used half of its timeout
 //! also starts a measurement, which waits longer. A frozen region does not respond to that either, and is left as early
