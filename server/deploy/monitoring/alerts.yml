@@ -87,7 +87,7 @@ groups:
           max by (cluster, region, kind) (tidemark_cluster_problems{
             kind=~"VIEW_STALE|NODE_(FULL|PARTITIONED|TLS_FAILED)|(CATALOG_UNDER_|TABLE_UN)REPLICATED|ZONE_SHARED"
           } or tidemark_cluster_problems{
-            kind=~".*_(STUCK|SHORT)"
+            kind=~".*_(STUCK|SHORT)|NODE_(OVERLOADED|LINK_SLOW)"
           }) > 0
         for: 15m
         labels: {severity: warning}
