@@ -80,6 +80,17 @@ impl Probe {
         Err(TIMED_OUT)
     }
 
+    /// The position after the newest mark that the partition has.
+    pub(super) fn find_surviving(&self, partition: &Partition, trail: &Trail) -> KafkaResult<Option<Position>> {
+        for mark in trail.marks() {
+            let position = Position::after_mark(mark);
+            if self.find(partition, position)? == Found::Same {
+                return Ok(Some(position));
+            }
+        }
+        Ok(None)
+    }
+
     /// Where to continue in a partition that no longer has the last message before `lost`. `None` means the oldest
     /// message.
     pub(super) fn find_restart(
@@ -88,11 +99,8 @@ impl Probe {
         lost: Position,
         trail: &Trail,
     ) -> KafkaResult<Option<Position>> {
-        for mark in trail.marks() {
-            let position = Position::after_mark(mark);
-            if self.find(partition, position)? == Found::Same {
-                return Ok(Some(position));
-            }
+        if let Some(position) = self.find_surviving(partition, trail)? {
+            return Ok(Some(position));
         }
         // All offsets may have changed. The time comes last, because producers set it.
         let Some(time_ms) = trail.time_ms else {

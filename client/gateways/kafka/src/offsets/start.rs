@@ -160,6 +160,15 @@ fn from_metadata(
         Origin::DeletedTopic => "it belongs to a deleted topic of the same name".to_owned(),
         Origin::OtherTable => format!("the group that read {source} up to there has filled another table"),
         Origin::Copied if !is_exact_copy(probe, partition, metadata.committed)? => {
+            // A replica in another cluster has the same offsets, but may be behind.
+            if let Some(position) = probe.find_surviving(partition, &metadata.trail)? {
+                let cause = format!(
+                    "this copy of {source} is behind; reading again from offset {}",
+                    position.next
+                );
+                report_discarded(run, topic, *number, offset, &cause);
+                return Ok(Start::moved_to(position));
+            }
             format!("it was copied from {source}, which has other messages at these offsets")
         }
         Origin::Moved | Origin::Copied | Origin::Translated => {
