@@ -125,6 +125,8 @@ pub struct CpuPressure {
     pub used_millicores: u32,
     /// See [`tidemark_runtime::RunQueue::delay`].
     pub run_queue_delay: Duration,
+    /// See [`tidemark_runtime::Pauses::typical`].
+    pub pause: Duration,
 }
 
 /// A credential that is in use, and expires soon or has expired.

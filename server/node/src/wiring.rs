@@ -158,6 +158,7 @@ fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStat
     };
     let probing = status.run_queue().clone().measure(shared.clock.clone(), stop());
     tasks.spawn("run-queue", probing);
+    tidemark_runtime::urgent::spawn(status.pauses().clone().measure(shared.clock.clone(), stop()));
     tasks.spawn("watchdog", watchdog.run(stop()));
     tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));
     tasks.spawn("summaries", maintenance::summarize_heads(registry.clone(), stop()));

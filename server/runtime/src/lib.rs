@@ -11,6 +11,7 @@
 //! tasks     named tasks with panic reporting
 //! blocking  blocking work: on a thread pool, or inline for deterministic simulation
 //! run_queue how long ready tasks wait for the executor
+//! pauses    whether the whole process keeps being stopped
 //! urgent    a thread for heartbeats, which must not wait behind other work
 //! yielding  lets long blocking work give way to short requests
 //! budget    a semaphore counted in bytes, for back-pressure
@@ -41,6 +42,7 @@ pub mod hlc;
 mod manual_clock;
 pub mod metrics;
 pub mod mutants;
+pub mod pauses;
 pub mod recent;
 pub mod release;
 pub mod rng;
@@ -60,6 +62,7 @@ pub use hlc::{HlcClock, TooFarAhead};
 pub use manual_clock::{ManualClock, TokioClock};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
 pub use metrics::{Collector, HeldCounter, TotalFamily};
+pub use pauses::Pauses;
 pub use rng::{RngSource, random_secret};
 pub use run_queue::RunQueue;
 pub use tasks::{FatalHook, Tasks};

@@ -89,7 +89,7 @@ kinds! {
     RollupIncomplete = "ROLLUP_INCOMPLETE",
     /// A family with automatic types is about to have no room for the types of new columns.
     ColumnTypesScarce = "COLUMN_TYPES_SCARCE",
-    /// A node's CPU limit throttles it, or its tasks wait so long for a core that it refuses requests.
+    /// A node's CPU limit throttles it, its machine keeps stopping it, or it refuses requests for lack of CPU.
     NodeOverloaded = "NODE_OVERLOADED",
     /// Every round trip between two nodes takes far longer than between zones.
     NodeLinkSlow = "NODE_LINK_SLOW",

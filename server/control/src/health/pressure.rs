@@ -12,6 +12,8 @@ use tidemark_runtime::run_queue::OVERLOAD_DELAY;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 /// The share of scheduling periods in which a cgroup may stop a node.
 const THROTTLED_PERCENT_MAX: u32 = 25;
+/// A busy kernel delays a thread by far less.
+const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -59,6 +61,13 @@ fn overloaded(node: NodeId, cpu: &CpuPressure) -> Option<Finding> {
         }
         let action = "raise or remove its CPU limit (Kubernetes: resources.limits.cpu; systemd: CPUQuota), or reduce the \
                       load: tidemark cluster status --load";
+        return Some(Finding::new(Kind::NodeOverloaded, node, message).action(action));
+    }
+    if cpu.pause >= PAUSE_MAX {
+        let pause_ms = cpu.pause.as_millis();
+        let message = format!("{node} is starved: its process keeps being stopped for at least {pause_ms} ms");
+        let action = "check its machine for CPU steal, exhausted CPU credits and swapping (vmstat 1), or move it; \
+                      see also: tidemark cluster status --load";
         return Some(Finding::new(Kind::NodeOverloaded, node, message).action(action));
     }
     if !is_refusing {

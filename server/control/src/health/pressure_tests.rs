@@ -11,6 +11,7 @@ const THROTTLED: CpuPressure = CpuPressure {
     limit_millicores: 40,
     used_millicores: 39,
     run_queue_delay: Duration::ZERO,
+    pause: Duration::ZERO,
 };
 
 fn set_round_trip(region: &mut Region, from: u64, to: u64, ms: u64) {
@@ -32,7 +33,7 @@ fn a_slow_link_is_named_once_unless_one_of_its_nodes_lacks_cpu() {
 }
 
 #[test]
-fn a_node_lacks_cpu_if_it_exhausts_its_limit_or_refuses_requests() {
+fn a_node_lacks_cpu_if_it_exhausts_its_limit_is_stopped_or_refuses_requests() {
     let mut region = Region::of("abc", 2);
     region.pong(2).health.cpu = THROTTLED;
     region.assert_says(
@@ -43,4 +44,6 @@ fn a_node_lacks_cpu_if_it_exhausts_its_limit_or_refuses_requests() {
     assert_eq!(region.kinds(), [], "another process exhausts the limit");
     region.pong(2).health.cpu.run_queue_delay = Duration::from_millis(700);
     region.assert_says(Kind::NodeOverloaded, &["n2 lacks CPU", "700 ms"]);
+    region.pong(2).health.cpu.pause = Duration::from_millis(250);
+    region.assert_says(Kind::NodeOverloaded, &["n2 is starved", "250 ms", "steal"]);
 }

@@ -148,6 +148,7 @@ pub(crate) struct NodeMetrics {
     round_trips: GaugeFamily,
     throttled: GaugeFamily,
     run_queue_delay: GaugeFamily,
+    pause: GaugeFamily,
     replicas: GaugeFamily,
     quiescent: GaugeFamily,
     table_bytes: GaugeFamily,
@@ -196,6 +197,11 @@ impl NodeMetrics {
             run_queue_delay: metrics.gauge(
                 "tidemark_run_queue_delay_seconds",
                 "How long a task that is ready waits for a core. From 0.5, the node refuses new writes and scans",
+                &[],
+            ),
+            pause: metrics.gauge(
+                "tidemark_process_pause_seconds",
+                "For how long the whole process keeps being stopped: the median delay of a timer in the last seconds",
                 &[],
             ),
             replicas: metrics.gauge("tidemark_replicas", "Replicas on this node, by role", &["role"]),
@@ -254,6 +260,7 @@ impl NodeMetrics {
             .unlabelled()
             .set(f64::from(cpu.throttled_percent) / 100.0);
         self.run_queue_delay.unlabelled().set(cpu.run_queue_delay.as_secs_f64());
+        self.pause.unlabelled().set(cpu.pause.as_secs_f64());
         let mut seconds = BTreeMap::new();
         for (node, round_trip) in self.peers.round_trips() {
             seconds.insert(node.0.to_string(), round_trip.as_secs_f64());

@@ -25,7 +25,7 @@ use tidemark_proto::v1::ResourceUsage;
 use tidemark_replication::Replicator;
 use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::recent::{Durations, RecentDurations};
-use tidemark_runtime::{ClockVerdict, RunQueue, SharedClock};
+use tidemark_runtime::{ClockVerdict, Pauses, RunQueue, SharedClock};
 use tidemark_services::{DiskGuard, LeadingGroup, NodeClients, NodeInfo, Pong};
 use tidemark_tablet::{ReplicationState, Tablet};
 
@@ -71,6 +71,7 @@ pub struct NodeStatus {
     credentials: Mutex<CredentialsReport>,
     usage: Mutex<Usage>,
     run_queue: RunQueue,
+    pauses: Pauses,
     peers: Arc<NodeClients>,
     syncs: RecentDurations,
     rollup_holes: tidemark_rollup::Holes,
@@ -88,6 +89,7 @@ impl NodeStatus {
         NodeStatus {
             usage: Mutex::new(Usage::new(&settings.raw.node.data_dir)),
             run_queue: RunQueue::default(),
+            pauses: Pauses::default(),
             peers: layers.peers.clone(),
             syncs: layers.syncs.clone(),
             settings,
@@ -182,6 +184,11 @@ impl NodeStatus {
         &self.run_queue
     }
 
+    /// Whether this process keeps being stopped.
+    pub(crate) fn pauses(&self) -> &Pauses {
+        &self.pauses
+    }
+
     /// The signs that this node lacks CPU.
     pub(crate) fn cpu_pressure(&self) -> CpuPressure {
         let usage = self.usage.lock().report(self.clock.monotonic());
@@ -190,6 +197,7 @@ impl NodeStatus {
             limit_millicores: (usage.cpu_limit_cores.unwrap_or(0.0) * 1_000.0).round() as u32,
             used_millicores: (usage.cpu_cores.unwrap_or(0.0) * 1_000.0).round() as u32,
             run_queue_delay: self.run_queue.delay(),
+            pause: self.pauses.typical(),
         }
     }
 

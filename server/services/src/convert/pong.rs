@@ -126,6 +126,7 @@ fn wire_cpu(cpu: CpuPressure) -> wire::CpuPressure {
         limit_millicores: cpu.limit_millicores,
         used_millicores: cpu.used_millicores,
         run_queue_delay_micros: cpu.run_queue_delay.as_micros() as u64,
+        pause_micros: cpu.pause.as_micros() as u64,
     }
 }
 
@@ -135,6 +136,7 @@ fn cpu(wire: wire::CpuPressure) -> CpuPressure {
         limit_millicores: wire.limit_millicores,
         used_millicores: wire.used_millicores,
         run_queue_delay: Duration::from_micros(wire.run_queue_delay_micros),
+        pause: Duration::from_micros(wire.pause_micros),
     }
 }
 
