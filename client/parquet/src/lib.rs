@@ -14,12 +14,14 @@
 //! | `writer` | writes one file |
 //! | `export` | the files of an export, and the markers of an incomplete one |
 //! | `dataset` | finds the files of an import |
+//! | `footer` | checks the size of a schema before it is decoded |
 //! | `reader` | reads one file, record by record |
 
 mod batch;
 mod dataset;
 mod error;
 mod export;
+mod footer;
 mod location;
 mod reader;
 #[cfg(test)]

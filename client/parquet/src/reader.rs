@@ -2,6 +2,7 @@
 
 use crate::dataset::ParquetFile;
 use crate::error::{ParquetError, Result};
+use crate::footer;
 use crate::location::wait;
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int64Type};
@@ -11,7 +12,8 @@ use arrow_schema::{DataType, Schema, TimeUnit};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use jiff::Timestamp;
+use jiff::SignedDuration;
+use jiff::civil::DateTime;
 use object_store::ObjectStoreExt;
 use parquet::arrow::arrow_reader::{
     ArrowReaderBuilder, ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
@@ -21,6 +23,7 @@ use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
 use parquet::basic::{Encoding, Type as PhysicalType};
 use parquet::errors::{ParquetError as FormatError, Result as FormatResult};
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
+use parquet::schema::types::Type;
 use std::fmt::Write;
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,8 +35,6 @@ const BATCH_BYTES: i64 = 8 << 20;
 const BATCH_RECORDS_MAX: i64 = 4_096;
 /// The limit if values share prefixes (`DELTA_BYTE_ARRAY`). pyarrow's size statistics omit the shared bytes.
 const BATCH_RECORDS_MAX_PREFIXED: i64 = 32;
-/// How much of a file's end is fetched with the first request.
-const FOOTER_BYTES: usize = 64 << 10;
 
 /// What a field holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +113,7 @@ impl Kind {
 impl Reader {
     /// Reads the file's footer.
     pub fn open(file: &ParquetFile) -> Result<Reader> {
-        let footer = wait(Remote(file.clone()).get_metadata(None)).map_err(|error| failure(file, error))?;
+        let footer = Arc::new(footer::read(file)?);
         // Without the writer's Arrow types, there are no dictionaries, views or large strings to tell apart.
         let plain = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
         let metadata = ArrowReaderMetadata::try_new(footer.clone(), plain).map_err(ParquetError::unreadable)?;
@@ -120,8 +121,6 @@ impl Reader {
         let (mut fields, mut positions, mut unsupported) = (Vec::new(), Vec::new(), Vec::new());
         let stored = metadata.parquet_schema().root_schema().get_fields();
         for (at, (field, stored)) in metadata.schema().fields().iter().zip(stored).enumerate() {
-            // Spark writes instants as INT96, which has no annotation.
-            let is_int96 = stored.is_primitive() && stored.get_physical_type() == PhysicalType::INT96;
             let Some(kind) = Kind::of(field.data_type()) else {
                 if !field.data_type().is_null() {
                     unsupported.push(field.name().clone());
@@ -132,7 +131,7 @@ impl Reader {
             positions.push(at);
             fields.push(Field {
                 name: field.name().clone(),
-                kind: if is_int96 { Kind::Instant(1) } else { kind },
+                kind: if is_int96(stored) { Kind::Instant(1_000) } else { kind },
                 column: annotation.and_then(|field| exported_column(field)),
             });
         }
@@ -145,7 +144,7 @@ impl Reader {
             unsupported,
             records: u64::try_from(footer.file_metadata().num_rows()).map_err(ParquetError::unreadable)?,
             read: 0,
-            batches: batches(file, with_views(metadata), positions)?,
+            batches: batches(file, with_read_types(metadata)?, positions)?,
             arrays: Vec::new(),
         })
     }
@@ -216,11 +215,8 @@ impl Reader {
             return false;
         }
         // Writing to a string cannot fail.
-        let _ = match (self.nanos(field, record), array.data_type()) {
-            // The conversion from nanoseconds is only used within the range that it supports.
-            (Some(nanos), _) if (Timestamp::MIN.as_nanosecond()..=Timestamp::MAX.as_nanosecond()).contains(&nanos) => {
-                write!(text, "{}", Timestamp::from_nanosecond(nanos).unwrap_or_default())
-            }
+        let _ = match (self.nanos(field, record).and_then(in_utc), array.data_type()) {
+            (Some(time), _) => write!(text, "{time}Z"),
             (_, DataType::Float64) => {
                 let value = array.as_primitive::<Float64Type>().value(record);
                 match self.markers[field]
@@ -261,20 +257,39 @@ fn exported_column(field: &arrow_schema::Field) -> Option<(String, Vec<u8>)> {
     (name == bare || name == format!("{family}:{bare}")).then(|| (family.to_owned(), qualifier))
 }
 
+/// A timestamp as a date and time. `jiff::Timestamp` ends before 9999-12-31, which marks a record as still valid.
+fn in_utc(nanos: i128) -> Option<DateTime> {
+    let seconds = i64::try_from(nanos / 1_000_000_000).ok()?;
+    let since_1970 = SignedDuration::new(seconds, (nanos % 1_000_000_000) as i32);
+    DateTime::constant(1970, 1, 1, 0, 0, 0, 0).checked_add(since_1970).ok()
+}
+
+/// Spark writes instants as INT96, which has no annotation.
+fn is_int96(stored: &Type) -> bool {
+    stored.is_primitive() && stored.get_physical_type() == PhysicalType::INT96
+}
+
 /// Reads text and bytes as views, so that the records of a batch share a dictionary's values instead of copying them.
-fn with_views(metadata: ArrowReaderMetadata) -> ArrowReaderMetadata {
-    let fields = metadata.schema().fields().iter().map(|field| {
+/// Reads INT96 as microseconds, because nanoseconds overflow outside the years 1677 to 2262.
+fn with_read_types(metadata: ArrowReaderMetadata) -> Result<ArrowReaderMetadata> {
+    let stored = metadata.parquet_schema().root_schema().get_fields();
+    let has_int96 = stored.iter().any(|field| is_int96(field));
+    let fields = metadata.schema().fields().iter().zip(stored).map(|(field, stored)| {
         let data_type = match field.data_type() {
             DataType::Utf8 => DataType::Utf8View,
             DataType::Binary => DataType::BinaryView,
+            DataType::Timestamp(..) if is_int96(stored) => DataType::Timestamp(TimeUnit::Microsecond, None),
             other => other.clone(),
         };
         field.as_ref().clone().with_data_type(data_type)
     });
     let schema = Schema::new(fields.collect::<Vec<_>>());
     let options = ArrowReaderOptions::new().with_schema(Arc::new(schema));
-    // Views only save memory, so a file whose nested fields do not accept a given schema is read without them.
-    ArrowReaderMetadata::try_new(metadata.metadata().clone(), options).unwrap_or(metadata)
+    match ArrowReaderMetadata::try_new(metadata.metadata().clone(), options) {
+        // Views only save memory, so a file whose nested fields do not accept a given schema is read without them.
+        Err(_) if !has_int96 => Ok(metadata),
+        hinted => hinted.map_err(ParquetError::unreadable),
+    }
 }
 
 /// How many records of a row group fit in a batch. The encoded size alone says little about values that repeat.
@@ -359,10 +374,12 @@ impl AsyncFileReader for Remote {
         &'a mut self,
         _: Option<&'a ArrowReaderOptions>,
     ) -> BoxFuture<'a, FormatResult<Arc<ParquetMetaData>>> {
-        let (size, reader) = (
-            self.0.size,
-            ParquetMetaDataReader::new().with_prefetch_hint(Some(FOOTER_BYTES)),
-        );
-        async move { Ok(Arc::new(reader.load_and_finish(self, size).await?)) }.boxed()
+        let size = self.0.size;
+        async move {
+            Ok(Arc::new(
+                ParquetMetaDataReader::new().load_and_finish(self, size).await?,
+            ))
+        }
+        .boxed()
     }
 }
