@@ -224,7 +224,7 @@ fn import_validates_files_before_connecting() {
     let path = file.to_str().expect("temporary paths are UTF-8");
     let import = |more: &[&str]| run(&[&["import", path, "--table", "t"], more].concat());
     assert_eq!(import(&[]).0, 1, "no such file");
-    std::fs::write(&file, "when,value\n1,2\n").expect("a file can be written");
+    std::fs::write(&file, "when,value\n1714557600,2\n").expect("a file can be written");
     let (code, _, stderr) = import(&["--family", "m"]);
     assert_eq!(code, 2);
     assert!(

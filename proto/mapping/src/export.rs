@@ -19,14 +19,18 @@ pub const SALVAGE_COLUMNS: [&str; 7] = [
 /// Whether these are the columns of an export, with one record per cell or wide.
 pub fn is_export(names: &[String]) -> bool {
     match names {
+        _ if is_long(names) => true,
         [row, time, rest @ ..] if row == "row" && time == "timestamp" => rest.iter().all(|name| name.contains(':')),
-        _ => is_long(names),
+        _ => false,
     }
 }
 
-/// Whether these are the columns of an export with one record per cell.
+/// Whether these are the columns of an export with one record per cell. People reorder them, and add their own.
 pub fn is_long(names: &[String]) -> bool {
-    names == CELL_COLUMNS || names == SALVAGE_COLUMNS
+    CELL_COLUMNS
+        .iter()
+        .all(|column| names.iter().any(|name| name == column))
+        && check_not_review_list(names).is_ok()
 }
 
 /// Refuses the columns of an exported review list with late writes or quarantined rows, which would be stored as

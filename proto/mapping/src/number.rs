@@ -3,6 +3,9 @@
 use crate::error::{MappingError, Result, ask, excerpt};
 use std::borrow::Cow;
 
+/// What spreadsheets and locales write for a minus: the minus sign, the full-width one, hyphens and short dashes.
+const MINUS_SIGNS: [char; 6] = ['\u{2212}', '\u{ff0d}', '\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}'];
+
 /// The notation of one file's numbers.
 #[derive(Clone, Debug)]
 pub struct Numbers {
@@ -19,7 +22,7 @@ impl Numbers {
     /// The notation that the flags give, with a decimal point by default.
     pub fn new(missing: &[String], decimal: Option<char>, thousands: Option<char>) -> Numbers {
         let implied = if thousands == Some('.') { ',' } else { '.' };
-        let as_number = |marker: &String| marker.replace(',', ".").parse().ok();
+        let as_number = |marker: &String| with_plain_minus(marker).replace(',', ".").parse().ok();
         Numbers {
             decimal: decimal.unwrap_or(implied),
             is_given: decimal.is_some() || matches!(thousands, Some('.' | ',')),
@@ -93,17 +96,19 @@ impl Numbers {
         self.is_marker(text) || (!self.missing_numbers.is_empty() && self.normalize(text).is_ok_and(is_missing_number))
     }
 
+    /// The text with an ordinary minus sign, and without the separators that the flags name.
     fn ungrouped<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        let text = with_plain_minus(text);
         let fits = |separator: &char| {
             if self.is_given {
-                is_grouped(text, *separator, self.decimal)
+                is_grouped(&text, *separator, self.decimal)
             } else {
-                is_grouped(text, *separator, '.') || is_grouped(text, *separator, ',')
+                is_grouped(&text, *separator, '.') || is_grouped(&text, *separator, ',')
             }
         };
         match self.thousands.filter(fits) {
             Some(separator) => Cow::Owned(text.replace(separator, "")),
-            None => Cow::Borrowed(text),
+            None => text,
         }
     }
 
@@ -138,8 +143,31 @@ fn ask_about_comma(text: &str, has_points: bool) -> MappingError {
          . for text",
         excerpt(text)
     );
-    let is_separator = has_points || !has_fraction(text, ',');
-    ask(message, &[if is_separator { "--thousands" } else { "--decimal" }, ","])
+    match (has_fraction(text, ','), is_grouped(text, ',', '.')) {
+        // Either flag would be a guess, and the wrong one changes the readings a thousandfold.
+        (true, true) if !has_points => MappingError::usage(message).hint("add the flag that fits the file"),
+        (true, false) => ask(message, &["--decimal", ","]),
+        _ => ask(message, &["--thousands", ","]),
+    }
+}
+
+/// Rewrites a number that has one of [`MINUS_SIGNS`], or its sign at the end. Other text is unchanged.
+#[inline]
+fn with_plain_minus(text: &str) -> Cow<'_, str> {
+    if text.is_ascii() && !text.ends_with('-') {
+        return Cow::Borrowed(text);
+    }
+    let plain = match text.strip_suffix(['-', '\u{2212}']) {
+        Some(digits) => format!("-{digits}"),
+        None => text.replace(MINUS_SIGNS, "-"),
+    };
+    let is_mark = |c: char| matches!(c, '.' | ',' | '\'' | '’') || c.is_whitespace();
+    let bare = plain.replace(is_mark, "");
+    if bare.contains(|c: char| c.is_ascii_digit()) && bare.parse::<f64>().is_ok() {
+        Cow::Owned(plain)
+    } else {
+        Cow::Borrowed(text)
+    }
 }
 
 fn is_digits(text: &str) -> bool {

@@ -2,7 +2,7 @@
 
 use super::document::{Document, Kind, NodeId};
 use crate::error::{MappingError, Result};
-use crate::export::{CELL_COLUMNS, SALVAGE_COLUMNS, check_not_review_list, is_export};
+use crate::export::{check_not_review_list, is_export, is_long};
 use crate::time::{TimeNames, ambiguous_time, looks_like_time};
 
 /// The roles in objects with certain members. They depend on the names alone.
@@ -27,11 +27,8 @@ impl Roles {
             return;
         }
         let names: Vec<String> = names.map(str::to_owned).collect();
-        let are = |columns: &[&str]| {
-            names.len() == columns.len() && columns.iter().all(|it| names.iter().any(|name| name == it))
-        };
-        self.is_long = are(&CELL_COLUMNS) || are(&SALVAGE_COLUMNS);
-        self.is_export = self.is_long || is_export(&names);
+        self.is_long = is_long(&names);
+        self.is_export = is_export(&names);
         self.is_review_list = check_not_review_list(&names).is_err();
         self.time = TimeNames::of(&names);
         if self.is_export {

@@ -3,8 +3,9 @@
 
 use super::pattern::{Parsed, epoch_nanos, nanos_at};
 use super::{TimeUnit, detect, looks_like_time};
-use crate::error::{MappingError, Result, ask, excerpt, invalid};
+use crate::error::{MappingError, Result, excerpt, invalid};
 use clap::ValueEnum;
+use hashbrown::HashSet;
 
 // Names, in lower case and without punctuation or a remark in brackets.
 const WHOLE: &[&str] = &["timestamp", "datetime", "timestamputc", "datetimeutc", "timeutc"];
@@ -18,6 +19,20 @@ const HOUR: &[&str] = &["hour", "hh", "hr"];
 // Not `min`, which is as often a minimum.
 const MINUTE: &[&str] = &["minute", "mm", "mn"];
 const SECOND: &[&str] = &["second", "ss", "sec"];
+/// Beside a date, these name its time of day. Elsewhere some of them mean other things.
+const CLOCK: &[&str] = &[
+    "clock",
+    "timeofday",
+    "localtime",
+    "timelocal",
+    "heure",
+    "hora",
+    "ora",
+    "tijd",
+    "tid",
+];
+/// A name with one of these words holds no time, although `1.4.12` and `1700000001` look like one.
+const NO_TIME: &[&str] = &["version", "firmware", "fw", "software", "revision", "serial"];
 
 /// The sets of columns that make up a time, in order of preference.
 const SETS: [&[&[&str]]; 13] = [
@@ -101,6 +116,28 @@ pub fn may_name_time(name: &str) -> bool {
     suggests_time(name) || is_date_name(name)
 }
 
+/// Whether the names alone say which columns hold the time.
+pub fn has_time_names(names: &[String]) -> bool {
+    !named_time_columns(names).is_empty()
+}
+
+/// Whether a column could hold the time in a notation that is not detected.
+pub fn may_hold_time(name: &str, values: &[String]) -> bool {
+    let has_time_of_day = |text: &String| text.split([' ', 'T', '_']).any(is_time_of_day);
+    may_name_time(name) || (holds_times(values) && !denies_time(name)) || values.first().is_some_and(has_time_of_day)
+}
+
+fn denies_time(name: &str) -> bool {
+    let name = name.to_lowercase();
+    NO_TIME.iter().any(|word| name.contains(word)) && !may_name_time(&name)
+}
+
+/// Whether text is a date or a time of day in a known format. A register such as `1.8.0` is too short to count.
+pub fn is_date_or_time(text: &str) -> bool {
+    let may_be_date = (8..64).contains(&text.len()) && text.contains(|c: char| c.is_ascii_digit()) && !is_number(text);
+    is_time_of_day(text) || (may_be_date && !matches!(detect::patterns(&[text.to_owned()]), Ok(None)))
+}
+
 /// What the names of an object's members say about its time.
 #[derive(Debug, Default)]
 pub(crate) struct TimeNames {
@@ -140,14 +177,25 @@ pub(crate) fn ambiguous_time(names: &[String], sets: &[Vec<usize>]) -> MappingEr
     invalid(message).flags(&["--time-column", choices.first().map_or("NAME", String::as_str)])
 }
 
-/// The positions of the time's columns among `names`. `sample` returns the joined values of some columns.
+/// The positions of the time's columns among `names`; none if no column holds times. `sample` returns the joined values
+/// of some columns.
 ///
 /// # Errors
-/// If no columns could hold the time, or several.
+/// If several columns could hold the time.
 pub fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> Vec<String>) -> Result<Vec<usize>> {
     let mut named = named_time_columns(names).into_iter();
     let first = named.next().map_or_else(|| find_by_values(names, &sample), Ok)?;
+    if first.is_empty() {
+        return Ok(first);
+    }
     let values = sample(&first);
+    // A column such as `Time` may hold only the time of day, with the date under any name.
+    if let [clock] = first[..]
+        && values.first().is_some_and(|text| is_time_of_day(text))
+        && let Some(date) = find_by_values(names, &sample)?.first()
+    {
+        return Ok(vec![*date, clock]);
+    }
     let is_named_date = first.iter().all(|at| is_date_name(&names[*at]));
     // pandas writes a date as its midnight.
     let has_time_of_day = |text: &String| {
@@ -172,46 +220,83 @@ pub fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> Vec<Stri
         }
         let other = sample(&[at]);
         if holds_times(&other) && (suggests_time(&names[at]) || !is_unrelated_number(&other, &values)) {
-            sets.push(vec![at]);
+            sets.push(with_time_of_day(at, names.len(), &sample));
         } else if is_date_only && other.first().is_some_and(|text| is_time_of_day(text)) {
             sets.push([&first[..], &[at]].concat());
         }
     }
-    if sets.len() == 1 {
-        return Ok(first);
+    match &sets[..] {
+        [_] => return Ok(first),
+        [_, whole] if whole.starts_with(&first) && whole.last().is_some_and(|at| is_clock_name(&names[*at])) => {
+            return Ok(whole.clone());
+        }
+        _ => {}
     }
     sets.rotate_left(usize::from(is_date_only || !is_time));
-    Err(MappingError {
-        is_usage: true,
-        ..ambiguous_time(names, &sets)
-    })
+    Err(choose_among(names, sets, &sample))
 }
 
-/// The only column that holds dates, with the next if that has their times of day.
-fn find_by_values(names: &[String], sample: impl Fn(&[usize]) -> Vec<String>) -> Result<Vec<usize>> {
-    let are_dates = |at: &usize| {
-        let values = sample(&[*at]);
-        !values.iter().take(10).any(|text| is_number(text)) && holds_times(&values)
-    };
-    let dated: Vec<usize> = (0..names.len()).filter(are_dates).collect();
-    let has_time_of_day = |at: usize| at < names.len() && sample(&[at]).first().is_some_and(|it| is_time_of_day(it));
-    match dated[..] {
-        [at] if has_time_of_day(at + 1) && holds_times(&sample(&[at, at + 1])) => Ok(vec![at, at + 1]),
-        [at] => Ok(vec![at]),
-        [first, ..] => {
-            let listed: Vec<&str> = dated.iter().map(|at| names[*at].as_str()).collect();
-            let message = format!(
-                "several columns hold times: {}; choose with --time-column",
-                listed.join(", ")
-            );
-            Err(ask(message, &["--time-column", &names[first]]))
+fn is_clock_name(name: &str) -> bool {
+    CLOCK.contains(&simplified(name).as_str())
+}
+
+/// The only column that holds dates, with its times of day.
+fn find_by_values(names: &[String], sample: &impl Fn(&[usize]) -> Vec<String>) -> Result<Vec<usize>> {
+    let mut sets = Vec::new();
+    for at in (0..names.len()).filter(|at| !denies_time(&names[*at])) {
+        let values = sample(&[at]);
+        if !values.iter().take(10).any(|text| is_number(text)) && holds_times(&values) {
+            sets.push(with_time_of_day(at, names.len(), sample));
         }
-        [] => Err(MappingError::usage(format!(
-            "no time column was found; the columns are {}",
-            names.join(", ")
-        ))
-        .hint("name it with --time-column NAME, or its parts with --time-column DATE,TIME")),
     }
+    if sets.len() > 1 {
+        return Err(choose_among(names, sets, sample));
+    }
+    Ok(sets.pop().unwrap_or_default())
+}
+
+/// The column `date`, and the column beside it if that has its times of day. `count` is the number of columns.
+fn with_time_of_day(date: usize, count: usize, sample: &impl Fn(&[usize]) -> Vec<String>) -> Vec<usize> {
+    let has_times_of_day = |at: usize| at < count && sample(&[at]).first().is_some_and(|text| is_time_of_day(text));
+    // In `Start Time,Start Date,End Time,End Date`, the column after a date belongs to the next date.
+    let mut start = date;
+    while start >= 3 && has_times_of_day(start - 1) && holds_times(&sample(&[start - 2])) {
+        start -= 2;
+    }
+    let is_time_first = start > 0 && has_times_of_day(start - 1) && !(start > 1 && holds_times(&sample(&[start - 2])));
+    let beside = if is_time_first { date - 1 } else { date + 1 };
+    if has_times_of_day(beside) && holds_times(&sample(&[date, beside])) {
+        vec![date, beside]
+    } else {
+        vec![date]
+    }
+}
+
+/// The question for several sets of columns. It suggests the set that tells the most records apart, because another
+/// one would make readings replace each other, and no set if a record lacks a value there.
+fn choose_among(
+    names: &[String],
+    mut sets: Vec<Vec<usize>>,
+    sample: &impl Fn(&[usize]) -> Vec<String>,
+) -> MappingError {
+    sets.sort_by_cached_key(|set| {
+        let values = sample(set);
+        let is_date_only = !values.iter().any(|text| text.contains(':') || is_number(text));
+        (std::cmp::Reverse(distinct(&values)), is_date_only)
+    });
+    let error = MappingError {
+        is_usage: true,
+        ..ambiguous_time(names, &sets)
+    };
+    let filled = sample(&sets[0]).len();
+    if sets.iter().any(|set| sample(set).len() > filled) {
+        return error.hint("add --time-column with a column that every record has");
+    }
+    error
+}
+
+fn distinct(values: &[String]) -> usize {
+    values.iter().collect::<HashSet<_>>().len()
 }
 
 fn is_number(text: &str) -> bool {
@@ -233,7 +318,9 @@ fn is_unrelated_number(values: &[String], dates: &[String]) -> bool {
 }
 
 fn is_time_of_day(text: &str) -> bool {
-    text.contains(':') && text.bytes().all(|byte| b"0123456789:. APM".contains(&byte))
+    let hour_digits = text.bytes().take_while(u8::is_ascii_digit).count();
+    let starts_with_hour = matches!(hour_digits, 1 | 2) && text[hour_digits..].starts_with(':');
+    starts_with_hour && text.bytes().all(|byte| b"0123456789:. APMapm".contains(&byte))
 }
 
 /// Whether the values are dates, or numbers that are plausible times. Their format or unit may still be ambiguous.

@@ -1,6 +1,6 @@
 //! Chooses the format of times from a sample, or asks if the sample allows several readings.
 
-use super::pattern::{Parsed, Patterns, epoch_nanos};
+use super::pattern::{Parsed, Patterns, SPREADSHEET, epoch_nanos, parse_serial};
 use super::{TimeUnit, ask_for_unit};
 use crate::error::{MappingError, Result, ask, excerpt};
 use tidemark_base::shell::quote;
@@ -89,6 +89,13 @@ impl Fit {
 pub(super) fn patterns(sample: &[String]) -> Result<Option<Patterns>> {
     let is_number = |text: &&String| epoch_nanos(text, TimeUnit::S).is_some();
     let numbers: Vec<&str> = sample.iter().filter(is_number).map(String::as_str).collect();
+    let mut serials = sample.iter().filter(|text| is_serial_date(text));
+    if serials.clone().count() * 2 > sample.len()
+        && let Some(first) = serials.next()
+    {
+        let message = format!("the time {first} looks like a spreadsheet's count of days since 1900; confirm that");
+        return Err(ask(message, &["--time-format", SPREADSHEET]));
+    }
     if numbers.len() * 2 > sample.len() {
         return Err(ask_about_numbers(&numbers));
     }
@@ -110,17 +117,21 @@ pub(super) fn patterns(sample: &[String]) -> Result<Option<Patterns>> {
     match best[..] {
         [] => Ok(None),
         [only] => Ok(Some(only.patterns.clone())),
-        [first, ..] => {
+        _ => {
             let shown = |fit: &&Fit| fit.flags().into_iter().map(quote).collect::<Vec<_>>().join(" ");
             let choices: Vec<String> = best.iter().map(shown).collect();
             let message = format!(
-                "the order of day and month in times such as {} is ambiguous; choose {}",
-                excerpt(&sample[0]),
-                choices.join(" or ")
+                "the order of day and month in times such as {} is ambiguous",
+                excerpt(&sample[0])
             );
-            Err(ask(message, &first.flags()))
+            Err(MappingError::usage(message).hint(format!("add {}", choices.join(" or "))))
         }
     }
+}
+
+fn is_serial_date(text: &str) -> bool {
+    let has_five_digits = text.bytes().take_while(u8::is_ascii_digit).count() == 5;
+    has_five_digits && parse_serial(text).is_some_and(|local| (1980..2100).contains(&local.year()))
 }
 
 /// The format in which all these numbers are dates, if there is one.

@@ -9,7 +9,10 @@ mod detect;
 mod pattern;
 mod zone;
 
-pub use self::columns::{find_time_columns, is_time_name, is_time_part_name, may_name_time};
+pub use self::columns::{
+    find_time_columns, has_time_names, is_date_or_time, is_time_name, is_time_part_name, may_hold_time, may_name_time,
+};
+pub use self::zone::Doubts;
 pub(crate) use self::{columns::TimeNames, columns::ambiguous_time, zone::zone_arg};
 
 use self::pattern::{Parsed, Patterns, epoch_nanos};
@@ -24,8 +27,6 @@ use tidemark_base::shell::quote;
 const PLAUSIBLE_NANOS_MIN: i128 = 100_000_000_000_000_000;
 /// The years 1980 to 2199. A number falls into them in at most one unit.
 const PLAUSIBLE_NANOS: Range<i128> = 315_532_800_000_000_000..7_258_118_400_000_000_000;
-/// The end of 1970, in microseconds. A clock that has never been set counts from the start of that year.
-const UNSET_MICROS_MAX: i64 = 365 * 86_400 * 1_000_000;
 
 /// The unit of times that are numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
@@ -72,17 +73,6 @@ impl Time {
             }),
             Err(_) => Err(invalid("the time is too far in the future").hint("check --time-unit")),
         }
-    }
-
-    /// Fails for a time in 1970, unless `is_forced`.
-    pub(crate) fn check_is_set(self, is_forced: bool) -> Result<()> {
-        if self.micros >= UNSET_MICROS_MAX || is_forced {
-            return Ok(());
-        }
-        Err(
-            invalid("the time is in 1970, so the clock is not set, or the time is relative or has another unit")
-                .hint("if it is right, add --force-time-unit"),
-        )
     }
 }
 
@@ -133,6 +123,8 @@ pub struct TimeReader {
     unchecked_unit: Option<TimeUnit>,
     /// Whether each time is read on its own, so that the result never depends on earlier ones.
     is_stateless: bool,
+    /// Whether the mapping has local times, and `--timezone` is missing.
+    lacks_zone: bool,
     zone: Zone,
 }
 
@@ -180,6 +172,7 @@ impl TimeReader {
             defaults_to_nanos,
             unchecked_unit: options.time_unit.filter(|_| !options.force_time_unit),
             is_stateless: false,
+            lacks_zone: options.local_times && options.timezone.is_none(),
             zone: Zone::new(options.timezone.clone(), true),
         }
     }
@@ -203,6 +196,10 @@ impl TimeReader {
         }
         match self.patterns.parse(text) {
             Some(Parsed::Instant(nanos)) => Time::from_nanos(nanos),
+            Some(Parsed::Local(_)) if self.lacks_zone => Err(MappingError::usage(
+                "the mapping's times are local, and this one has no UTC offset",
+            )
+            .hint("give the devices' zone with --timezone")),
             Some(Parsed::Local(local)) => Time::from_nanos(self.zone.place(local, series)?),
             None if text.is_empty() => Err(invalid("the record has no time")),
             None => Err(invalid(format!(
@@ -276,20 +273,38 @@ impl TimeReader {
         self.zone.used_order()
     }
 
+    /// Whether a local time has been read in a zone whose clocks may go back.
+    pub fn follows_order(&self) -> bool {
+        self.zone.follows_order()
+    }
+
+    /// Ends the file, and returns the repeated hours that the order of its records has not resolved.
+    pub fn take_doubts(&mut self) -> Doubts {
+        self.zone.take_doubts()
+    }
+
+    /// Rejects the times about which an earlier reader of the same file had doubts.
+    pub fn refuse(&mut self, doubts: Doubts) {
+        self.zone.refuse(doubts);
+    }
+
     /// Whether a time without a zone was read as UTC for lack of `--timezone`.
     pub fn assumed_utc(&self) -> bool {
         self.zone.assumed_utc()
     }
 }
 
-/// The error for a time that is a number. It suggests the unit that puts the time closest to the present.
+/// The error for a time that is a number. It suggests the unit that makes the time plausible, if there is one.
 fn ask_for_unit(number: &str) -> MappingError {
-    let unit = match number.bytes().take_while(u8::is_ascii_digit).count() {
-        ..=11 => "s",
-        12..=14 => "ms",
-        15..=17 => "us",
-        _ => "ns",
+    let fits = |unit: &&TimeUnit| epoch_nanos(number, **unit).is_some_and(|nanos| PLAUSIBLE_NANOS.contains(&nanos));
+    let unit = TimeUnit::value_variants().iter().find(fits);
+    let Some(unit) = unit.and_then(TimeUnit::to_possible_value) else {
+        let message = format!("the time {number} is a bare number, and in no unit a time between 1980 and 2199");
+        return MappingError::usage(message).hint(
+            "if it counts from the start of a recording, convert it to a date; if it counts from 1970, give \
+             --time-unit and --force-time-unit",
+        );
     };
     let message = format!("the time {number} is a bare number; give its unit since 1970 with --time-unit");
-    ask(message, &["--time-unit", unit])
+    ask(message, &["--time-unit", unit.get_name()])
 }

@@ -2,6 +2,7 @@
 
 use super::TimeUnit;
 use clap::ValueEnum;
+use jiff::SignedDuration;
 use jiff::civil::{DateTime, Time};
 use jiff::fmt::strtime;
 use jiff::fmt::temporal::Pieces;
@@ -9,6 +10,8 @@ use std::borrow::Cow;
 
 /// Stands for ISO 8601 and RFC 3339 in a list of formats.
 pub(super) const ISO: &str = "ISO 8601";
+/// The value of `--time-format` for the serial dates of spreadsheets.
+pub(super) const SPREADSHEET: &str = "spreadsheet";
 
 /// What may follow a detected date. One file can have several: spreadsheets omit midnight and zero seconds.
 const TIMES_OF_DAY: [&str; 16] = [
@@ -96,6 +99,7 @@ impl Patterns {
     fn parse_exactly(&mut self, text: &str) -> Option<Parsed> {
         let parse = |(format, words): &(String, usize)| match format.as_str() {
             ISO => parse_iso(text),
+            SPREADSHEET => parse_serial(text).map(Parsed::Local),
             // A space in a format also matches nothing, so `%H %M` would read 130 as 13:00.
             _ if !self.is_given && text.split_ascii_whitespace().count() != *words => None,
             _ => parse_strftime(format, text),
@@ -149,6 +153,31 @@ fn parse_iso(text: &str) -> Option<Parsed> {
         (None, None) => Some(Parsed::Local(local)),
         (None, Some(_)) => None,
     }
+}
+
+/// Parses days since 30 December 1899, as in `46095.25`. The time of day may follow by itself, as `0.25` or `06:00`.
+pub(super) fn parse_serial(text: &str) -> Option<DateTime> {
+    const START: DateTime = DateTime::constant(1899, 12, 30, 0, 0, 0, 0);
+    let (days, time) = text.split_once(' ').unwrap_or((text, "0"));
+    let time = if time.contains(':') {
+        let Parsed::Local(local) = Patterns::of_date("%Y-%m-%d").parse_exactly(&format!("1970-01-01 {time}"))? else {
+            return None;
+        };
+        nanos_at(local, 0)
+    } else {
+        days_as_nanos(time)?
+    };
+    let micros = i64::try_from((days_as_nanos(days)? + time) / 1_000).ok()?;
+    START.checked_add(SignedDuration::from_micros(micros)).ok()
+}
+
+/// Few times of day are exact as a decimal fraction, so this rounds to the millisecond, or with fewer digits than that
+/// needs to the second.
+fn days_as_nanos(text: &str) -> Option<i128> {
+    let nanos = epoch_nanos(text, TimeUnit::S)? * 86_400;
+    let digits = text.split_once(['.', ',']).map_or(0, |(_, fraction)| fraction.len());
+    let step = if digits >= 8 { 1_000_000 } else { 1_000_000_000 };
+    Some((nanos + step / 2) / step * step)
 }
 
 fn parse_strftime(format: &str, text: &str) -> Option<Parsed> {

@@ -3,6 +3,9 @@
 //! A column has one type, so `--create` reads all records first. Numbers are `float64`, unless the file
 //! declares integers or has one that `float64` would round. A column of an export gets a type that exports the
 //! same text again. If a file states several types for one column, its family gets automatic types, which keep them.
+//!
+//! A family of readings gets the layout `series`. A family of attributes gets `cells`, so that writing to it does not
+//! make a silent device look alive.
 
 use super::options::{ask, excerpt};
 use super::source::Source;
@@ -11,6 +14,7 @@ use crate::output::json_value;
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, TYPE_OVERRIDES_MAX};
+use tidemark_base::shell::option;
 use tidemark_client::{ColumnTypes, Family, Layout, Value, ValueType};
 use tidemark_mapping::export::{spells_value, unescape_field};
 use tidemark_mapping::number::{Numbers, has_leading_zero};
@@ -77,12 +81,25 @@ fn is_exported_float(text: &str) -> bool {
 /// Whether the file states that a value is a string, although it reads as a number.
 fn is_numeral_as_string(reading: &Reading<'_>) -> bool {
     let text = match reading.notation {
-        Notation::Exported { is_string: true, .. } => unescape_field(reading.text).unwrap_or_default(),
+        // CSV states it by escaping the first character.
+        Notation::Exported { is_string, is_literal }
+            if is_string || (!is_literal && reading.text.starts_with('\\')) =>
+        {
+            unescape_field(reading.text).unwrap_or_default()
+        }
         Notation::Declared(ValueType::String) => reading.text.as_bytes().to_vec(),
         _ => return false,
     };
     // A JSON export writes the numbers that are not finite as strings.
     str::from_utf8(&text).is_ok_and(|text| text.parse().is_ok_and(f64::is_finite))
+}
+
+/// Whether a word certainly stands for no reading, as `?` and `#DIV/0!` do. `OFF`, `<0.5` and `(3.25)` are readings.
+fn is_no_reading(word: &str) -> bool {
+    let mut letters = word.to_lowercase();
+    letters.retain(char::is_alphanumeric);
+    let is_spreadsheet_error = word.starts_with('#') && word.ends_with(['!', '?']);
+    is_spreadsheet_error || ["", "na", "nil", "none", "missing", "nodata", "undefined"].contains(&letters.as_str())
 }
 
 impl Evidence {
@@ -197,18 +214,20 @@ impl Evidence {
             None if self.words > 0 && others > 0 && (others >= self.words || self.examples.len() <= MARKERS_MAX) => {
                 let examples: Vec<String> = self.examples.iter().map(|example| excerpt(example)).collect();
                 let message = format!(
-                    "column {} has {}, but also {}; use --missing for markers of missing readings, or choose a type \
-                     with --type",
+                    "column {} has {}, but also {}",
                     excerpt(name),
                     if self.numbers > 0 { "numbers" } else { "booleans" },
                     examples.join(", ")
                 );
-                let markers: Vec<&str> = self.examples.iter().flat_map(|word| ["--missing", word]).collect();
-                return Err(if self.examples.len() <= MARKERS_MAX {
-                    ask(message, &markers)
-                } else {
-                    ask(message, &["--type", &as_text])
-                });
+                if self.examples.len() <= MARKERS_MAX && self.examples.iter().all(|word| is_no_reading(word)) {
+                    let markers: Vec<&str> = self.examples.iter().flat_map(|word| ["--missing", word]).collect();
+                    return Err(ask(message, &markers));
+                }
+                return Err(Failure::usage(message).hint(format!(
+                    "describe numbers with --decimal and --thousands, name each marker of a missing reading with \
+                     --missing, or keep the column as text with {}",
+                    option("--type", &as_text)
+                )));
             }
             None if self.words > 0 => ValueType::String,
             None if self.booleans > 0 => ValueType::Bool,
@@ -235,10 +254,44 @@ struct FamilyEvidence {
     columns: HashMap<Vec<u8>, Evidence>,
     /// The columns beyond [`COLUMNS_MAX`].
     others: Option<Evidence>,
+    /// Whether the family has cells with a time from the file, and cells without.
+    has_dated: bool,
+    has_undated: bool,
 }
 
 impl FamilyEvidence {
-    fn types(&self, family: &str) -> Result<ColumnTypes> {
+    /// The family, with the layout and the type that suit its columns. `is_main` is true for the family of the columns
+    /// that name none.
+    fn family(&self, name: &str, is_main: bool) -> Result<Family> {
+        let is_text = |evidence: &&Evidence| match evidence.given {
+            Some(given) => given == ValueType::String,
+            None => evidence.words > evidence.numbers + evidence.booleans || evidence.has_leading_zeros,
+        };
+        let texts = self.columns.values().filter(is_text).count();
+        let is_mostly_text = texts > 0 && texts * 2 >= self.columns.len();
+        let is_registry = self.has_undated && !self.has_dated;
+        let is_attributes = match name {
+            // Later readings go to this family too.
+            DEFAULT_FAMILY => is_registry && is_mostly_text,
+            // A file of readings may have more columns of text than of numbers.
+            _ if is_main => is_registry || (texts > 0 && texts == self.columns.len()),
+            _ => is_registry || is_mostly_text,
+        };
+        let usual = if is_attributes && is_mostly_text && name != DEFAULT_FAMILY {
+            ValueType::String
+        } else {
+            ValueType::Float64
+        };
+        let layout = if is_attributes {
+            Layout::Cells
+        } else {
+            Layout::Series { block: None }
+        };
+        Ok(Family::new(name).layout(layout).types(self.types(name, usual)?))
+    }
+
+    /// `usual` is the most likely type of the columns that are added later.
+    fn types(&self, family: &str, usual: ValueType) -> Result<ColumnTypes> {
         let columns: BTreeMap<&Vec<u8>, &Evidence> = self.columns.iter().collect();
         let (mut types, mut added) = (Vec::new(), BTreeMap::new());
         for (qualifier, evidence) in columns {
@@ -248,10 +301,10 @@ impl FamilyEvidence {
             }
         }
         let overrides = |default: &ValueType| types.iter().filter(|(_, other)| other != default).count();
-        // Columns that are added later are most likely measurements.
         let defaults = match &self.others {
             Some(others) => vec![others.value_type("*")?],
             None => vec![
+                usual,
                 ValueType::Float64,
                 ValueType::Int64,
                 ValueType::String,
@@ -304,7 +357,7 @@ impl<'a> Inference<'a> {
     pub(super) fn add_declared(&mut self, source: &Source) -> Result<bool> {
         let declared = source.declared();
         for reading in declared.iter().flatten() {
-            self.evidence(reading)?.declare(reading);
+            self.evidence(reading, false)?.declare(reading);
         }
         Ok(declared.is_some())
     }
@@ -331,7 +384,7 @@ impl<'a> Inference<'a> {
             .readings()
             .filter(|reading| reading.notation != Notation::Records)
         {
-            let added = self.evidence(&reading).and_then(|evidence| {
+            let added = self.evidence(&reading, source.is_undated(record)).and_then(|evidence| {
                 evidence.has_numerals_as_strings |= record.is_exported && is_numeral_as_string(&reading);
                 evidence.add(&reading, numbers)
             });
@@ -340,7 +393,7 @@ impl<'a> Inference<'a> {
         Ok(())
     }
 
-    fn evidence(&mut self, reading: &Reading<'_>) -> Result<&mut Evidence> {
+    fn evidence(&mut self, reading: &Reading<'_>, is_undated: bool) -> Result<&mut Evidence> {
         let (family, qualifier) = split_column(reading, self.family.is_some(), |name| self.family == Some(name));
         let name = family.or(self.family).unwrap_or(DEFAULT_FAMILY);
         if !self.families.contains_key(name) && self.families.len() < FAMILIES_MAX {
@@ -352,6 +405,8 @@ impl<'a> Inference<'a> {
                 &["--family", DEFAULT_FAMILY],
             )
         })?;
+        family.has_undated |= is_undated;
+        family.has_dated |= !is_undated;
         if family.columns.len() >= COLUMNS_MAX && !family.columns.contains_key(qualifier) {
             return Ok(family.others.get_or_insert_default());
         }
@@ -410,15 +465,15 @@ impl<'a> Inference<'a> {
         empty.into_iter().chain(codes).collect()
     }
 
-    /// The families of a series table for the readings.
+    /// The families of a table for the readings.
     pub(super) fn families(&self) -> Result<Vec<Family>> {
-        let family = |name: &str, types| Family::new(name).layout(Layout::Series { block: None }).types(types);
         if self.families.is_empty() {
-            return Ok(vec![family(DEFAULT_FAMILY, ColumnTypes::all(ValueType::Float64))]);
+            return Ok(vec![FamilyEvidence::default().family(DEFAULT_FAMILY, true)?]);
         }
+        let main = self.family.unwrap_or(DEFAULT_FAMILY);
         let families = self.families.iter();
         families
-            .map(|(name, evidence)| Ok(family(name, evidence.types(name)?)))
+            .map(|(name, evidence)| evidence.family(name, name == main))
             .collect()
     }
 }

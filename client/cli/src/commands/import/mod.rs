@@ -5,9 +5,9 @@
 //!                    │                    ▲                │
 //!          time, number, row_key        infer          checkpoint
 //! ```
-//! `source` joins the first two stages, `options` holds their flags, and `preview` is `--dry-run`. Records, times,
-//! numbers, row keys and the schema are in `tidemark_mapping`, which Kafka and HTTP ingest share. Two rules hold
-//! throughout:
+//! `source` joins the first two stages, `options` holds their flags, `survey` runs them before anything is written,
+//! and `preview` is `--dry-run`. Records, times, numbers, row keys and the schema are in `tidemark_mapping`, which
+//! Kafka and HTTP ingest share. Two rules hold throughout:
 //!
 //! - What the first records leave ambiguous is asked for before anything is written. What they decide is checked on
 //!   every later record.
@@ -22,6 +22,7 @@ mod load;
 mod options;
 mod preview;
 mod source;
+mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,7 @@ use self::input::Input;
 use self::load::{Loader, Totals};
 use self::options::{ReadOptions, command_with, counted, quote};
 use self::source::Source;
+use self::survey::Unmatched;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::print_record;
@@ -44,7 +46,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tidemark_client::{Client, ErrorKind, Family, TableInfo, TableSpec, ValueType};
 use tidemark_mapping::schema::Schema;
-use tidemark_mapping::split_lists;
 
 /// The default timeout, long enough to ride out a leader election or a region failover.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,7 +75,8 @@ enum OnDuplicate {
     before_help = "\
 Examples:
   tidemark import readings.csv --dry-run
-  tidemark import readings.csv --table telemetry --create
+  tidemark import readings.csv --table telemetry --row '{device}' --create
+  tidemark import registry.csv --table telemetry --row '{device}' --family meta
   tidemark import *.csv.gz --table telemetry --family m --row 'sensor-{file}' --timezone Europe/Berlin
   tidemark import fleet.csv --table telemetry --row 'device-{id}' --time-column at --time-unit ms --missing -999
   tidemark import uplinks.jsonl --table telemetry --mapping the-things-network
@@ -95,7 +97,7 @@ pub(crate) struct Import {
     /// Table name
     #[arg(long, required_unless_present = "dry_run")]
     table: Option<String>,
-    /// Create the table if it does not exist, with the series layout and types inferred from all records
+    /// Create the table if it does not exist, with layouts and types inferred from all records
     #[arg(long)]
     create: bool,
     /// Type of a column for --create, instead of the inferred one; * is every column; repeatable
@@ -155,13 +157,8 @@ pub(crate) async fn run(mut import: Import, context: &Context) -> Result<()> {
         // The types are inferred from all records, so nothing can be written before the stream has ended.
         inputs.iter_mut().try_for_each(Input::make_repeatable)?;
     }
-    // Open all inputs first, so that a question does not surface an hour into the import. Streams stay open.
     let bar = ProgressBar::hidden();
-    let mut streams = Vec::new();
-    for input in &inputs {
-        let source = Source::open(input, &import.read, &bar)?;
-        streams.push((!input.is_repeatable()).then_some(source));
-    }
+    let surveyed = survey::run(&import, &inputs, &bar)?;
     let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
     let table = find_table(&import, &inputs, &client).await?;
     let checkpoints = checkpoints(&import, &inputs, &table, &client)?;
@@ -172,12 +169,18 @@ pub(crate) async fn run(mut import: Import, context: &Context) -> Result<()> {
 
     show(&bar, &inputs);
     let mut loader = Loader::new(&import, &client, schema, bar.clone(), context.global.verbose);
-    let mut unmatched = split_lists(&import.read.mapping.columns);
+    let mut unmatched = Unmatched::default();
     let load = async {
-        for (file, (input, stream)) in inputs.iter().zip(streams).enumerate() {
-            let mut source = stream.map_or_else(|| Source::open(input, &import.read, &bar), Ok)?;
+        for (file, (input, surveyed)) in inputs.iter().zip(surveyed).enumerate() {
+            let mut source = surveyed.open(input, &import, &bar)?;
             loader.load(file, &mut source, &checkpoints[file]).await?;
-            unmatched.retain(|name| source.unmatched_columns().any(|other| other == name));
+            unmatched.add(&source);
+            // The survey has found the doubts of a file. Those of a stream show only now.
+            source.times().take_doubts().check().map_err(|error| {
+                let hint =
+                    "the records of that hour may be an hour off; import a file, which is checked before writing";
+                Failure::from(error.context(source.name())).replace_hint(hint)
+            })?;
         }
         checkpoints.iter().try_for_each(ImportCheckpoint::clear)?;
         loader.close().await
@@ -188,20 +191,12 @@ pub(crate) async fn run(mut import: Import, context: &Context) -> Result<()> {
         Ok(()) => {
             let totals = totals?;
             report(&totals, inputs.len(), started.elapsed(), context)?;
-            check_matched(&unmatched, &totals)
+            unmatched
+                .check()
+                .map_err(|failure| if totals.cells > 0 { failure.partial() } else { failure })
         }
         Err(failure) => Err(stopped(failure, &totals.unwrap_or_default(), &inputs)),
     }
-}
-
-/// Fails if names in `--columns` have matched nothing in any input, unless the inputs are empty.
-fn check_matched(unmatched: &[String], totals: &Totals) -> Result<()> {
-    if unmatched.is_empty() || totals.records + totals.resumed == 0 {
-        return Ok(());
-    }
-    let failure = Failure::usage(format!("no record has a reading of {}", unmatched.join(", ")))
-        .hint("correct --columns and rerun the import; --dry-run without --columns shows the names");
-    Err(if totals.cells > 0 { failure.partial() } else { failure })
 }
 
 async fn table_exists(import: &Import, context: &Context) -> Result<bool> {
@@ -313,6 +308,8 @@ fn report(totals: &Totals, files: usize, elapsed: Duration, context: &Context) -
         ("records", totals.records.into()),
         ("cells", totals.cells.into()),
         ("missing", totals.missing.into()),
+        ("withheld", totals.withheld.into()),
+        ("empty", totals.empty.into()),
         ("routine", totals.routine.into()),
         ("resumed_after", totals.resumed.into()),
         ("skipped", totals.skipped.into()),

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use encoding_rs::Encoding;
 use jiff::Timestamp;
 use tidemark_mapping::number::Numbers;
-use tidemark_mapping::{MappingError, NextStep, Options};
+use tidemark_mapping::{MappingError, NextStep, Options, Syntax};
 
 pub(super) use crate::syntax::command_line::command_with;
 pub(super) use tidemark_base::shell::quote;
@@ -32,7 +32,7 @@ pub(super) struct ReadOptions {
     /// File format [default: detected]
     #[arg(long, value_enum, help_heading = "File")]
     pub(super) format: Option<FileFormat>,
-    /// Character encoding, such as latin1, utf-16le or shift_jis [default: UTF-8 or UTF-16, detected]
+    /// Character encoding, such as latin1, utf-16le or shift_jis [default: UTF-8, or that of a byte order mark]
     #[arg(long, value_name = "NAME", value_parser = encoding_arg, help_heading = "File")]
     pub(super) encoding: Option<&'static Encoding>,
     /// Field delimiter: any text, tab, or whitespace for runs of spaces and tabs [default: detected]
@@ -59,9 +59,13 @@ pub(super) struct ReadOptions {
 
     #[command(flatten)]
     pub(super) mapping: Options,
-    /// Time (RFC 3339) for JSON and line protocol without a time, and for relative times
+    /// Time (RFC 3339) for records without a time, and for relative times [default: with --record-time, the time of the
+    /// import]
     #[arg(long, value_name = "TIME", help_heading = "Times")]
     pub(super) default_time: Option<Timestamp>,
+    /// The time of the import, which is the same for all its files.
+    #[arg(skip)]
+    pub(super) started: Timestamp,
 
     /// Decimal mark: '.' or ',' [default: detected]
     #[arg(long, value_name = "MARK", value_parser = decimal_arg, help_heading = "Rows and values")]
@@ -69,16 +73,61 @@ pub(super) struct ReadOptions {
     /// Thousands separator, such as ','
     #[arg(long, value_name = "MARK", help_heading = "Rows and values")]
     pub(super) thousands: Option<char>,
-    /// Do not interpret backslash escapes, which exports and values of untyped columns may have
+    /// Do not interpret backslash escapes, which exports have
     #[arg(long, help_heading = "Rows and values")]
     pub(super) literal: bool,
 }
 
 impl ReadOptions {
-    /// Completes the flags by `--mapping`.
+    /// Completes the flags by `--mapping` and the current time.
     pub(super) fn load_mapping(&mut self) -> Result<(), Failure> {
+        self.started = Timestamp::now();
+        // The `record-time` of a mapping file is meant for live messages, and must not date an old file today.
+        if self.mapping.record_time {
+            self.default_time.get_or_insert(self.started);
+        }
         self.mapping = std::mem::take(&mut self.mapping).with_mapping()?;
         Ok(())
+    }
+
+    /// Fails if a flag is given that this format would ignore.
+    pub(super) fn check_flags(&self, syntax: Syntax) -> Result<(), Failure> {
+        self.mapping.check_flags(syntax)?;
+        let is_text = !matches!(syntax, Syntax::Parquet);
+        let is_delimited = matches!(syntax, Syntax::Delimited);
+        let is_influx_csv = matches!(syntax, Syntax::InfluxCsv);
+        let has_escapes = matches!(syntax, Syntax::Delimited | Syntax::Json);
+        // Each flag, whether it is given, and whether it applies.
+        let flags = [
+            ("--encoding", self.encoding.is_some(), is_text),
+            ("--skip-lines", self.skip_lines.is_some(), is_text),
+            ("--delimiter", self.delimiter.is_some(), is_delimited),
+            ("--skip-after-header", self.skip_after_header.is_some(), is_delimited),
+            ("--comment", self.comment.is_some(), is_delimited),
+            ("--no-header", self.no_header, is_delimited),
+            ("--names", !self.names.is_empty(), is_delimited),
+            ("--decimal", self.decimal.is_some(), is_delimited),
+            ("--thousands", self.thousands.is_some(), is_delimited),
+            ("--no-quotes", self.no_quotes, is_delimited || is_influx_csv),
+            ("--literal", self.literal, has_escapes),
+            (
+                "--default-time or --record-time",
+                self.default_time.is_some(),
+                !is_influx_csv,
+            ),
+        ];
+        let format = match syntax {
+            Syntax::Json => "JSON",
+            Syntax::LineProtocol => "line protocol",
+            Syntax::InfluxCsv => "InfluxDB's CSV",
+            Syntax::Delimited => "delimited text",
+            Syntax::Parquet => "Parquet",
+        };
+        match flags.iter().find(|(_, is_given, applies)| *is_given && !applies) {
+            Some((flag, ..)) => Err(Failure::usage(format!("{flag} does not apply to {format}"))
+                .hint("omit it, or name the file's format with --format")),
+            None => Ok(()),
+        }
     }
 
     /// The notation of numbers that the flags give.

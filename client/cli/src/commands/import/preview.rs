@@ -3,7 +3,7 @@
 use super::infer::Inference;
 use super::input::Input;
 use super::source::Source;
-use super::{Import, family_flags};
+use super::{Import, family_flags, survey};
 use crate::failure::Result;
 use crate::output::{OutputFormat, Printer, json_value};
 use crate::syntax::bytes::escape;
@@ -22,7 +22,11 @@ pub(super) fn run(import: &Import, inputs: &[Input], format: OutputFormat) -> Re
     let mut printer = Printer::stdout(format, &["line", "row", "column", "timestamp", "type", "value"])?;
     let result = inputs.iter().try_for_each(|input| show(import, input, &mut printer));
     printer.finish()?;
-    result
+    result?;
+    if inputs.iter().all(Input::is_repeatable) {
+        survey::run(import, inputs, &ProgressBar::hidden())?;
+    }
+    Ok(())
 }
 
 /// Prints the first cells of one input. Fails with the first error that an import would meet among them.

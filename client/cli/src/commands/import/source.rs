@@ -7,8 +7,10 @@ use super::options::{ReadOptions, quote};
 use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
 use tidemark_mapping::ColumnRules;
+use tidemark_mapping::json::JsonReader;
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::record::{Reading, Record};
+use tidemark_mapping::time::{Time, TimeReader};
 
 enum Parser {
     Text(Box<Lines>, Box<dyn Format>),
@@ -20,6 +22,12 @@ pub(super) struct Source {
     name: String,
     opened: Opened<Parser>,
     columns: ColumnRules,
+    /// `--force-time-unit`.
+    is_time_forced: bool,
+    /// The time of the import, and that of `--default-time`, in microseconds.
+    started: i64,
+    default_micros: i64,
+    has_records: bool,
 }
 
 impl Source {
@@ -47,13 +55,22 @@ impl Source {
     }
 
     fn of(name: &str, opened: Opened<Parser>, options: &ReadOptions) -> Result<Source> {
-        if matches!(opened.format, Parser::Parquet(_)) {
-            options.mapping.check_is_flat()?;
+        let mut columns = ColumnRules::new(&options.mapping, opened.header.is_none())?;
+        // A column counts even if it is always empty.
+        for column in opened.header.iter().flatten() {
+            columns.mention(&column.name);
+            if !column.family.is_empty() {
+                columns.mention(&[column.family.as_bytes(), b":", &column.name].concat());
+            }
         }
         Ok(Source {
             name: name.to_owned(),
-            columns: ColumnRules::new(&options.mapping, !opened.selects_columns)?,
+            columns,
             opened,
+            is_time_forced: options.mapping.force_time_unit,
+            started: options.started.as_microsecond(),
+            default_micros: options.default_time.unwrap_or(options.started).as_microsecond(),
+            has_records: false,
         })
     }
 
@@ -69,11 +86,18 @@ impl Source {
     pub(super) fn next(&mut self, record: &mut Record) -> Result<bool> {
         record.clear();
         let Opened { format, times, .. } = &mut self.opened;
-        let result = match format {
+        let mut result = match format {
             Parser::Text(lines, format) => format.next(lines, times, record),
             Parser::Parquet(file) => file.next(times, record),
         };
         self.columns.apply(record);
+        if matches!(result, Ok(true)) {
+            self.has_records = true;
+            result = record
+                .check_time(self.is_time_forced)
+                .map(|()| true)
+                .map_err(Failure::from);
+        }
         result.map_err(|error| {
             if error.is_rejection() {
                 self.locate(error, record.line)
@@ -92,16 +116,56 @@ impl Source {
         error.into().context(&format!("{}, {unit} {line}", self.name))
     }
 
-    /// The names in `--columns` that no record has had so far.
-    pub(super) fn unmatched_columns(&self) -> impl Iterator<Item = &str> {
-        self.columns.unmatched()
+    /// Whether a record has been read.
+    pub(super) fn has_records(&self) -> bool {
+        self.has_records
+    }
+
+    /// Whether all columns are known without reading a record.
+    pub(super) fn has_header(&self) -> bool {
+        self.opened.header.is_some()
+    }
+
+    /// Whether a record states no time of its own.
+    pub(super) fn is_undated(&self, record: &Record) -> bool {
+        record.time.micros == self.default_micros
+    }
+
+    /// A record's time as the next run of the import would read it too, so that `--resume` recognizes the record.
+    pub(super) fn repeatable_time(&self, record: &Record) -> Time {
+        if record.time.micros == self.started {
+            return Time::default();
+        }
+        record.time
+    }
+
+    pub(super) fn times(&mut self) -> &mut TimeReader {
+        &mut self.opened.times
+    }
+
+    /// The flags, each with a name, that have matched nothing so far.
+    pub(super) fn unmatched(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.columns.unmatched().map(String::from).collect();
+        if let Some(json) = self.json() {
+            names.extend(json.unmatched().map(String::from));
+        }
+        names
     }
 
     /// How many messages `--skip` has matched so far.
     pub(super) fn routine_messages(&self) -> u64 {
+        self.json().map_or(0, JsonReader::skipped)
+    }
+
+    /// How many values their own payload has marked as bad or missing so far.
+    pub(super) fn withheld_values(&self) -> u64 {
+        self.json().map_or(0, JsonReader::withheld)
+    }
+
+    fn json(&self) -> Option<&JsonReader> {
         match &self.opened.format {
-            Parser::Text(_, format) => format.routine_messages(),
-            Parser::Parquet(_) => 0,
+            Parser::Text(_, format) => format.json(),
+            Parser::Parquet(_) => None,
         }
     }
 
@@ -136,11 +200,8 @@ impl Source {
             notes.push("times without a zone are read as UTC; use --timezone if they are local times".to_owned());
         }
         if times.used_order() {
-            notes.push(
-                "times in the hour that repeats when clocks go back are placed by the order of the records; a \
-                 duplicate record there starts the second pass"
-                    .to_owned(),
-            );
+            let note = "times in the hour that repeats when clocks go back are placed by the order of the records";
+            notes.push(note.to_owned());
         }
         notes
     }

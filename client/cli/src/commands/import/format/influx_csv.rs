@@ -17,7 +17,7 @@ use crate::failure::Result;
 use tidemark_base::value::ValueType;
 use tidemark_mapping::Envelope;
 use tidemark_mapping::record::{Notation, Record};
-use tidemark_mapping::row_key::{Template, series_key};
+use tidemark_mapping::row_key::{StoredTags, Template, series_key};
 use tidemark_mapping::time::TimeReader;
 
 const ANNOTATIONS: [&str; 3] = ["#datatype", "#group", "#default"];
@@ -54,6 +54,7 @@ struct Column {
 struct InfluxCsv {
     splitter: Splitter,
     row: Option<Template>,
+    stored_tags: StoredTags,
     /// `--time-column`, which chooses among several columns of the type `dateTime`.
     time_column: Option<String>,
     /// The values of each of [`ANNOTATIONS`], while they await their header.
@@ -81,13 +82,14 @@ pub(super) fn open(stem: Option<&str>, options: &ReadOptions) -> Result<Opened> 
                 .as_deref()
                 .map(|row| Template::new(row, stem))
                 .transpose()?,
+            stored_tags: StoredTags::new(&options.mapping),
             time_column: options.mapping.time_column.first().cloned(),
             annotations: Default::default(),
             columns: Vec::new(),
         }),
         times: TimeReader::influx(&options.mapping),
         numbers: options.numbers(),
-        selects_columns: false,
+        header: None,
         description: "InfluxDB CSV".to_owned(),
         notes: Vec::new(),
     })
@@ -205,6 +207,7 @@ impl InfluxCsv {
             measurement,
             &mut tags,
         )?;
+        self.stored_tags.push(&tags, record);
         let field = single(Role::FieldName).unwrap_or_default();
         record.time = times.read(single(Role::Time).unwrap_or_default(), &[&record.row, field.as_bytes()])?;
         for (at, column) in self.columns.iter().enumerate() {

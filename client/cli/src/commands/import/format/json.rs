@@ -1,16 +1,21 @@
 //! Files of JSON messages: one per line, indented over many lines, or as the elements of an array. The mapping crate
 //! reads each message as it does for Kafka and HTTP.
 
+use super::devices::{self, Sampled};
 use super::{Format, Opened};
-use crate::commands::import::input::{LINE_BYTES_MAX, Lines};
+use crate::commands::import::input::{Brackets, LINE_BYTES_MAX, Lines};
 use crate::commands::import::options::{ReadOptions, fatal};
 use crate::failure::{Failure, Result};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use tidemark_mapping::json::JsonReader;
 use tidemark_mapping::record::Record;
 use tidemark_mapping::time::{ReadTime, TimeReader};
 use tidemark_mapping::{Envelope, MappingError, MessageFormat};
+
+/// The most records, and names in them, among which a device is looked for.
+const SAMPLE_RECORDS: usize = 1_000;
+const SAMPLE_NAMES: usize = 1_000;
 
 /// Whether a file with this first line is JSON.
 pub(super) fn is_start(first: &str) -> bool {
@@ -20,17 +25,9 @@ pub(super) fn is_start(first: &str) -> bool {
 
 /// How many more brackets a line opens than it closes.
 fn balance(line: &str) -> i64 {
-    let (mut depth, mut is_in_string, mut is_escaped) = (0, false, false);
-    for byte in line.bytes() {
-        match byte {
-            b'"' if !is_escaped => is_in_string = !is_in_string,
-            b'{' | b'[' if !is_in_string => depth += 1,
-            b'}' | b']' if !is_in_string => depth -= 1,
-            _ => {}
-        }
-        is_escaped = byte == b'\\' && !is_escaped;
-    }
-    depth
+    let mut brackets = Brackets::default();
+    line.bytes().for_each(|byte| brackets.push(byte));
+    brackets.depth
 }
 
 /// Splits a file into messages.
@@ -79,12 +76,11 @@ impl Splitter {
             {
                 more.check_encoding()?;
                 depth += balance(&more.text);
-                message.extend(["\n", &more.text]);
+                message.extend([if more.number > *number { "\n" } else { "" }, &more.text]);
                 if message.len() > LINE_BYTES_MAX {
-                    return Err(fatal(format!(
-                        "the message on line {number} is longer than {} MiB",
-                        LINE_BYTES_MAX >> 20
-                    )));
+                    let limit = LINE_BYTES_MAX >> 20;
+                    let message = format!("the message on line {number} is longer than the limit of {limit} MiB");
+                    return Err(fatal(message).hint("divide it into several messages"));
                 }
             }
             if !self.is_in_array {
@@ -146,7 +142,7 @@ impl Json {
         let envelope = Envelope {
             time_micros: self.default_micros,
             key: self.stem.as_deref().map(str::as_bytes),
-            headers: &[],
+            ..Envelope::default()
         };
         let _ = self
             .reader
@@ -160,8 +156,8 @@ impl Json {
     }
 }
 
-/// `sample` has the first lines of the file.
-pub(super) fn open(mut sample: Lines, stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
+pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
+    let mut sample = lines.replay_sample()?;
     let (mut probe, mut times) = (Json::new(stem, options)?, Vec::<String>::new());
     let (mut has_record, mut first_error) = (false, None);
     // The sample may end within a message.
@@ -181,19 +177,52 @@ pub(super) fn open(mut sample: Lines, stem: Option<&str>, options: &ReadOptions)
         }
         .into());
     }
+    if let Some(stem) = stem.filter(|_| options.mapping.row.is_none()) {
+        let times = TimeReader::detect(&options.mapping, &times)?;
+        check_no_device(lines.replay_sample()?, times, stem, options)?;
+    }
     Ok(Opened {
         times: TimeReader::detect(&options.mapping, &times)?,
         numbers: options.numbers(),
-        selects_columns: false,
+        header: None,
         description: "JSON".to_owned(),
         notes: Vec::new(),
         format: Box::new(Json::new(stem, options)?),
     })
 }
 
+/// Looks for a device among the members of the first records that get the file's name as their row key.
+fn check_no_device(mut sample: Lines, mut times: TimeReader, stem: &str, options: &ReadOptions) -> Result<()> {
+    let mut json = Json::new(Some(stem), options)?;
+    let mut records = Vec::new();
+    for _ in 0..SAMPLE_RECORDS {
+        let mut record = Record::default();
+        match json.next(&mut sample, &mut times, &mut record) {
+            Ok(true) if record.row == stem.as_bytes() && !record.is_exported => records.push(record),
+            Ok(false) => break,
+            Ok(true) | Err(_) => {}
+        }
+    }
+    let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (at, record) in records.iter().enumerate() {
+        for reading in record.readings() {
+            let name = str::from_utf8(reading.name).unwrap_or_default();
+            if members.len() < SAMPLE_NAMES || members.contains_key(name) {
+                members.entry(name).or_insert_with(|| vec![""; records.len()])[at] = reading.text;
+            }
+        }
+    }
+    let columns: Vec<Sampled<'_>> = members
+        .into_iter()
+        .map(|(name, values)| Sampled { name, values })
+        .collect();
+    let times: Vec<String> = records.iter().map(|record| record.time.micros.to_string()).collect();
+    devices::check_none(&columns, &times, Some(stem))
+}
+
 impl Format for Json {
-    fn routine_messages(&self) -> u64 {
-        self.reader.skipped()
+    fn json(&self) -> Option<&JsonReader> {
+        Some(&self.reader)
     }
 
     fn next(&mut self, lines: &mut Lines, times: &mut TimeReader, record: &mut Record) -> Result<bool> {

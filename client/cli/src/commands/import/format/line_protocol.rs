@@ -2,8 +2,8 @@
 
 use super::{Format, Opened};
 use crate::commands::import::input::{Line, Lines};
-use crate::commands::import::options::{ReadOptions, ask};
-use crate::failure::Result;
+use crate::commands::import::options::ReadOptions;
+use crate::failure::{Failure, Result};
 use jiff::Timestamp;
 use tidemark_mapping::line_protocol::{Continuation, ParsedPoint, PointReader, malformed};
 use tidemark_mapping::record::Record;
@@ -39,7 +39,7 @@ pub(super) fn open(stem: Option<&str>, options: &ReadOptions) -> Result<Opened> 
         }),
         times: TimeReader::influx(&options.mapping),
         numbers: options.numbers(),
-        selects_columns: false,
+        header: None,
         description: "line protocol".to_owned(),
         notes: Vec::new(),
     })
@@ -74,9 +74,8 @@ impl LineProtocol {
         let given = self.default_time;
         let default_time = || -> Result<Time> {
             let time = given.ok_or_else(|| {
-                let now = format!("{:.0}", Timestamp::now());
-                let message = "the point has no timestamp; give one with --default-time";
-                ask(message, &["--default-time", &now])
+                Failure::usage("the point has no timestamp")
+                    .hint("add timestamps, or use --default-time or --record-time if each series has only one point")
             })?;
             Ok(Time::from_nanos(time.as_nanosecond())?)
         };

@@ -1,6 +1,7 @@
 //! The file formats, and the choice between them. A text format is recognized by its content, not by its name.
 
 pub(super) mod delimited;
+mod devices;
 mod influx_csv;
 mod json;
 mod line_protocol;
@@ -9,10 +10,11 @@ pub(super) mod parquet;
 use super::input::{Line, Lines};
 use super::options::{FileFormat, ReadOptions};
 use crate::failure::{Failure, Result};
-use tidemark_mapping::MessageFormat;
+use tidemark_mapping::json::JsonReader;
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::record::Record;
 use tidemark_mapping::time::TimeReader;
+use tidemark_mapping::{MessageFormat, Syntax};
 
 /// A parser of one text format.
 pub(super) trait Format {
@@ -20,10 +22,18 @@ pub(super) trait Format {
     /// `record.line` is its line, and reading can continue.
     fn next(&mut self, lines: &mut Lines, times: &mut TimeReader, record: &mut Record) -> Result<bool>;
 
-    /// How many messages `--skip` has matched so far.
-    fn routine_messages(&self) -> u64 {
-        0
+    /// The reader of JSON, which has counters and names of its own.
+    fn json(&self) -> Option<&JsonReader> {
+        None
     }
+}
+
+/// A column that a header or a schema names.
+#[derive(Clone, Debug)]
+pub(crate) struct ColumnName {
+    /// The family is empty unless the file is an export.
+    pub(crate) family: String,
+    pub(crate) name: Vec<u8>,
 }
 
 /// A parser, and what was detected about its file.
@@ -31,8 +41,8 @@ pub(super) struct Opened<F = Box<dyn Format>> {
     pub(super) format: F,
     pub(super) times: TimeReader,
     pub(super) numbers: Numbers,
-    /// Whether the parser applies `--columns` itself.
-    pub(super) selects_columns: bool,
+    /// All columns, if a header or a schema names them. The parser then applies `--columns` itself.
+    pub(super) header: Option<Vec<ColumnName>>,
     /// The format in words.
     pub(super) description: String,
     /// Decisions that the user should know about.
@@ -46,7 +56,7 @@ impl<F> Opened<F> {
             format: wrap(self.format),
             times: self.times,
             numbers: self.numbers,
-            selects_columns: self.selects_columns,
+            header: self.header,
             description: self.description,
             notes: self.notes,
         }
@@ -74,17 +84,21 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         _ if line_protocol::matches(&content) => FileFormat::LineProtocol,
         _ => FileFormat::Csv,
     });
-    if format != FileFormat::Jsonl && !content.is_empty() {
-        options.mapping.check_is_flat()?;
-    }
-    let open = match format {
-        FileFormat::Jsonl => return json::open(lines.replay_sample()?, stem, options),
+    let syntax = match format {
         FileFormat::Parquet => return Err(Failure::usage("Parquet cannot be read from a stream")),
-        FileFormat::LineProtocol => line_protocol::open,
+        FileFormat::Jsonl => Syntax::Json,
         // This parser accepts a file without records, which has no header to detect.
-        FileFormat::Csv if content.is_empty() => line_protocol::open,
-        FileFormat::Csv if influx_csv::matches(sample) => influx_csv::open,
-        FileFormat::Csv => return delimited::open(lines, stem, options),
+        _ if content.is_empty() => return line_protocol::open(stem, options),
+        FileFormat::LineProtocol => Syntax::LineProtocol,
+        FileFormat::Csv if influx_csv::matches(sample) => Syntax::InfluxCsv,
+        FileFormat::Csv => Syntax::Delimited,
+    };
+    options.check_flags(syntax)?;
+    let open = match syntax {
+        Syntax::Json => return json::open(lines, stem, options),
+        Syntax::LineProtocol => line_protocol::open,
+        Syntax::InfluxCsv => influx_csv::open,
+        _ => return delimited::open(lines, stem, options),
     };
     ask_early(open(stem, options)?, lines.replay_sample()?)?;
     open(stem, options)

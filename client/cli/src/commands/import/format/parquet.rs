@@ -1,14 +1,15 @@
 //! Parquet: both forms of an export, and any other file with flat fields, which take their roles as in delimited text.
 
 use super::Opened;
-use super::delimited::columns::{Columns, joined};
+use super::delimited::columns::{Columns, Form, joined};
 use crate::commands::import::options::{ReadOptions, ask, excerpt, invalid};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
 use tidemark_client::ValueType;
+use tidemark_mapping::Syntax;
 use tidemark_mapping::record::{Notation, Reading, Record};
 use tidemark_mapping::time::{Time, TimeReader, find_time_columns, may_name_time};
-use tidemark_parquet::layout::{self, FAMILY, QUALIFIER, ROW, TIMESTAMP, VALUE_FIELDS, WRONG_UNIT_MICROS};
+use tidemark_parquet::layout::{self, FAMILY, QUALIFIER, ROW, TIMESTAMP, VALUE_FIELDS};
 use tidemark_parquet::{Kind, ParquetFile, Reader};
 
 /// The number of records from which the time's fields and notation are detected.
@@ -85,8 +86,6 @@ pub(crate) struct Parquet {
     long: Option<(usize, usize)>,
     /// The field of the time, if its type makes parsing unnecessary.
     instant: Option<usize>,
-    /// Whether times in 1970 are rejected.
-    checks_unit: bool,
     /// Records read so far.
     count: u64,
     bar: ProgressBar,
@@ -107,6 +106,7 @@ pub(in crate::commands::import) fn open(
     options: &ReadOptions,
     bar: &ProgressBar,
 ) -> Result<Opened<Parquet>> {
+    options.check_flags(Syntax::Parquet)?;
     let mut reader = Reader::open(file)?;
     for marker in &options.mapping.missing {
         if let Ok(number) = marker.replace(',', ".").parse() {
@@ -130,26 +130,29 @@ pub(in crate::commands::import) fn open(
         options.mapping.columns.clear();
     }
     let sample = sample_for_time(&mut fields, &mut options)?;
-    let mut columns = Columns::new(names, &sample, false, stem, &options)?;
-    if options.mapping.time_column.is_empty() {
+    let mut columns = Columns::new(names, &sample, Form::Table, stem, &options)?;
+    if options.mapping.time_column.is_empty() && !columns.time.is_empty() {
         check_detected_time(&columns, &fields)?;
     }
-    let notes = choose_values(&mut columns, &fields, long.is_some(), &options);
+    let mut notes = choose_values(&mut columns, &fields, long.is_some(), &options);
+    notes.extend(columns.time_note());
     let instant = match columns.time[..] {
         [at] if matches!(fields.kind(at), Kind::Instant(_)) => Some(at),
         _ => None,
     };
-    let time: Vec<&str> = columns.time.iter().map(|at| columns.names[*at].as_str()).collect();
+    if instant.is_some() && (options.mapping.time_unit.is_some() || !options.mapping.time_format.is_empty()) {
+        let message = "--time-unit and --time-format do not apply to a field of type TIMESTAMP";
+        return Err(Failure::usage(message).hint("omit them, or choose another field with --time-column"));
+    }
     Ok(Opened {
         times: TimeReader::detect(&options.mapping, &joined(&sample, &columns.time))?,
         numbers: options.numbers(),
-        selects_columns: long.is_none(),
-        description: format!("Parquet, with the time in {}", time.join(" and ")),
+        header: long.is_none().then(|| columns.header()),
+        description: format!("Parquet, {}", columns.describe_time()),
         notes,
         format: Parquet {
             row: vec![String::new(); columns.row_fields.len()],
-            checks_unit: !options.mapping.force_time_unit && has_foreign_timestamp(&columns, &fields),
-            is_export: long.is_some() || fields.reader.fields().iter().any(|field| field.column.is_some()),
+            is_export: is_export(&fields),
             fields,
             columns,
             long,
@@ -163,10 +166,12 @@ pub(in crate::commands::import) fn open(
     })
 }
 
-/// The sample that detects the time. It is empty if the schema decides that, which then sets `--time-column`. A sample
-/// of a remote file costs a download of its first row group.
+/// The sample that detects the time and the device. If the schema decides the time, this sets `--time-column`. A sample
+/// of a remote file costs a download of its first row group, so it is empty unless it is needed.
 fn sample_for_time(fields: &mut Fields, options: &mut ReadOptions) -> Result<Vec<Vec<String>>> {
-    let (names, given) = (fields.names(), &mut options.mapping.time_column);
+    let names = fields.names();
+    let has_row = options.mapping.row.is_some() || names.iter().any(|name| name == ROW);
+    let given = &mut options.mapping.time_column;
     let named = match &given[..] {
         [] => Some(TIMESTAMP),
         [name] => Some(name.as_str()),
@@ -179,12 +184,17 @@ fn sample_for_time(fields: &mut Fields, options: &mut ReadOptions) -> Result<Vec
     // The keys of a partition are derived from the fields, so they do not compete with them.
     let stored = &names[..fields.reader.fields().len()];
     let has_other = stored.iter().any(|name| name != TIMESTAMP && may_name_time(name));
-    if given.is_empty() && has_other && !is_export(fields) {
-        let sample = fields.sample()?;
+    let has_rival = given.is_empty() && has_other && !is_export(fields);
+    let sample = if has_rival || !has_row {
+        fields.sample()?
+    } else {
+        Vec::new()
+    };
+    if has_rival {
         find_time_columns(stored, |set| joined(&sample, set))?;
     }
     *given = vec![names[at].clone()];
-    Ok(Vec::new())
+    Ok(sample)
 }
 
 fn is_export(fields: &Fields) -> bool {
@@ -192,13 +202,9 @@ fn is_export(fields: &Fields) -> bool {
     long_form(stored).is_some() || stored.iter().any(|field| field.column.is_some())
 }
 
-/// True if the time has the type TIMESTAMP, and the file is not an export, which may hold any timestamp.
-fn has_foreign_timestamp(columns: &Columns, fields: &Fields) -> bool {
-    !is_export(fields) && columns.time.iter().any(|at| fields.is_timestamp(*at))
-}
-
+/// A CSV export that another tool has converted has the single field `value`.
 fn is_value_field(name: &str) -> bool {
-    VALUE_FIELDS.iter().any(|(other, _)| *other == name)
+    name == "value" || VALUE_FIELDS.iter().any(|(other, _)| *other == name)
 }
 
 /// The positions of `family` and `qualifier`, if these are the fields of the long form.
@@ -211,23 +217,18 @@ fn long_form(fields: &[tidemark_parquet::Field]) -> Option<(usize, usize)> {
 /// Asks for the flags without which readings would be lost, or stored under meaningless keys.
 fn check_flags(file: &ParquetFile, fields: &Fields, options: &ReadOptions) -> Result<()> {
     let names = fields.names();
-    let first = names.first().map_or("NAME", String::as_str);
     if let Some(nested) = fields.reader.unsupported().first()
         && options.mapping.columns.is_empty()
     {
-        let message = format!(
-            "no column type can hold the field {}; choose among {} with --columns",
-            excerpt(nested),
-            names.join(", ")
-        );
-        return Err(ask(message, &["--columns", names.last().map_or(first, String::as_str)]));
+        let message = format!("no column type can hold the field {}", excerpt(nested));
+        return Err(Failure::usage(message).hint(format!("choose among {} with --columns", names.join(", "))));
     }
     if file.is_part && options.mapping.row.is_none() && names.iter().all(|name| name != ROW) {
-        let message = format!(
-            "there is no field row; build a row key from {} with --row",
+        let hint = format!(
+            "build a row key from {} with --row, as in --row '{{NAME}}'",
             names.join(", ")
         );
-        return Err(ask(message, &["--row", &format!("{{{first}}}")]));
+        return Err(Failure::usage("there is no field row").hint(hint));
     }
     Ok(())
 }
@@ -285,7 +286,8 @@ fn choose_values(columns: &mut Columns, fields: &Fields, is_long: bool, options:
 }
 
 impl Parquet {
-    /// A reading without text for each column, unless only the records name the columns.
+    /// A reading without text for each column, unless only the records tell what `--create` needs: the columns of the
+    /// long form, the text in a column of several types, or that the file has no time.
     pub(crate) fn declared(&self) -> Option<Vec<Reading<'_>>> {
         let readings = self.columns.values.iter().map(|column| Reading {
             family: &column.family,
@@ -293,7 +295,8 @@ impl Parquet {
             text: "",
             notation: self.fields.notation(column.at),
         });
-        self.long.is_none().then(|| readings.collect())
+        let is_mixed = self.is_export && self.columns.names.iter().any(|name| layout::split_type(name).is_some());
+        (self.long.is_none() && !is_mixed && !self.columns.time.is_empty()).then(|| readings.collect())
     }
 
     /// Reads the next record, like [`Format::next`](super::Format::next). `record.line` counts records from 1.
@@ -317,12 +320,6 @@ impl Parquet {
         self.read_row(at, record)?;
         let (family, qualifier) = self.read_column(at)?;
         record.time = self.read_time(at, times, &[&record.row, family.as_bytes(), &qualifier])?;
-        if self.checks_unit && WRONG_UNIT_MICROS.contains(&record.time.micros) {
-            return Err(
-                invalid("the time is in 1970, so the file was probably written with the wrong unit")
-                    .hint("correct the file, or add --force-time-unit if the time is right"),
-            );
-        }
         for column in &self.columns.values {
             if self.fields.read(column.at, at, &mut self.text) {
                 let notation = self.fields.notation(column.at);
@@ -365,17 +362,14 @@ impl Parquet {
     }
 
     fn read_time(&mut self, at: usize, times: &mut TimeReader, series: &[&[u8]]) -> Result<Time> {
-        if let Some(field) = self.instant {
-            let nanos = self.fields.reader.nanos(field, at);
-            return Ok(Time::from_nanos(
-                nanos.ok_or_else(|| invalid("the record has no time"))?,
-            )?);
+        if let Some(nanos) = self.instant.and_then(|field| self.fields.reader.nanos(field, at)) {
+            return Ok(Time::from_nanos(nanos)?);
         }
         let mut time = String::new();
         for field in &self.columns.time {
             self.fields.read(*field, at, &mut self.text);
             time.extend([self.text.as_str(), " "]);
         }
-        Ok(times.read(&time, series)?)
+        self.columns.read_time(&time, times, series)
     }
 }

@@ -1,8 +1,9 @@
 //! Splits text into lines and numbers them as an editor does: LF, CRLF and CR each end one line.
 
+use super::brackets::ArrayCutter;
 use super::pipe::Pipe;
 use crate::commands::import::options::{ask, fatal, invalid};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use encoding_rs::{Encoding, UTF_8};
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
@@ -19,7 +20,7 @@ const SAMPLE_TIME: Duration = Duration::from_millis(500);
 /// One line of the input.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
-    /// Starts at 1.
+    /// Starts at 1. A long JSON array on the first line comes in pieces, which all have that number.
     pub(crate) number: u64,
     /// The text without its line ending.
     pub(crate) text: String,
@@ -54,6 +55,7 @@ pub(crate) struct Lines {
     /// Lines that were read for the sample or put back.
     ahead: VecDeque<Line>,
     count: u64,
+    cutter: ArrayCutter,
     /// The stream below `reader`, if its lines may be long in coming.
     pipe: Option<Pipe>,
     /// When the sample of a pipe ends.
@@ -68,6 +70,7 @@ impl Lines {
             encoding,
             ahead: VecDeque::new(),
             count: 0,
+            cutter: ArrayCutter::default(),
             pipe: None,
             sample_deadline: None,
         }
@@ -153,10 +156,11 @@ impl Lines {
                 .context(&format!("cannot read line {}", self.count + 1))
                 .hint("replace the file with an intact copy, and rerun with --resume")
         })?;
-        if bytes.is_empty() && ending.is_empty() {
+        if bytes.is_empty() && ending == Some("") {
             return Ok(None);
         }
-        self.count += 1;
+        let number = self.count + 1;
+        self.count += u64::from(ending.is_some());
         let (text, is_valid) = match String::from_utf8(bytes) {
             Ok(text) => {
                 let is_valid = self.encoding == UTF_8 || !text.contains(char::REPLACEMENT_CHARACTER);
@@ -165,34 +169,43 @@ impl Lines {
             Err(error) => (String::from_utf8_lossy(error.as_bytes()).into_owned(), false),
         };
         Ok(Some(Line {
-            number: self.count,
+            number,
             text,
-            ending,
+            ending: ending.unwrap_or_default(),
             invalid_in: (!is_valid).then_some(self.encoding),
         }))
     }
 
-    /// Appends one line to `bytes` and returns its ending, which is empty at the end of the input.
-    fn read_into(&mut self, bytes: &mut Vec<u8>) -> std::result::Result<&'static str, Failure> {
+    /// Appends one line to `bytes` and returns its ending, which is empty at the end of the input. Returns `None` after
+    /// a piece of a line.
+    fn read_into(&mut self, bytes: &mut Vec<u8>) -> Result<Option<&'static str>> {
         loop {
             let buffer = self.reader.fill_buf()?;
             let end = memchr::memchr2(b'\n', b'\r', buffer);
             let length = end.unwrap_or(buffer.len());
+            if self.count == 0
+                && let Some(cut) = self.cutter.cut(&buffer[..length])
+            {
+                bytes.extend_from_slice(&buffer[..cut]);
+                self.reader.consume(cut);
+                return Ok(None);
+            }
             bytes.extend_from_slice(&buffer[..length]);
             if bytes.len() > LINE_BYTES_MAX {
-                return Err(fatal(format!("it is longer than {} MiB", LINE_BYTES_MAX >> 20)));
+                let message = format!("it is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
+                return Err(fatal(message).hint("write each record on a line of its own"));
             }
             let terminator = end.map(|end| buffer[end]);
             self.reader.consume(length + usize::from(end.is_some()));
             match terminator {
-                None if length == 0 => return Ok(""),
+                None if length == 0 => return Ok(Some("")),
                 None => {}
-                Some(b'\n') => return Ok("\n"),
+                Some(b'\n') => return Ok(Some("\n")),
                 Some(_) if self.reader.fill_buf()?.first() == Some(&b'\n') => {
                     self.reader.consume(1);
-                    return Ok("\r\n");
+                    return Ok(Some("\r\n"));
                 }
-                Some(_) => return Ok("\r"),
+                Some(_) => return Ok(Some("\r")),
             }
         }
     }

@@ -1,14 +1,16 @@
 //! Opens a file or standard input as numbered lines of text: decompresses it and decodes its characters.
 
+mod brackets;
 mod lines;
 mod pipe;
 
+pub(super) use self::brackets::Brackets;
 pub(super) use self::lines::{LINE_BYTES_MAX, Line, Lines};
 
 use self::pipe::Pipe;
 use super::options::{FileFormat, fatal};
-use crate::failure::Result;
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use crate::failure::{Failure, Result};
+use encoding_rs::{Encoding, UTF_8};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 use indicatif::ProgressBar;
@@ -176,6 +178,9 @@ pub(super) fn open_text(bytes: Box<dyn Read>, encoding: Option<&'static Encoding
         (head, bytes) = peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?;
     }
     if head.starts_with(tidemark_avro::FILE_MAGIC) {
+        if encoding.is_some() {
+            return Err(Failure::usage("--encoding does not apply to Avro").hint("omit it"));
+        }
         let records = tidemark_avro::JsonLines::new(bytes).map_err(|error| {
             fatal(format!("cannot read the file as Avro: {error}"))
                 .hint("check that it is complete, and uncompressed or compressed with deflate or snappy")
@@ -191,11 +196,7 @@ pub(super) fn open_text(bytes: Box<dyn Read>, encoding: Option<&'static Encoding
             .hint("import it by its name, without --format; Parquet cannot be read from a stream or through gzip"));
     }
     let marked = Encoding::for_bom(&head).map(|(encoding, _)| encoding);
-    let encoding = marked.or(encoding).unwrap_or(match head[..] {
-        [1..=255, 0, 1..=255, 0, ..] => UTF_16LE,
-        [0, 1..=255, 0, 1..=255, ..] => UTF_16BE,
-        _ => UTF_8,
-    });
+    let encoding = marked.or(encoding).unwrap_or(UTF_8);
     // UTF-8 passes through, so that `Lines` can tell invalid bytes from a replacement character in the file.
     let text = DecodeReaderBytesBuilder::new()
         .encoding(Some(encoding).filter(|encoding| *encoding != UTF_8))

@@ -5,7 +5,7 @@ use super::progress::{Loss, Outcome};
 use crate::commands::import::source::Source;
 use tidemark_base::limits::{ROW_MUTATION_BYTES_MAX, ROW_MUTATIONS_MAX};
 use tidemark_client::{RowMutation, Timestamp};
-use tidemark_mapping::record::{Notation, Record};
+use tidemark_mapping::record::Record;
 use tidemark_mapping::schema::Schema;
 
 /// A record's mutations, and the fingerprints of their cells. It is reused from record to record.
@@ -22,11 +22,10 @@ impl Encoded {
     /// a timestamp in the future) applies to all cells of a family at one time. So a mutation never spans families,
     /// and a rejected cell does not take valid ones with it.
     pub(super) fn encode(&mut self, record: &Record, source: &Source, schema: &Schema, outcome: &mut Outcome) {
-        let seed = Fingerprint::seed(&record.row, record.time);
+        let seed = Fingerprint::seed(&record.row, source.repeatable_time(record));
         let mut current: Option<(&str, RowMutation)> = None;
         for reading in record.readings() {
-            let is_exported = record.is_exported || matches!(reading.notation, Notation::Exported { .. });
-            let cell = if is_exported {
+            let cell = if record.is_exported {
                 schema.exported_cell(&reading, source.numbers())
             } else {
                 schema.cell(&reading, source.numbers())
@@ -62,7 +61,7 @@ impl Encoded {
                 Timestamp::from_micros(record.time.micros),
                 cell.value,
             );
-            if is_exported {
+            if record.is_exported {
                 mutation = mutation.allow_former_types();
             }
             current = Some((cell.family, mutation));

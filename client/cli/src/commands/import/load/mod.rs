@@ -88,6 +88,7 @@ impl Loader {
         self.replay(file, source, checkpoint)?;
         let result = self.write_records(file, source, checkpoint).await;
         self.progress.totals.routine += source.routine_messages();
+        self.progress.totals.withheld += source.withheld_values();
         self.drain(source).await;
         self.print_notes(source);
         self.save(checkpoint);

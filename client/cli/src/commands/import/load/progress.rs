@@ -38,6 +38,10 @@ pub(crate) struct Totals {
     pub(crate) cells: u64,
     /// Values that mark a missing reading.
     pub(crate) missing: u64,
+    /// Values that their own payload marks as bad or missing.
+    pub(crate) withheld: u64,
+    /// Those of `records` that had no cell, because all their values are empty, missing or excluded.
+    pub(crate) empty: u64,
     /// Records that an earlier run completed.
     pub(crate) resumed: u64,
     /// Messages that `--skip` has matched.
@@ -84,6 +88,7 @@ impl Progress {
     pub(super) fn settle(&mut self, outcome: Outcome) -> Vec<String> {
         let is_complete = outcome.losses.is_empty();
         self.totals.records += u64::from(is_complete);
+        self.totals.empty += u64::from(is_complete && outcome.written == 0);
         self.totals.cells += outcome.written;
         self.totals.missing += outcome.missing;
         let mut warnings = Vec::new();

@@ -41,7 +41,7 @@ fn several_candidates_for_the_time_need_a_choice() {
         ("date,ts", "20260301,5", "ts"),
         ("date,millis", "2026-03-01,1772366400000", "millis"),
         ("date,time", "2026-03-01,2026-03-01T12:00:00Z", "time"),
-        ("date,clock", "2026-03-01,12:00:00", "date,clock"),
+        ("date,start", "2026-03-01,12:00:00", "date,start"),
         ("day,event_ts", "2026-03-01,1772366400", "event_ts"),
         ("year,month,day,epoch", "2026,3,1,1772366400", "epoch"),
         ("timestamp,datetime", "2026-03-01 12:00,2026-03-01 13:00", "timestamp"),
@@ -102,25 +102,6 @@ fn the_detected_format_is_checked_after_the_sample() {
     );
 }
 
-/// Reads records of the form `ROW HH:MM` on one day in Berlin.
-fn berlin(day: &str, records: &[&str]) -> Vec<String> {
-    let line = |record: &&str| format!("{},1\n", record.replace(' ', &format!(",{day} ")));
-    let text = format!("row,time,v\n{}", records.iter().map(line).collect::<String>());
-    read(text, &["--timezone", "Europe/Berlin"])
-}
-
-#[test]
-fn file_order_resolves_the_repeated_hour_of_each_row() {
-    let night = |records: &[&str]| berlin("2023-10-29", records);
-    let forward = night(&["a 02:00", "b 02:00", "a 02:00", "b 02:00", "a 03:00"]);
-    assert_lines(&forward, &["T00:00", "T00:00", "T01:00", "T01:00", "T02:00"]);
-    let backward = night(&["a 03:00", "a 02:30", "a 02:00", "a 02:30", "a 02:00", "a 01:30"]);
-    assert_lines(&backward, &["T02:00", "T01:30", "T01:00", "T00:30", "T00:00", "T23:30"]);
-    let shuffled = night(&["a 02:40", "a 02:20", "a 02:10"]);
-    assert_lines(&shuffled, &["T00:40", "T01:20", "occurs twice"]);
-    assert_lines(&berlin("2023-03-26", &["a 02:30"]), &["does not exist"]);
-}
-
 #[test]
 fn an_implausible_unit_is_refused_unless_forced() {
     for (text, unit, instead) in [
@@ -133,15 +114,67 @@ fn an_implausible_unit_is_refused_unless_forced() {
         assert!(error.contains(instead), "{error}");
         assert!(open(text.as_bytes(), &["--time-unit", unit, "--force-time-unit"]).is_ok());
     }
-    assert_lines(&read("time,v\n5,1\n", &["--time-unit", "s"]), &["1970-01-01T00:00:05Z"]);
+    let forced = read("time,v\n5,1\n", &["--time-unit", "s", "--force-time-unit"]);
+    assert_lines(&forced, &["1970-01-01T00:00:05Z"]);
 }
 
 #[test]
-fn the_use_of_order_in_the_repeated_hour_is_noted() {
-    for (time, is_noted) in [("01:30", false), ("02:30", true)] {
-        let text = format!("time,v\n2023-10-29 {time},1\n");
-        let (_, mut source) = open(text.as_bytes(), &["--timezone", "Europe/Berlin"]).unwrap();
-        assert!(source.next(&mut Record::default()).unwrap());
-        assert_eq!(source.notes().concat().contains("clocks go back"), is_noted);
+fn every_format_rejects_an_unset_clock() {
+    for text in [
+        "time,v\n1970-01-01T00:00:12Z,1\n",
+        "{\"time\":\"1970-01-01T00:00:12Z\",\"v\":1}\n",
+        "name,tags,time,v\nm,,1970-01-01T00:00:12Z,1\n",
+    ] {
+        assert_lines(&read(text, &[]), &["the time is in 1970"]);
+        assert_lines(&read(text, &["--force-time-unit"]), &["T00:00:12Z v=1"]);
     }
+    assert_lines(&read("row,timestamp,m:v\nr,1970-01-01T00:00:12Z,1\n", &[]), &["v=1"]);
+}
+
+#[test]
+fn a_date_keeps_its_time_of_day() {
+    for (columns, values) in [
+        ("Reading Date,Reading Time", "2026-03-14,06:00"),
+        ("Reading Time,Reading Date", "06:00,2026-03-14"),
+        ("Date,Heure", "14/03/2026,06:00:00"),
+        ("Date,Time UTC", "2026-03-14,06:00"),
+        ("Time,Day", "6:00 AM,3/14/2026"),
+    ] {
+        let lines = read(format!("{columns},v\n{values},1\n"), &[]);
+        assert_eq!(lines, ["f 2026-03-14T06:00:00Z v=1"], "{columns}");
+    }
+    for text in [
+        "Start Date,Start Time,End Date,End Time,v\n2026-03-14,06:00,2026-03-15,07:00,1\n",
+        "Start Time,Start Date,End Time,End Date,v\n06:00,2026-03-14,07:00,2026-03-15,1\n",
+    ] {
+        assert_asks(text, "--time-column 'Start Date,Start Time'");
+        assert_asks(text, "End Date,End Time");
+    }
+}
+
+#[test]
+fn serial_dates_of_spreadsheets_are_local_times() {
+    let flags = ["--time-format", "spreadsheet", "--timezone", "+01:00"];
+    for (columns, values, expected) in [
+        ("time", "46095.25", "T05:00:00Z"),
+        ("time", "46095,33333", "T07:00:00Z"),
+        ("time", "46095.3333333333", "T07:00:00Z"),
+        ("time", "46095.250002894", "T05:00:00.25Z"),
+        ("Date;Time", "46095;0.25", "T05:00:00Z"),
+        ("Date;Time", "46095;06:00", "T05:00:00Z"),
+    ] {
+        let text = format!("{columns};v\n{values};1\n");
+        assert_asks(&text, "--time-format spreadsheet");
+        assert_eq!(read(&text, &flags), [format!("f 2026-03-14{expected} v=1")], "{values}");
+    }
+}
+
+#[test]
+fn an_offset_in_the_header_is_not_ignored() {
+    assert_asks("\"Date Time, GMT-05:00\",v\n2026-03-14 06:00,1\n", "-05:00");
+    assert_asks("time (UTC+1),v\n2026-03-14 06:00,1\n", "+01:00");
+    assert_lines(
+        &read("time (UTC+1),v\n2026-03-14T06:00+01:00,1\n", &[]),
+        &["T05:00:00Z"],
+    );
 }

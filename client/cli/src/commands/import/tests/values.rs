@@ -22,7 +22,7 @@ fn a_comma_is_read_only_if_its_meaning_is_clear() {
         &read(file(&["1,234", "0,5", "a,b"]), &[]),
         &["v=1.234", "v=0.5", "v=a,b"],
     );
-    assert_asks(file(&["1,234"]), "--decimal ,");
+    assert_asks(file(&["1,234"]), "is ambiguous");
     assert_asks(file(&["1,5", "2.5"]), "--decimal ,");
     assert_lines(&read(file(&["1,234.5"]), &["--thousands", ","]), &["v=1234.5"]);
     assert_lines(&read(file(&["1.234,5"]), &["--thousands", "."]), &["v=1234.5"]);
@@ -54,12 +54,14 @@ fn a_colon_names_a_family_unless_it_is_punctuation() {
 }
 
 #[test]
-fn only_untyped_values_have_escapes() {
-    let text = file(&["\\x41", "C:\\logs"]);
-    assert_lines(&read(&text, &[]), &["v=A", "line 3: "]);
-    let verbatim = ["v=\\x41", "v=C:\\logs"];
-    assert_lines(&read(&text, &["--literal"]), &verbatim);
+fn only_exports_have_escapes() {
+    let text = file(&["C:\\x64", "C:\\logs"]);
+    let verbatim = ["v=C:\\x64", "v=C:\\logs"];
+    assert_lines(&read(&text, &[]), &verbatim);
     assert_lines(&read_into(typed(ValueType::String), &text, &[]), &verbatim);
+    let export = "row,timestamp,m:v\nr,2024-01-05T00:00:00Z,\\x41\n";
+    assert_lines(&read(export, &[]), &["v=A"]);
+    assert_lines(&read(export, &["--literal"]), &["v=\\x41"]);
 }
 
 #[test]

@@ -9,14 +9,14 @@ mod split;
 
 pub(crate) use self::split::Splitter;
 
-use self::columns::{Columns, joined};
+use self::columns::{Columns, Form, has_family, joined};
 use self::shape::Shape;
 use super::{Format, Opened};
 use crate::commands::import::delimiter::Delimiter;
 use crate::commands::import::input::{Line, Lines};
-use crate::commands::import::options::{ReadOptions, ask, counted, invalid};
+use crate::commands::import::options::{ReadOptions, ask, counted, excerpt, invalid};
 use crate::failure::{Failure, Result};
-use tidemark_mapping::export::{exported_name, is_export, is_long};
+use tidemark_mapping::export::{CELL_COLUMNS, SALVAGE_COLUMNS, exported_name, is_long};
 use tidemark_mapping::record::{Notation, Record};
 use tidemark_mapping::time::TimeReader;
 
@@ -85,9 +85,31 @@ impl Body {
 struct Delimited {
     body: Body,
     columns: Columns,
+    /// The notation of the fields, except for those that someone has added to an export.
     notation: Notation,
+    long: Option<CellFields>,
     /// The joined fields of the time.
     time: String,
+}
+
+/// The positions of the fields that give the cell of a record in the long form.
+#[derive(Clone, Copy)]
+struct CellFields {
+    family: usize,
+    qualifier: usize,
+    value: usize,
+}
+
+impl CellFields {
+    fn of(names: &[String]) -> Option<CellFields> {
+        let [_, family, qualifier, _, value] = CELL_COLUMNS.map(|column| names.iter().position(|name| name == column));
+        let fields = CellFields {
+            family: family?,
+            qualifier: qualifier?,
+            value: value?,
+        };
+        Some(fields).filter(|_| is_long(names))
+    }
 }
 
 /// Detects the file's layout, and advances `lines` to its first record.
@@ -119,12 +141,29 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         let message = "the records have one field more than the header; name all of them with --names";
         return Err(ask(message, &["--names", &format!("index,{}", names.join(","))]));
     }
-    let columns = Columns::new(names, &sample, is_export, stem, options)?;
-    let times = TimeReader::detect(&options.mapping, &joined(&sample, &columns.time))?;
-    let values = sample.iter().filter(|_| !is_export).flat_map(|fields| {
-        let field = |column: &columns::ValueColumn| Some(fields.get(column.at)?.as_str());
-        columns.values.iter().filter_map(field)
-    });
+    let long = CellFields::of(&names);
+    let form = match (long, is_export) {
+        (Some(_), _) => Form::Long,
+        (None, true) => Form::WideExport,
+        (None, false) => Form::Table,
+    };
+    if is_export && (options.decimal.is_some() || options.thousands.is_some()) {
+        return Err(Failure::usage("--decimal and --thousands do not apply to an export").hint("omit them"));
+    }
+    let columns = Columns::new(names, &sample, form, stem, options)?;
+    let times = detect_times(&columns, &sample, options)?;
+    notes.extend(columns.time_note());
+    let mut positions: Vec<usize> = columns.values.iter().map(|column| column.at).collect();
+    if let Some(long) = long {
+        positions.push(long.value);
+        let added = columns
+            .names
+            .iter()
+            .filter(|name| !SALVAGE_COLUMNS.contains(&name.as_str()));
+        notes.extend(added.map(|name| format!("{} is not stored; it is no column of an export", excerpt(name))));
+    }
+    let values = sample.iter().filter(|_| !is_export);
+    let values = values.flat_map(|fields| positions.iter().filter_map(|at| Some(fields.get(*at)?.as_str())));
     let mut numbers = options.numbers().detect(values)?;
     if is_campbell {
         numbers.add_marker("NAN");
@@ -132,12 +171,7 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     if body.header.is_empty() && options.names.is_empty() && !options.no_header {
         notes.push("there is no header, so the columns are column1, column2, ...; name them with --names".to_owned());
     }
-    let time: Vec<&str> = columns.time.iter().map(|at| columns.names[*at].as_str()).collect();
-    let description = format!(
-        "delimited by {}, with the time in {}",
-        shape.delimiter,
-        time.join(" and ")
-    );
+    let description = format!("delimited by {}, {}", shape.delimiter, columns.describe_time());
     let notation = match (is_export, options.literal) {
         (true, is_literal) => Notation::Exported {
             is_literal,
@@ -146,11 +180,12 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         (false, is_literal) => Notation::Local { is_literal },
     };
     Ok(Opened {
-        selects_columns: !columns.is_long,
+        header: long.is_none().then(|| columns.header()),
         format: Box::new(Delimited {
             body,
             columns,
             notation,
+            long,
             time: String::new(),
         }),
         times,
@@ -160,13 +195,57 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     })
 }
 
+/// The reader of the times. Asks for their zone if only the header states it, as in `Date Time, GMT-05:00`.
+fn detect_times(columns: &Columns, sample: &[Vec<String>], options: &ReadOptions) -> Result<TimeReader> {
+    let texts = joined(sample, &columns.time);
+    let offset = columns.time.iter().find_map(|at| stated_offset(&columns.names[*at]));
+    if let Some(offset) = offset
+        && let Some(first) = texts.first()
+    {
+        let mut probe = TimeReader::detect(&options.mapping, &texts)?;
+        if probe.read(first, &[]).is_ok() && probe.assumed_utc() {
+            let message =
+                format!("the header puts the times at {offset}; confirm that, or name a zone with --timezone");
+            return Err(ask(message, &["--timezone", &offset]));
+        }
+    }
+    Ok(TimeReader::detect(&options.mapping, &texts)?)
+}
+
+/// The offset after `GMT` or `UTC` in a name, unless it is zero.
+fn stated_offset(name: &str) -> Option<String> {
+    let (_, rest) = name.split_once("GMT").or_else(|| name.split_once("UTC"))?;
+    let (sign, rest) = rest.trim_start().split_at_checked(1)?;
+    let digits = rest.split(|c: char| !c.is_ascii_digit() && c != ':').next()?;
+    let (hours, minutes) = match digits.split_once(':') {
+        Some(parts) => parts,
+        None if digits.len() == 4 => digits.split_at(2),
+        None => (digits, "0"),
+    };
+    let hours: u8 = hours.parse().ok()?;
+    let minutes: u8 = minutes.parse().ok()?;
+    let is_offset = matches!(sign, "+" | "-") && (hours > 0 || minutes > 0);
+    is_offset.then(|| format!("{sign}{hours:02}:{minutes:02}"))
+}
+
+/// Whether these are the columns of a wide export, to which someone may have added columns without a family.
+fn is_wide_export(names: &[String]) -> bool {
+    let Some(row) = names.windows(2).position(|pair| pair == ["row", "timestamp"]) else {
+        return false;
+    };
+    let exported = names.iter().filter(|name| has_family(name)).count();
+    let added = names.len() - 2 - exported;
+    exported > added || names.get(row + 2).map_or(added == 0, |next| has_family(next))
+}
+
 /// The shape of the file if `first` is the header of an export.
 fn export_shape(first: &Line, options: &ReadOptions) -> Option<Shape> {
     let delimiter = Delimiter::Byte(b',');
     let mut splitter = Splitter::new(delimiter.clone(), true);
     splitter.split(&first.text);
     let names: Vec<String> = splitter.fields().map(str::to_owned).collect();
-    (is_export(&names) && options.names.is_empty()).then(|| Shape {
+    let is_export = (is_long(&names) || is_wide_export(&names)) && split::check_width(names.len()).is_ok();
+    (is_export && options.names.is_empty()).then(|| Shape {
         delimiter,
         width: names.len(),
         header: Some((first.number, names)),
@@ -214,6 +293,7 @@ impl Format for Delimited {
         }
         let (splitter, columns, notation) = (&self.body.splitter, &self.columns, self.notation);
         let is_escaped = notation.is_escaped();
+        record.is_exported = self.body.is_export;
         let field = |at: usize| match notation {
             Notation::Local { .. } => splitter.get(at).trim(),
             _ => splitter.get(at),
@@ -226,16 +306,22 @@ impl Format for Delimited {
         for at in &columns.time {
             self.time.extend([field(*at), " "]);
         }
-        if columns.is_long {
-            let (family, name) = (field(1), exported_name(field(2), is_escaped)?);
-            record.time = times.read(&self.time, &[&record.row, family.as_bytes(), &name])?;
-            record.push(family, &name, field(4), notation);
+        if let Some(long) = self.long {
+            let family = field(long.family);
+            let name = exported_name(field(long.qualifier), is_escaped)?;
+            record.time = columns.read_time(&self.time, times, &[&record.row, family.as_bytes(), &name])?;
+            record.push(family, &name, field(long.value), notation);
             return Ok(true);
         }
-        record.time = times.read(&self.time, &[&record.row])?;
+        record.time = columns.read_time(&self.time, times, &[&record.row])?;
         for column in &columns.values {
             let text = field(column.at);
-            if !text.is_empty() {
+            if text.is_empty() {
+                continue;
+            }
+            if column.family.is_empty() && record.is_exported {
+                record.push("", &column.name, text.trim(), Notation::Local { is_literal: true });
+            } else {
                 record.push(&column.family, &column.name, text, notation);
             }
         }

@@ -3,13 +3,13 @@
 //! The end of the sample shows what a record looks like: how many fields it has, and which of them hold numbers or
 //! times. The first line that looks the same is the first record, and the header is among the lines before it.
 
-use super::split::Splitter;
+use super::split::{Splitter, check_width};
 use crate::commands::import::delimiter::Delimiter;
 use crate::commands::import::input::Line;
-use crate::commands::import::options::{ReadOptions, ask};
+use crate::commands::import::options::ReadOptions;
 use crate::failure::{Failure, Result};
 use tidemark_mapping::number::has_fraction;
-use tidemark_mapping::time::is_time_name;
+use tidemark_mapping::time::{is_date_or_time, is_time_name, may_name_time};
 
 /// The candidate delimiters, in order of preference. Commas come last, because they also occur inside numbers.
 const DELIMITERS: [Delimiter; 4] = [
@@ -42,6 +42,8 @@ struct Profile {
     used_width: usize,
     /// The columns that hold numbers or times.
     value_columns: Vec<usize>,
+    /// Those of them that hold dates or times of day.
+    time_columns: Vec<usize>,
     /// Whether at least half of the lines have this width.
     is_regular: bool,
     /// Whether fields have commas, and all of them could be decimal marks.
@@ -54,7 +56,7 @@ fn is_value(field: &str) -> bool {
     digits > field.chars().filter(|c| c.is_alphabetic()).count()
 }
 
-/// Whether a field looks like a date or a time of day.
+/// Whether a field looks like a date or a time of day in any format. So do names such as `1.8.0` and `21-TT-1001`.
 fn is_time(field: &str) -> bool {
     is_value(field) && (field.contains(':') || field.matches(['-', '/', '.']).count() >= 2)
 }
@@ -84,12 +86,15 @@ impl Profile {
             value_columns: (0..width)
                 .filter(|at| count(*at, is_value) * 2 >= records.len())
                 .collect(),
+            time_columns: (0..width)
+                .filter(|at| count(*at, is_time) * 2 > records.len())
+                .collect(),
             is_regular: width >= 2 && records.len() * 2 >= tail.len(),
         }
     }
 
     fn is_record(&self, fields: &[String]) -> bool {
-        if fields.len() != self.width || names_time(fields) {
+        if fields.len() != self.width || self.names_time(fields) {
             return false;
         }
         let values = || self.value_columns.iter().map(|at| fields[*at].as_str());
@@ -103,11 +108,22 @@ impl Profile {
         let named = fields.iter().rposition(|name| !name.is_empty()).map_or(0, |at| at + 1);
         named <= self.width && self.used_width <= fields.len()
     }
-}
 
-/// Whether the fields name a time column. `Date,2024-01-05` in a preamble does not.
-fn names_time(fields: &[String]) -> bool {
-    fields.iter().any(|field| is_time_name(field)) && !fields.iter().any(|field| is_time(field))
+    /// Whether a line has a time: in a known format, or in any format where the records have theirs.
+    fn has_time(&self, fields: &[String]) -> bool {
+        let mut own = self.time_columns.iter().filter_map(|at| fields.get(*at));
+        own.any(|field| is_time(field)) || fields.iter().any(|field| is_time(field) && is_date_or_time(field))
+    }
+
+    /// Whether the fields name a time column. `Date,2024-01-05` in a preamble does not.
+    fn names_time(&self, fields: &[String]) -> bool {
+        fields.iter().any(|field| is_time_name(field)) && !self.has_time(fields)
+    }
+
+    /// Whether a line without values is certainly no record. In a device registry it may be one.
+    fn needs_values(&self, header: &[String]) -> bool {
+        self.value_columns.len() >= 2 && (self.value_columns[0] == 0 || header.iter().any(|name| may_name_time(name)))
+    }
 }
 
 /// A shape for one delimiter, and how well it fits.
@@ -139,8 +155,11 @@ fn choose(spaces: Candidate, other: Candidate) -> Result<Candidate> {
         (false, true) => Ok(spaces),
         (true, true) | (false, false) => {
             let delimiter = other.shape.delimiter.to_string();
-            let message = format!("both {delimiter} and whitespace could be the delimiter; choose with --delimiter");
-            Err(ask(message, &["--delimiter", delimiter.trim_matches('\'')]))
+            let flag = tidemark_base::shell::option("--delimiter", delimiter.trim_matches('\''));
+            Err(
+                Failure::usage(format!("both {delimiter} and whitespace could be the delimiter"))
+                    .hint(format!("add {flag} or --delimiter whitespace")),
+            )
         }
     }
 }
@@ -162,7 +181,7 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
         before.push((line, fields));
     }
     let score = |(at, (line, fields)): &(usize, &(&Line, Vec<String>))| {
-        let (fits, is_named) = (profile.fits_header(fields), names_time(fields));
+        let (fits, is_named) = (profile.fits_header(fields), profile.names_time(fields));
         let names = fields.iter().filter(|name| !name.is_empty() && !is_value(name)).count();
         let is_comment = line.text.starts_with('#');
         (
@@ -170,7 +189,8 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
             fits && !is_comment,
             is_named,
             fits,
-            names,
+            // If the records are all text too, the header is the first line that fits.
+            if profile.value_columns.is_empty() { 0 } else { names },
             std::cmp::Reverse(*at),
         )
     };
@@ -180,9 +200,9 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
         None => {
             let may_be_header = |(_, (line, fields)): &(usize, &(&Line, Vec<String>))| {
                 let is_comment = line.text.starts_with('#');
-                let is_named = names_time(fields) && fields.len() >= 2 && !is_comment;
-                let is_prose = is_comment && delimiter == Delimiter::Whitespace && !names_time(fields);
-                is_named || (profile.fits_header(fields) && !is_prose && !fields.iter().any(|field| is_time(field)))
+                let is_named = profile.names_time(fields) && fields.len() >= 2 && !is_comment;
+                let is_prose = is_comment && delimiter == Delimiter::Whitespace && !profile.names_time(fields);
+                is_named || (profile.fits_header(fields) && !is_prose && !profile.has_time(fields))
             };
             before.iter().enumerate().filter(may_be_header).max_by_key(score)
         }
@@ -190,10 +210,10 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
     let is_prose = |(_, fields): &&(&Line, Vec<String>)| !fields.iter().any(|field| is_time(field));
     let body_after = match (header, options.skip_after_header) {
         (Some((_, (line, _))), Some(count)) => line.number.saturating_add(count),
-        (Some((at, (line, _))), None) => {
+        (Some((at, (line, names))), None) => {
             let has_no_values = |(_, fields): &&(&Line, Vec<String>)| !fields.iter().any(|field| is_value(field));
             let units = before[at + 1..].iter().take(UNIT_LINES_MAX).take_while(has_no_values);
-            let last = units.last().filter(|_| profile.value_columns.len() >= 2);
+            let last = units.last().filter(|_| profile.needs_values(names));
             last.map_or(line.number, |(line, _)| line.number)
         }
         (None, _) if options.skip_lines.is_some() || options.no_header => options.skip_lines.unwrap_or(0),
@@ -206,8 +226,9 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
     let names = header
         .map(|(_, (_, fields))| &fields[..])
         .filter(|names| names.len() >= 2);
-    let is_named = names
-        .is_some_and(|names| names_time(names) && (delimiter != Delimiter::Whitespace || profile.fits_header(names)));
+    let is_named = names.is_some_and(|names| {
+        profile.names_time(names) && (delimiter != Delimiter::Whitespace || profile.fits_header(names))
+    });
     Candidate {
         is_consistent: profile.is_regular && header.is_none_or(|(_, (_, fields))| profile.fits_header(fields)),
         has_decimal_commas: profile.has_decimal_commas,
@@ -270,13 +291,16 @@ pub(super) fn detect(sample: &[Line], options: &ReadOptions) -> Result<Shape> {
             Failure::usage("the lines have no common delimiter")
                 .hint("give it with --delimiter, the length of a preamble with --skip-lines, or another --format")
         })?;
+    let header_width = best.shape.header.as_ref().map_or(0, |(_, names)| names.len());
+    check_width(best.shape.width.max(header_width))?;
     if best.has_unexplained_lines {
         let Shape { body_after, width, .. } = best.shape;
-        let message = format!(
-            "the records after line {body_after} have {width} fields, but no line before them names that many; use \
-             --skip-lines, and name the columns with --names"
-        );
-        return Err(ask(message, &["--skip-lines", &body_after.to_string(), "--no-header"]));
+        let message =
+            format!("the records after line {body_after} have {width} fields, but no line before them names that many");
+        return Err(Failure::usage(message).hint(format!(
+            "if the lines before them hold no readings, add --skip-lines {body_after} --no-header, and name the columns \
+             with --names"
+        )));
     }
     Ok(best.shape)
 }

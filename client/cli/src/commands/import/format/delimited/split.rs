@@ -10,6 +10,9 @@ use std::borrow::Cow;
 /// Replaces delimiters that are not one byte, which is all that the CSV parser supports.
 const UNIT_SEPARATOR: u8 = 0x1f;
 
+/// Maximum number of fields in a record. A spreadsheet has at most 16,384 columns.
+const FIELDS_MAX: usize = 100_000;
+
 /// Parses one record at a time, and holds its fields.
 pub(crate) struct Splitter {
     delimiter: Delimiter,
@@ -22,6 +25,16 @@ pub(crate) struct Splitter {
     count: usize,
     /// The fields of the complete record, concatenated.
     text: String,
+}
+
+pub(super) fn check_width(fields: usize) -> Result<()> {
+    if fields <= FIELDS_MAX {
+        return Ok(());
+    }
+    Err(
+        invalid(format!("a record has more than the limit of {FIELDS_MAX} fields"))
+            .hint("check --delimiter and the file's line breaks, or divide its columns among several files"),
+    )
 }
 
 impl Splitter {
@@ -74,6 +87,7 @@ impl Splitter {
     pub(crate) fn read(&mut self, first: &Line, lines: &mut Lines) -> Result<()> {
         self.begin();
         if self.feed(&first.text, first.ending, false) {
+            check_width(self.count)?;
             return first.check_encoding();
         }
         let mut raw = format!("{}{}", first.text, first.ending);
@@ -87,6 +101,7 @@ impl Splitter {
             raw.extend([&line.text, line.ending]);
             more.push(line);
         }
+        check_width(self.count)?;
         // The parser is lenient: it would take the opening quote of a later record as the missing closing one.
         let is_quoted = |field: &str| raw.contains(&format!("\"{}\"", field.replace('"', "\"\"")));
         if is_complete
@@ -127,8 +142,11 @@ impl Splitter {
             match result {
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::OutputFull => self.bytes.resize(self.bytes.len() * 2, 0),
-                ReadRecordResult::OutputEndsFull => self.ends.resize(self.ends.len() * 2, 0),
-                ReadRecordResult::Record | ReadRecordResult::End => {
+                ReadRecordResult::OutputEndsFull if self.count <= FIELDS_MAX => {
+                    self.ends.resize(self.ends.len() * 2, 0)
+                }
+                // The fields so far are enough for `check_width` to refuse the record.
+                ReadRecordResult::OutputEndsFull | ReadRecordResult::Record | ReadRecordResult::End => {
                     self.text.clear();
                     self.text.push_str(&String::from_utf8_lossy(&self.bytes[..self.filled]));
                     return true;
