@@ -45,8 +45,11 @@ Examples:
     /// Print the archived changes as JSON lines, and continue with the live ones
     #[command(before_help = "Examples:\n  tidemark-archive changes telemetry --from -48h --archive /srv/archive")]
     Changes(Changes),
-    /// Merge small files, and delete the files and the log entries that no query needs any more; run it daily
-    #[command(before_help = "Examples:\n  tidemark-archive maintain az://lake/telemetry")]
+    /// Sort each day by row, expire old days, and delete the files that no query needs any more; run it daily
+    #[command(before_help = "\
+Examples:
+  tidemark-archive maintain az://lake/telemetry
+  tidemark-archive maintain az://lake/telemetry --expire-after 400d")]
     Maintain(Maintain),
     /// Copy an archive of release 0.2.0 to a new one that is partitioned by the day of the reading
     #[command(before_help = "Examples:\n  tidemark-archive convert --from az://lake/old --to az://lake/telemetry")]
@@ -54,7 +57,7 @@ Examples:
 }
 
 /// What `run` and `backfill` read, and where they write it.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct Source {
     /// The table. It needs a change log: tidemark table alter TABLE --changes 6h
     #[arg(env = "TIDEMARK_ARCHIVE_TABLE")]
@@ -112,6 +115,27 @@ pub struct Maintain {
     /// How long earlier versions of the Delta table stay readable; at least 1h. It must exceed your longest query
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = retention)]
     pub retain: Duration,
+    /// Remove the days that ended longer ago, with the cells of all families; at least 1d [default: never]
+    #[arg(long, env = "TIDEMARK_ARCHIVE_EXPIRE_AFTER", value_name = "DURATION", value_parser = age)]
+    pub expire_after: Option<Duration>,
+    /// The number of days to sort at a time. Each takes a core, a buffer, and memory for one file
+    #[arg(long, env = "TIDEMARK_ARCHIVE_PARALLEL", value_name = "N", default_value = "1")]
+    pub parallel: NonZeroUsize,
+    /// Begin no further merge after this time, and leave the rest to the next run
+    #[arg(
+        long,
+        env = "TIDEMARK_ARCHIVE_TIME_LIMIT",
+        value_name = "DURATION",
+        default_value = "20h"
+    )]
+    #[arg(value_parser = time_limit)]
+    pub time_limit: Duration,
+    /// The memory for reading the files of a merge
+    #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = buffer_bytes)]
+    pub buffer: usize,
+    /// The size of the sorted files
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = file_bytes)]
+    pub file_size: usize,
 }
 
 #[derive(Args)]
@@ -167,6 +191,28 @@ fn retention(text: &str) -> Result<Duration, &'static str> {
     match parse_duration(text) {
         Some(retention) if retention.as_secs() >= 3_600 => Ok(retention),
         _ => Err("use a duration of at least 1h"),
+    }
+}
+
+/// The minimum also catches `13m`, which means minutes.
+fn age(text: &str) -> Result<Duration, &'static str> {
+    match parse_duration(text) {
+        Some(age) if age.as_secs() >= 86_400 => Ok(age),
+        _ => Err("use a number of days, such as 400d"),
+    }
+}
+
+fn time_limit(text: &str) -> Result<Duration, &'static str> {
+    match parse_duration(text) {
+        Some(limit) if (1..=365 * 86_400).contains(&limit.as_secs()) => Ok(limit),
+        _ => Err("use a duration from 1s to 365d"),
+    }
+}
+
+fn file_bytes(text: &str) -> Result<usize, &'static str> {
+    match text.parse::<ByteSize>() {
+        Ok(size) if (ByteSize::kib(16)..=ByteSize::gib(1)).contains(&size) => Ok(size.as_u64() as usize),
+        _ => Err("use a size from 16KiB to 1GiB"),
     }
 }
 

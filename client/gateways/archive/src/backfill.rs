@@ -5,11 +5,13 @@
 //! can continue the step. The archiver has its own stream, which a backfill therefore cannot delay (INV-164).
 
 use crate::arguments::Backfill;
-use crate::delta::{Archive, Job, Progress};
+use crate::delta::{Archive, Job, PermanentGap, Progress};
 use crate::error::{ArchiveError, Result};
+use crate::expiry::{expired_before_archived, hull};
 use crate::limits::{BACKFILL_FAILURES_MAX, BACKFILL_STEPS_MAX, BACKFILL_STEPS_MIN, BACKOFF, PROGRESS_INTERVAL};
 use crate::metrics::Metrics;
 use crate::record::DAY_MICROS;
+use crate::threads::in_threads;
 use crate::transfer::{Goal, Transfer};
 use std::io::Write;
 use std::ops::Range;
@@ -28,6 +30,7 @@ struct Work<'a> {
     archive: Archive,
     /// The progress of the archiver that follows these rows.
     archiver: Progress,
+    table: TableInfo,
     steps: Vec<Range<i64>>,
     next_step: AtomicUsize,
     steps_done: Arc<AtomicUsize>,
@@ -53,8 +56,8 @@ pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()
                        archiver, or first run: tidemark archive run --create";
         return Err(ArchiveError::Refused(message.to_owned()));
     };
-    if archive.has_past(&version)? {
-        return report_success(0);
+    if let Some(backfill) = archive.backfill_of(&version).await? {
+        return report_success(0, &backfill);
     }
     let work = Work {
         steps: plan(arguments, &table, archiver.started_micros),
@@ -62,23 +65,17 @@ pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()
         options,
         archive,
         archiver,
+        table,
         next_step: AtomicUsize::new(0),
         steps_done: Arc::default(),
         metrics: Arc::default(),
         stop: tidemark_serving::stop_on_signal().map_err(anyhow::Error::from)?,
     };
     tokio::spawn(report(work.metrics.clone(), work.steps_done.clone(), work.steps.len()));
-    // Encoding and the kernel's calls block, so each stream gets a thread.
-    let runtime = tokio::runtime::Handle::current();
-    std::thread::scope(|scope| {
-        let spawn = |_| scope.spawn(|| runtime.block_on(work.take_steps()));
-        let threads = Vec::from_iter((0..arguments.parallel.get()).map(spawn));
-        let join = |thread: std::thread::ScopedJoinHandle<'_, Result<()>>| match thread.join() {
-            Ok(result) => result,
-            Err(panic) => std::panic::resume_unwind(panic),
-        };
-        threads.into_iter().try_for_each(join)
-    })?;
+    let mut expired = Vec::new();
+    for result in in_threads(arguments.parallel, || work.take_steps()) {
+        expired.extend(result?);
+    }
     let done = work.steps_done.load(Ordering::Relaxed);
     if done < work.steps.len() {
         let message = format!(
@@ -88,13 +85,31 @@ pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()
         return Err(ArchiveError::Refused(message));
     }
     let base = work.archive.latest(&job.backfilled()).await?;
-    work.archive.commit(&base, &[], work.archiver.clone()).await?;
-    report_success(work.metrics.records.get())
+    let mut progress = work.archiver.clone();
+    progress.permanent_gap = None;
+    if let Some(span) = expired.into_iter().reduce(hull) {
+        progress.permanent_gap = Some(PermanentGap::now(describe_expiry(&span)));
+    }
+    work.archive.commit(&base, &[], progress.clone()).await?;
+    report_success(work.metrics.records.get(), &progress)
 }
 
-fn report_success(records: u64) -> Result<()> {
-    let message = format!("The backfill is complete. This run has added {records} records.");
+fn report_success(records: u64, backfill: &Progress) -> Result<()> {
+    let mut message = format!("The backfill is complete. This run has added {records} records.");
+    if let Some(gap) = &backfill.permanent_gap {
+        message += &format!(" The archive has a permanent gap: {}.", gap.cause);
+    }
     writeln!(std::io::stdout(), "{message}").map_err(ArchiveError::Output)
+}
+
+fn describe_expiry(span: &Range<i64>) -> String {
+    let from = time(span.start);
+    let until = time(span.end);
+    format!("readings from between {from:.0} and {until:.0} expired before the backfill reached them")
+}
+
+fn time(micros: i64) -> jiff::Timestamp {
+    jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX)
 }
 
 /// The timestamps of each step. They do not depend on the present time, so that a later run finds their jobs.
@@ -132,16 +147,25 @@ fn plan(arguments: &Backfill, table: &TableInfo, started_micros: i64) -> Vec<Ran
 }
 
 impl Work<'_> {
-    async fn take_steps(&self) -> Result<()> {
+    /// Returns the spans of timestamps in which these steps came too late.
+    async fn take_steps(&self) -> Result<Vec<Range<i64>>> {
+        let mut expired = Vec::new();
         while let Some(step) = self.steps.get(self.next_step.fetch_add(1, Ordering::Relaxed)) {
             // The other threads stop too, and commit what they have read.
-            self.complete(step).await.inspect_err(|_| self.stop.cancel())?;
+            let progress = self.complete(step).await.inspect_err(|_| self.stop.cancel())?;
+            if let Some(progress) = progress
+                && let Some(span) = expired_before_archived(step, &self.table, &self.archiver, &progress)
+            {
+                tracing::warn!("{}; to keep the later days, raise the TTL", describe_expiry(&span));
+                expired.push(span);
+            }
         }
-        Ok(())
+        Ok(expired)
     }
 
     /// Repeats a step until it is complete, the process is stopping, or too many attempts in a row have failed.
-    async fn complete(&self, step: &Range<i64>) -> Result<()> {
+    /// Returns the progress of the complete step.
+    async fn complete(&self, step: &Range<i64>) -> Result<Option<Progress>> {
         let name = format!("backfill-{}-{}", step.start / SECOND_MICROS, step.end / SECOND_MICROS);
         let job = Job::following(&self.arguments.source.rows).child(name);
         let mut failures = 0;
@@ -149,11 +173,11 @@ impl Work<'_> {
         while !self.stop.is_cancelled() {
             let received = self.metrics.received.get();
             let error = match self.attempt(&job, step).await {
-                Ok(true) => {
+                Ok(Some(progress)) => {
                     self.steps_done.fetch_add(1, Ordering::Relaxed);
-                    return Ok(());
+                    return Ok(Some(progress));
                 }
-                Ok(false) => continue,
+                Ok(None) => continue,
                 Err(error) => error,
             };
             if self.metrics.received.get() > received {
@@ -169,16 +193,15 @@ impl Work<'_> {
             tracing::warn!("starting again from the last commit in {delay:?}: {error}");
             self.stop.run_until_cancelled(tokio::time::sleep(delay)).await;
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Returns true if the archive has the whole step. Otherwise it reads on, and the caller asks again.
-    async fn attempt(&self, job: &Job, step: &Range<i64>) -> Result<bool> {
+    /// Returns the progress if the archive has the whole step. Otherwise it reads on, and the caller asks again.
+    async fn attempt(&self, job: &Job, step: &Range<i64>) -> Result<Option<Progress>> {
         let base = self.archive.latest(job).await?;
         if base.progress.as_ref().is_some_and(|it| it.snapshots_pending == 0) {
-            return Ok(true);
+            return Ok(base.progress);
         }
-        let time = |micros| jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX);
         tracing::info!("archiving the step that begins at {:.0}", time(step.start));
         let client = Client::connect(self.options.clone()).await?;
         base.ensure_table(&client.admin().get_table(&self.arguments.source.table).await?)?;
@@ -191,7 +214,7 @@ impl Work<'_> {
             goal: Goal::Backfill(&self.archiver),
         };
         let request = ChangesRequest::backfill(TimestampRange::from_micros(step.clone()));
-        transfer.run(base, request).await.map(|()| false)
+        transfer.run(base, request).await.map(|()| None)
     }
 }
 

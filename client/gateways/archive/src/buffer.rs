@@ -14,6 +14,7 @@ use crate::delta::Format;
 use crate::record::{DAY_MICROS, PUT, Record, ValueRef};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use tidemark_client::{Cell, Change, CommitTs, Value};
@@ -37,6 +38,16 @@ pub struct FileKey {
     pub day: Option<i32>,
     /// The day of the commit timestamps, in [`Format::ByCommitDay`].
     pub commit_day: Option<i32>,
+}
+
+impl fmt::Display for FileKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(day) = self.day else {
+            return f.write_str("the deletes");
+        };
+        let date = jiff::civil::date(1970, 1, 1).saturating_add(jiff::SignedDuration::from_hours(24 * i64::from(day)));
+        write!(f, "day {date}")
+    }
 }
 
 #[derive(Default)]

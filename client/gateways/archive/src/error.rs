@@ -1,5 +1,7 @@
 //! Why a command fails. Every message ends with the next step.
 
+use crate::limits::COMMIT_ATTEMPTS_MAX;
+use delta_kernel::KernelError;
 use tidemark_client::{ClientError, ErrorKind};
 use tidemark_location::{ACCESS_ACTION, OpenError, describe};
 
@@ -15,6 +17,9 @@ pub enum ArchiveError {
     /// A flag is wrong, or the location has something other than the table's archive. A retry does not help.
     #[error("{0}")]
     Refused(String),
+    /// Someone has changed the Delta table in a way that keeps the archiver out. A running archiver waits for the fix.
+    #[error("{0}")]
+    Altered(String),
     /// A new archive in its place would look healthy without the old readings.
     #[error("the archive has disappeared; mount or restore it")]
     Vanished,
@@ -28,6 +33,13 @@ pub enum ArchiveError {
 }
 
 impl ArchiveError {
+    pub fn outrun() -> ArchiveError {
+        ArchiveError::Store {
+            doing: "commit to the Delta log",
+            cause: format!("other programs have committed first {COMMIT_ATTEMPTS_MAX} times"),
+        }
+    }
+
     /// Whether it usually ends without an operator.
     pub fn is_transient(&self) -> bool {
         match self {
@@ -48,6 +60,16 @@ impl From<OpenError> for ArchiveError {
 impl From<anyhow::Error> for ArchiveError {
     fn from(error: anyhow::Error) -> ArchiveError {
         ArchiveError::Refused(format!("{error:#}"))
+    }
+}
+
+/// Like [`cannot`], for the calls that refuse a table with a constraint or a feature that the kernel cannot keep.
+pub fn cannot_write(doing: &'static str) -> impl Fn(KernelError) -> ArchiveError {
+    move |error| match error {
+        KernelError::Unsupported(cause) => ArchiveError::Altered(format!(
+            "cannot {doing}: {cause}; remove that feature from the Delta table with ALTER TABLE ... DROP FEATURE"
+        )),
+        other => cannot(doing)(other),
     }
 }
 

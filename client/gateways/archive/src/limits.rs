@@ -25,8 +25,6 @@ pub const STABLE_AFTER: Duration = Duration::from_secs(120);
 pub const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the check of the table's links waits for a region.
 pub const LINK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one request to the object store is retried.
-pub const STORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The health check fails after this many intervals without a commit, but not before the minimum.
 pub const STALLED_INTERVALS: u32 = 3;
 pub const STALLED_MIN: Duration = Duration::from_secs(30);
@@ -38,10 +36,31 @@ pub const BACKFILL_STEPS_MAX: i64 = 4_000;
 pub const BACKFILL_FAILURES_MAX: u32 = 25;
 /// How often a backfill reports its progress.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Maintenance merges the smaller files into files of the target size. A day of 2 million devices has about 58 GB, so
-/// its 2,200 files become about 230.
-pub const SMALL_FILE_BYTES: i64 = 128 << 20;
-pub const MERGED_FILE_BYTES: i64 = 256 << 20;
+/// A reader holds a whole row group. A million readings of a fleet, which is Parquet's own limit, take about 2 MB.
+pub const ROW_GROUP_BYTES: usize = 4 << 20;
+/// Spark's default.
+pub const FOREIGN_ROW_GROUP_BYTES: usize = 128 << 20;
+/// What a merge decodes of a file at a time.
+pub const CHUNK_BYTES: usize = 1 << 20;
+/// An open file in a merge: a row group, the decoders' pages and a chunk. The default buffer thus opens 64 files, and
+/// two passes sort 4,096. A day of 2 million devices has about 58 GB in 2,200 files.
+pub const READER_BYTES: usize = 8 << 20;
+/// The input of one commit of the sort, which an interruption repeats.
+pub const STEP_BYTES: usize = 8 << 30;
+/// The files that a later step merges again. A step ends inside one file of each run: 35 of these are 14 % of a step.
+pub const INTERMEDIATE_FILE_BYTES: usize = 32 << 20;
+/// The sort leaves a day to the next run once other programs have changed the files of this many steps.
+pub const STEP_CONFLICTS_MAX: usize = 3;
+/// Late readings stay in files of their own while the sorted files among which they belong are this many times larger.
+pub const LATE_RATIO: usize = 10;
+/// The search for a family's oldest reading halves the TTL this often, unless its time is up.
+pub const OLDEST_PROBES: usize = 12;
+pub const OLDEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// An archiver counts as covering its rows for the length of the change log after its last commit, within these bounds.
+pub const COVERAGE_LAG_MIN: Duration = Duration::from_secs(10);
+pub const COVERAGE_LAG_MAX: Duration = Duration::from_secs(2 * 3_600);
+/// After a review, the archiver pauses this many times as long as the review took, and at least an interval.
+pub const REVIEW_PAUSE_FACTOR: u32 = 4;
 /// A file is committed at most this long after it was written: the longest interval, and as much again.
 pub const COMMIT_DELAY_MAX: Duration = Duration::from_secs(2 * 3_600);
 /// How long `view` waits to learn the format of an archive.

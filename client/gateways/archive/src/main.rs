@@ -15,11 +15,14 @@
 //! | `backfill` | `backfill`: archives the cells from before the archive began, day by day |
 //! | `transfer` | What both do with a stream: buffer its changes, and commit them with its token |
 //! | `links` | Finds regions whose writes cannot reach the archive |
+//! | `review` | Checks beside the stream: `coverage` finds rows without an archiver, and `undo` undone deletes |
+//! | `expiry` | Finds the readings that expired before the backfill reached them |
 //! | `deletes` | Limits a delete to the readings that the table still had |
 //! | `buffer` | Sorts changes into files |
 //! | `record` | The schema, and the conversions between changes and Arrow |
 //! | `delta` | The Delta table, its progress objects and its maintenance |
 //! | `metrics` | The metrics, the health check and their listener |
+//! | `threads` | Runs blocking work in parallel |
 //! | `view` | `view`: the SQL that turns changes into readings |
 //! | `replay`, `convert` | `changes` and `convert` |
 
@@ -27,16 +30,21 @@ mod arguments;
 mod backfill;
 mod buffer;
 mod convert;
+mod coverage;
 mod deletes;
 mod delta;
 mod error;
+mod expiry;
 mod limits;
 mod links;
 mod metrics;
 mod record;
 mod replay;
+mod review;
 mod run;
+mod threads;
 mod transfer;
+mod undo;
 mod view;
 
 use arguments::{Arguments, Command};
@@ -69,9 +77,7 @@ async fn execute(arguments: Arguments) -> error::Result<()> {
         Command::Backfill(backfill) => backfill::backfill(backfill, options()?).await,
         Command::Convert(convert) => convert::convert(convert).await,
         Command::Maintain(maintain) => {
-            let report = delta::Archive::open(&maintain.archive)?
-                .maintain(maintain.retain)
-                .await?;
+            let report = delta::Archive::open(&maintain.archive)?.maintain(maintain).await?;
             writeln!(std::io::stdout(), "{report}").map_err(ArchiveError::Output)
         }
         Command::View(view) if tidemark_location::may_hold_secret(&view.from) => {

@@ -3,7 +3,7 @@
 //! The lags come from the archive's last commit and are computed for each scrape, so they grow whatever has stalled.
 
 use crate::arguments::Source;
-use crate::delta::Version;
+use crate::delta::{Progress, Version};
 use crate::error::{ArchiveError, Result};
 use crate::limits::{STALLED_INTERVALS, STALLED_MIN};
 use prometheus_client::metrics::counter::Counter;
@@ -29,6 +29,7 @@ pub struct Metrics {
     pub failures: Counter,
     pub gaps: Counter,
     pub unlinked_regions: Gauge,
+    pub uncovered_ranges: Gauge,
     pub backfill_pending: Gauge,
     snapshots_pending: Gauge,
     permanent_gap_seconds: Gauge,
@@ -41,21 +42,33 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Whether the setup has proved to work: this process has committed, or has read until another one did.
+    pub fn has_started(&self) -> bool {
+        self.commits.get() + self.conflicts.get() > 0
+    }
+
     /// Records what the archive has, whichever archiver has committed it.
     pub fn record(&self, version: &Version) {
         let Some(progress) = &version.progress else { return };
         let transaction = version.transaction.unwrap_or(0);
-        if self.transaction.fetch_max(transaction, Ordering::Relaxed) < transaction {
+        if self.transaction.swap(transaction, Ordering::Relaxed) != transaction {
             self.advanced_at_micros
                 .store(Timestamp::now().as_micros(), Ordering::Relaxed);
         }
         self.snapshots_pending.set(progress.snapshots_pending.into());
-        let found_micros = progress.permanent_gap.as_ref().map_or(0, |gap| gap.found_micros);
-        self.permanent_gap_seconds.set(found_micros / 1_000_000);
+        self.record_gap(progress);
         self.read_through_micros
             .store(progress.read_through_micros, Ordering::Relaxed);
         self.complete_through_micros
             .store(progress.complete_through_micros, Ordering::Relaxed);
+    }
+
+    /// Keeps the time of the last permanent gap that the archiver or the backfill has found.
+    pub fn record_gap(&self, progress: &Progress) {
+        if let Some(gap) = &progress.permanent_gap {
+            let seconds = &self.permanent_gap_seconds;
+            seconds.set(seconds.get().max(gap.found_micros / 1_000_000));
+        }
     }
 
     pub fn serve(self: Arc<Self>, address: SocketAddr, source: &Source, stop: CancellationToken) -> Result<()> {
@@ -109,6 +122,8 @@ impl Metrics {
         );
         let help = "Regions whose copy of the table lacks a link to another";
         registry.register("unlinked_regions", help, self.unlinked_regions.clone());
+        let help = "Ranges of the table that have rows, and that no archiver follows";
+        registry.register("uncovered_ranges", help, self.uncovered_ranges.clone());
         for (name, help, counter) in [
             ("records", "Records that this process has committed", &self.records),
             ("written_bytes", "The bytes of their files", &self.bytes),

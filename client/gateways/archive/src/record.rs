@@ -17,11 +17,13 @@ pub const PUT: &str = "put";
 pub const DELETE: &str = "delete";
 pub const DELETE_RANGE: &str = "delete_range";
 pub const SNAPSHOT_END: &str = "snapshot_end";
+/// Cancels the delete whose other columns it repeats.
+pub const UNDO: &str = "undo";
 pub const DAY_MICROS: i64 = 86_400_000_000;
 
-/// The columns of a Parquet file.
+/// The columns of a Parquet file, apart from `row_hex`.
 pub static FILE_SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| schema_of(file_columns()));
-pub static ARROW_SCHEMA: LazyLock<datatypes::SchemaRef> =
+static ARROW_SCHEMA: LazyLock<datatypes::SchemaRef> =
     LazyLock::new(|| Arc::new(FILE_SCHEMA.as_ref().try_into_arrow().expect("Arrow has these types")));
 
 /// A change that borrows its keys, so that the records of a column can share them.
@@ -205,7 +207,7 @@ pub fn from_batch(batch: &RecordBatch) -> Option<Vec<Record<'_>>> {
     let mut records = vec![Record::default(); batch.num_rows()];
     let mut fill = Fill(&mut records);
     fill.all(text("operation")?, |it, name| {
-        it.operation = [PUT, DELETE, DELETE_RANGE, SNAPSHOT_END]
+        it.operation = [PUT, DELETE, DELETE_RANGE, SNAPSHOT_END, UNDO]
             .into_iter()
             .find(|known| *known == name)
             .unwrap_or("");
@@ -251,9 +253,9 @@ fn shared(array: Option<impl delta_kernel::arrow::array::Array + 'static>) -> Op
     Some(Arc::new(array?))
 }
 
-/// The columns of a file, followed by these partition columns.
-pub fn table_schema(partition_columns: &[(&'static str, DataType)]) -> SchemaRef {
-    schema_of(file_columns().chain(partition_columns.iter().cloned()))
+/// The columns of a file, followed by these.
+pub fn table_schema(added: &[(&'static str, DataType)]) -> SchemaRef {
+    schema_of(file_columns().chain(added.iter().cloned()))
 }
 
 fn file_columns() -> impl Iterator<Item = (&'static str, DataType)> {

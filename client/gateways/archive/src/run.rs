@@ -5,7 +5,9 @@ use crate::delta::{Archive, Format, Job, Origin, Version};
 use crate::error::{ArchiveError, Result};
 use crate::limits::{BACKOFF, STABLE_AFTER};
 use crate::metrics::Metrics;
+use crate::review::Review;
 use crate::transfer::{Goal, Transfer};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 use tidemark_client::{ChangesRequest, Client, ClientOptions, TableInfo};
@@ -23,6 +25,7 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
         stop: stop.clone(),
         connection: None,
         has_archive: false,
+        oldest_micros: None,
     };
     if let Some(address) = arguments.metrics_listen {
         archiver
@@ -30,6 +33,23 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
             .clone()
             .serve(address, &arguments.source, stop.clone())?;
     }
+    let review = Review {
+        source: arguments.source.clone(),
+        options: archiver.options.clone(),
+        archive: Archive::open(&arguments.source.to)?,
+        metrics: archiver.metrics.clone(),
+    };
+    let review = review.spawn(stop.clone());
+    let result = follow(&mut archiver).await;
+    stop.cancel();
+    if let Err(error) = review.await {
+        std::panic::resume_unwind(error.into_panic());
+    }
+    result
+}
+
+async fn follow(archiver: &mut Archiver<'_>) -> Result<()> {
+    let stop = archiver.stop.clone();
     let mut backoff = BACKOFF;
     while !stop.is_cancelled() {
         let started = Instant::now();
@@ -45,7 +65,7 @@ pub async fn run(arguments: &Run, options: ClientOptions) -> Result<()> {
         let delay = backoff.next_delay(rand::random());
         if error.is_transient() {
             tracing::warn!("starting again from the last commit in {delay:?}: {error}");
-        } else if archiver.has_started() && !matches!(error, ArchiveError::Refused(_)) {
+        } else if archiver.metrics.has_started() && !matches!(error, ArchiveError::Refused(_)) {
             tracing::error!("starting again from the last commit in {delay:?}: {error}");
         } else {
             return Err(error);
@@ -64,6 +84,8 @@ struct Archiver<'a> {
     connection: Option<Connection>,
     /// Whether this process has ever opened the archive.
     has_archive: bool,
+    /// Set while the job has no commit.
+    oldest_micros: Option<BTreeMap<String, i64>>,
 }
 
 struct Connection {
@@ -73,11 +95,6 @@ struct Connection {
 }
 
 impl Archiver<'_> {
-    /// Whether the setup has proved to work: this process has committed, or has read until another one did.
-    fn has_started(&self) -> bool {
-        self.metrics.commits.get() + self.metrics.conflicts.get() > 0
-    }
-
     /// Succeeds if the process is stopping, or another archiver has committed.
     async fn attempt(&mut self) -> Result<()> {
         let stop = self.stop.clone();
@@ -90,7 +107,7 @@ impl Archiver<'_> {
             archive: &self.archive,
             metrics: &self.metrics,
             stop: &stop,
-            goal: Goal::Follow,
+            goal: Goal::Follow(self.oldest_micros.as_ref()),
         };
         transfer.run(base, ChangesRequest::now()).await
     }
@@ -106,7 +123,7 @@ impl Archiver<'_> {
         };
         let client = connection.client.clone();
         let table = client.admin().get_table(&source.table).await?;
-        if table.changes_window.is_none() && !self.has_started() {
+        if table.changes_window.is_none() && !self.metrics.has_started() {
             let name = &table.name;
             let message =
                 format!("table {name} keeps no change log; turn it on: tidemark table alter {name} --changes 6h");
@@ -117,9 +134,18 @@ impl Archiver<'_> {
             connection.tasks.spawn(watch);
         }
         self.connection = Some(connection);
+        let rows = source.rows.range();
         let base = self.open_archive(&table).await?;
         self.record_inherited(&base, &client.active_region(), &table);
-        let has_past = self.archive.has_past(&base)?;
+        self.oldest_micros = None;
+        if base.progress.is_none() {
+            self.oldest_micros = Some(crate::expiry::oldest_micros(&client, &table, &rows).await);
+        }
+        let backfill = self.archive.backfill_of(&base).await?;
+        if let Some(backfill) = &backfill {
+            self.metrics.record_gap(backfill);
+        }
+        let has_past = backfill.is_some();
         let was_pending = self.metrics.backfill_pending.set((!has_past).into()) > 0;
         if !has_past && !was_pending {
             tracing::warn!("the archive lacks the cells from before it began; run: tidemark archive backfill");

@@ -17,6 +17,7 @@ use crate::error::{ArchiveError, Result};
 use crate::limits::{COMMIT_FILES, PAGE_TIMEOUT, PENDING_FILES_MAX};
 use crate::metrics::Metrics;
 use futures::StreamExt;
+use std::collections::BTreeMap;
 use std::time::Instant;
 use tidemark_client::{ChangePage, ChangesRequest, Checkpoint, Client, Operation, Timestamp};
 use tokio_util::sync::CancellationToken;
@@ -33,8 +34,8 @@ pub struct Transfer<'a> {
 /// When a transfer is done.
 #[derive(Clone, Copy)]
 pub enum Goal<'a> {
-    /// The transfer is never done, and keeps following the changes.
-    Follow,
+    /// The transfer is never done, and keeps following the changes. A first start brings [`Progress::oldest_micros`].
+    Follow(Option<&'a BTreeMap<String, i64>>),
     /// At the end of the stream's snapshot, which fills in the time before this archiver began.
     Backfill(&'a Progress),
 }
@@ -125,7 +126,7 @@ impl Transfer<'_> {
             // A cached description could lack a family that these deletes cover.
             let table = self.client.admin().get_table(&self.source.table).await?;
             // A backfill reads only cells that the table has, so its deletes need to reach no further.
-            let is_following = matches!(self.goal, Goal::Follow);
+            let is_following = matches!(self.goal, Goal::Follow(_));
             for delete in deletes {
                 if is_following && let Some(family) = Delete::family_with_lower_ttl(&delete, &table) {
                     let cause = format!(
@@ -155,7 +156,7 @@ impl Transfer<'_> {
     fn is_due(&self, pending: &Pending) -> bool {
         let has_no_snapshot = pending.checkpoint.as_ref().is_some_and(|it| it.snapshots_pending == 0);
         let is_urgent = match &pending.base.progress {
-            None => matches!(self.goal, Goal::Follow),
+            None => matches!(self.goal, Goal::Follow(_)),
             Some(progress) => progress.snapshots_pending > 0 && has_no_snapshot,
         };
         is_urgent || pending.since.elapsed() >= self.source.interval || pending.files.len() >= COMMIT_FILES
@@ -168,9 +169,12 @@ impl Transfer<'_> {
         self.archive.write_files(base, buffer, bytes_max, files).await
     }
 
-    fn watch_backfill(&self, version: &Version) -> Result<()> {
+    async fn watch_backfill(&self, version: &Version) -> Result<()> {
         let pending = &self.metrics.backfill_pending;
-        if pending.get() > 0 && self.archive.has_past(version)? {
+        if pending.get() > 0
+            && let Some(backfill) = self.archive.backfill_of(version).await?
+        {
+            self.metrics.record_gap(&backfill);
             pending.set(0);
         }
         Ok(())
@@ -183,7 +187,10 @@ impl Transfer<'_> {
             self.archive.discard(pending.files).await;
             return Ok(None);
         };
-        let progress = progress_at(checkpoint, pending.permanent_gap.take(), pending.base.progress.as_ref());
+        let mut progress = progress_at(checkpoint, pending.permanent_gap.take(), pending.base.progress.as_ref());
+        if let Goal::Follow(Some(oldest)) = self.goal {
+            progress.oldest_micros = Some(oldest.clone());
+        }
         // The commit checks this too, but only after the buffer has been encoded and uploaded.
         let outcome = if self.archive.is_overtaken(&pending.base)? {
             Outcome::Overtaken
@@ -201,7 +208,7 @@ impl Transfer<'_> {
                 self.metrics.bytes.inc_by(bytes);
                 self.metrics.commits.inc();
                 self.metrics.record(&version);
-                self.watch_backfill(&version)?;
+                self.watch_backfill(&version).await?;
                 tracing::info!(
                     records,
                     bytes,
@@ -224,10 +231,7 @@ impl Transfer<'_> {
 impl Pending {
     fn report_permanent_gap(&mut self, rows: &dyn std::fmt::Debug, cause: String) {
         tracing::error!(?rows, "no snapshot replaces a gap: {cause}");
-        self.permanent_gap = Some(PermanentGap {
-            found_micros: Timestamp::now().as_micros(),
-            cause,
-        });
+        self.permanent_gap = Some(PermanentGap::now(cause));
     }
 
     fn after(base: Version) -> Pending {
@@ -254,6 +258,8 @@ fn progress_at(checkpoint: Checkpoint, permanent_gap: Option<PermanentGap>, prev
         started_micros: previous.map_or(known(checkpoint.read_through, Some(now)), |it| it.started_micros),
         started_region: previous.map_or(&checkpoint.region, |it| &it.started_region).clone(),
         conversion: None,
+        oldest_micros: previous.and_then(|it| it.oldest_micros.clone()),
+        committed_micros: now,
         read_through_micros: known(checkpoint.read_through, previous.map(|it| it.read_through_micros)),
         complete_through_micros: known(
             checkpoint.complete_through,

@@ -1,13 +1,19 @@
 WITH
-  puts AS (SELECT * FROM {archive} WHERE {is_put}),
+  puts AS (
+    {puts}),
+  others AS (SELECT * FROM {archive} WHERE {is_delete}),
   deletes AS (
     SELECT operation, row, family, qualifier, epoch, hlc, origin, snapshot, greatest(hlc - 1, snapshot) AS reach,
       coalesce(since, TIMESTAMP '1900-01-01') AS since, coalesce(until, TIMESTAMP '290000-01-01') AS until, end_row,
       coalesce(value_int64, -1) AS after_hlc
-    FROM {archive} WHERE {is_delete}),
+    FROM others o
+    ANTI JOIN (SELECT * FROM others WHERE operation = 'undo') u
+      ON o.hlc = u.hlc AND o.origin = u.origin AND o.row = u.row AND o.end_row IS NOT DISTINCT FROM u.end_row
+      AND o.family IS NOT DISTINCT FROM u.family AND o.qualifier IS NOT DISTINCT FROM u.qualifier
+      AND o.since IS NOT DISTINCT FROM u.since),
   ranked AS (
     SELECT p.*, row_number() OVER (
-      PARTITION BY {day}p.row, p.family, p.qualifier, p.timestamp
+      PARTITION BY {day}p.row_hex, p.row, p.family, p.qualifier, p.timestamp
       ORDER BY p.epoch DESC, p.hlc DESC, p.origin DESC) AS place
     FROM puts p
     ANTI JOIN (SELECT * FROM deletes WHERE operation = 'delete' AND qualifier IS NOT NULL) c
@@ -26,5 +32,6 @@ WITH
       ON p.family = s.family AND p.origin = s.origin AND p.hlc <= s.hlc AND p.snapshot < s.snapshot
       AND p.timestamp >= s.since AND p.timestamp < s.until
       AND p.row >= s.row AND p.row < coalesce(s.end_row, unhex(repeat('FF', 4097))))
-SELECT {day}row, family, qualifier, timestamp, value_float64, value_int64, value_bool, value_string, value_bytes
+SELECT {day}row, family, qualifier, timestamp, value_float64, value_int64, value_bool, value_string, value_bytes,
+  row_hex
 FROM ranked WHERE place = 1;

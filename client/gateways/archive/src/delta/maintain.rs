@@ -1,133 +1,186 @@
-//! The daily maintenance: compaction, vacuum, and cleaning the log. Archivers and queries may run at the same time.
-//!
-//! The kernel reads and commits the log, but has neither a vacuum nor a cleanup. Both start from the *base*: the newest
-//! checkpoint that is older than the retention. Every version from the base on stays readable.
+//! The daily maintenance. Archivers and queries may run at the same time.
 //!
 //! ```text
-//! the log     deleted  | base ...................... | latest
-//! a file      is kept if the base or the latest version has it, or if a version in between can have added it
+//! add what a RESTORE has removed; expire old days; vacuum; sort the days; write a checkpoint
 //! ```
+//!
+//! The sort comes last, because it can take all the time that is left.
 
-use super::write::Encoder;
-use super::{Archive, DAY_COLUMN, ENGINE_INFO, Format, Job, KIND_COLUMN, PendingFile};
+use super::progress::version_of;
+use super::read::key_of;
+use super::sort::{Sizes, Sorted, Sorter};
+use super::vacuum::Deleted;
+use super::{Archive, ENGINE_INFO, Format, Job, PendingFile};
+use crate::arguments::Maintain;
 use crate::buffer::FileKey;
-use crate::error::{ArchiveError, Result, cannot};
-use crate::limits::{COMMIT_ATTEMPTS_MAX, COMMIT_DELAY_MAX, MERGED_FILE_BYTES, SMALL_FILE_BYTES};
-use crate::record::ARROW_SCHEMA;
-use delta_kernel::arrow::array::RecordBatch;
+use crate::error::{ArchiveError, Result, cannot, cannot_write};
+use crate::limits::{CHECKPOINT_COMMITS, COMMIT_ATTEMPTS_MAX};
+use crate::record::DAY_MICROS;
+use crate::threads::in_threads;
 use delta_kernel::committer::FileSystemCommitter;
 use delta_kernel::engine::arrow_data::ArrowEngineData;
-use delta_kernel::scan::state::ScanFile;
+use delta_kernel::scan::state::{DvInfo, ScanFile};
 use delta_kernel::transaction::{CommitResult, UpdateTableOperation};
-use delta_kernel::{FilteredEngineData, KernelResult, Snapshot, SnapshotRef};
-use futures::{StreamExt, TryStreamExt};
-use jiff::civil::Date;
-use object_store::ObjectMeta;
-use object_store::path::Path;
-use std::collections::{BTreeMap, HashSet};
+use delta_kernel::{FilteredEngineData, KernelResult, SnapshotRef};
+use std::collections::HashMap;
 use std::fmt;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 use tidemark_client::Timestamp;
 
 /// What one maintenance has done.
 #[derive(Default)]
 pub struct Report {
+    expired_files: usize,
+    deleted: Deleted,
     merged_files: usize,
     written_files: usize,
-    deleted_files: usize,
-    deleted_log_files: usize,
+    unsorted_days: usize,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Merged {} files into {}. Deleted {} unused files and {} files of the log.",
-            self.merged_files, self.written_files, self.deleted_files, self.deleted_log_files
-        )
+            "Merged {} files into {}. Expired {} files. Deleted {} unused files and {} files of the log.",
+            self.merged_files, self.written_files, self.expired_files, self.deleted.files, self.deleted.log_files
+        )?;
+        if self.unsorted_days > 0 {
+            write!(f, " {} days are left for the next run.", self.unsorted_days)?;
+        }
+        Ok(())
     }
 }
 
-/// Small files of one partition, which become one file.
-struct Bin {
-    key: FileKey,
-    files: Vec<ScanFile>,
-    bytes: i64,
-}
-
 impl Archive {
-    /// Keeps the versions of the last `retention` readable.
-    pub async fn maintain(&self, retention: Duration) -> Result<Report> {
+    pub async fn maintain(&self, arguments: &Maintain) -> Result<Report> {
+        let sorter = Sorter {
+            archive: self,
+            sizes: Sizes {
+                buffer_bytes: arguments.buffer,
+                file_bytes: arguments.file_size,
+            },
+            retention: arguments.retain,
+            deadline: Instant::now() + arguments.time_limit,
+        };
         let version = self.latest(&Job::default()).await?;
         if version.format != Format::ByDay {
             let message = "release 0.2.0 created this archive, and merging its files would mix the days of readings; \
                            first run: tidemark archive convert";
             return Err(ArchiveError::Refused(message.to_owned()));
         }
+        self.repair_rollbacks(version.transaction.map(version_of)).await?;
         let mut report = Report::default();
-        let bins = bins_of(self.files(&version, None)?);
-        let mut snapshot = version.snapshot;
-        for (done, bin) in bins.iter().enumerate() {
-            tracing::info!("merging {} files, step {} of {}", bin.files.len(), done + 1, bins.len());
-            let merged = self.merge(&snapshot, bin).await?;
-            if self
-                .replace(&mut snapshot, bin, &merged)
-                .map_err(cannot("commit to the Delta log"))?
-            {
-                report.merged_files += bin.files.len();
-                report.written_files += 1;
-            }
+        if let Some(age) = arguments.expire_after {
+            report.expired_files = self.expire(Timestamp::now() - age)?;
         }
-        let latest = Snapshot::builder_from(snapshot).build(&*self.engine);
-        let latest = latest.map_err(cannot("read the Delta log"))?;
-        latest
-            .checkpoint(&*self.engine, None)
-            .map_err(cannot("write a Delta checkpoint"))?;
-        self.clean(&latest, Timestamp::now() - retention, &mut report).await?;
+        let snapshot = self.ensure_row_hex()?;
+        report.deleted = self.vacuum(&snapshot, Timestamp::now() - arguments.retain).await?;
+
+        let partitions = sorter.partitions(&snapshot)?;
+        let next = AtomicUsize::new(0);
+        let results = in_threads(arguments.parallel, || sort_each(&sorter, &partitions, &next));
+        let latest = self.newest_snapshot()?;
+        let checkpoint = latest.checkpoint(&*self.engine, None);
+        checkpoint.map_err(cannot("write a Delta checkpoint"))?;
+        for result in results.into_iter().flatten() {
+            let sorted = result?;
+            report.merged_files += sorted.read_files;
+            report.written_files += sorted.written_files;
+            report.unsorted_days += usize::from(!sorted.is_complete);
+        }
         Ok(report)
     }
 
-    async fn merge(&self, snapshot: &SnapshotRef, bin: &Bin) -> Result<PendingFile> {
-        let mut encoder = Encoder::new(bin.key).map_err(cannot("encode a Parquet file"))?;
-        for file in &bin.files {
-            for batch in self.batches(file)? {
-                // The reader adds metadata to the schema, which the writer does not expect.
-                let batch = RecordBatch::try_new(ARROW_SCHEMA.clone(), batch?.columns().to_vec());
-                let batch = batch.map_err(cannot("read a Parquet file"))?;
-                encoder.add(&batch).map_err(cannot("encode a Parquet file"))?;
+    /// Without it, the vacuum could delete what a RESTORE has removed while no archiver was running.
+    async fn repair_rollbacks(&self, last_append: Option<u64>) -> Result<()> {
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            let snapshot = self.newest_snapshot()?;
+            let repair = self.repair_of(&snapshot, last_append).await?;
+            if self.append(&snapshot, &[], Some(&repair), None)? {
+                repair.log();
+                return match repair.loss {
+                    None => Ok(()),
+                    Some(loss) => Err(ArchiveError::Refused(format!("{loss}; run the maintenance again"))),
+                };
             }
         }
-        self.write_file(snapshot, encoder).await
+        Err(ArchiveError::outrun())
     }
 
-    /// Commits `merged` in place of the bin's files. Returns false if another program has changed one of those files,
-    /// or keeps committing first. A later vacuum then deletes the merged file.
-    fn replace(&self, snapshot: &mut SnapshotRef, bin: &Bin, merged: &PendingFile) -> KernelResult<bool> {
-        let paths: HashSet<&str> = bin.files.iter().map(|file| file.path.as_str()).collect();
+    /// Removes the days that have ended by `cutoff`, and returns the number of their files. The deletes stay, because
+    /// they have no day.
+    fn expire(&self, cutoff: Timestamp) -> Result<usize> {
+        let first_kept = cutoff.as_micros().div_euclid(DAY_MICROS);
         for _ in 0..COMMIT_ATTEMPTS_MAX {
-            *snapshot = Snapshot::builder_from(snapshot.clone()).build(&*self.engine)?;
-            let Some(removals) = self.select(snapshot, &paths)? else {
+            let snapshot = self.newest_snapshot()?;
+            let mut files = self.scan_files(&snapshot, None).map_err(cannot("read the Delta log"))?;
+            files.retain(|file| {
+                let day = key_of(file).and_then(|key| key.day);
+                day.is_some_and(|day| i64::from(day) < first_kept)
+            });
+            if files.is_empty() {
+                return Ok(0);
+            }
+            if snapshot.table_properties().append_only == Some(true) {
+                let message = "the table property delta.appendOnly forbids expiry; unset it, or omit --expire-after";
+                return Err(ArchiveError::Altered(message.to_owned()));
+            }
+            if self.replace(&Vec::from_iter(&files), &[], UpdateTableOperation::Delete)? {
+                return Ok(files.len());
+            }
+        }
+        Err(ArchiveError::outrun())
+    }
+
+    /// Commits `new` in place of `old`. Returns false if another program has changed one of the old files, or keeps
+    /// committing first. A later vacuum then deletes the new files.
+    pub(super) fn replace(
+        &self,
+        old: &[&ScanFile],
+        new: &[PendingFile],
+        operation: UpdateTableOperation,
+    ) -> Result<bool> {
+        let vectors = HashMap::from_iter(old.iter().map(|file| (file.path.as_str(), &file.dv_info)));
+        let changes_data = operation != UpdateTableOperation::Optimize;
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            let mut snapshot = self.newest_snapshot()?;
+            // Each step reads the log, and no archiver may be running to keep it short.
+            let commits = snapshot.version() - snapshot.log_segment().checkpoint_version.unwrap_or(0);
+            if commits >= CHECKPOINT_COMMITS as u64 {
+                let checkpoint = snapshot.checkpoint(&*self.engine, None);
+                (_, snapshot) = checkpoint.map_err(cannot("write a Delta checkpoint"))?;
+            }
+            let Some(removals) = self.select(&snapshot, &vectors).map_err(cannot("read the Delta log"))? else {
                 return Ok(false);
             };
-            let builder = snapshot
-                .clone()
-                .update_table(UpdateTableOperation::Optimize, ENGINE_INFO, false);
-            let mut transaction = builder.build(&*self.engine, Box::new(FileSystemCommitter::new()))?;
-            transaction.add_files(Box::new(ArrowEngineData::new(merged.action.clone())));
+            let mut transaction = snapshot
+                .update_table(operation.clone(), ENGINE_INFO, changes_data)
+                .build(&*self.engine, Box::new(FileSystemCommitter::new()))
+                .map_err(cannot_write("commit to the Delta log"))?;
+            transaction.ack_row_tracking_preservation();
+            for file in new {
+                transaction.add_files(Box::new(ArrowEngineData::new(file.action.clone())));
+            }
             for removal in removals {
                 transaction.remove_files(removal);
             }
-            match transaction.commit(&*self.engine)? {
+            let result = transaction.commit(&*self.engine);
+            match result.map_err(cannot_write("commit to the Delta log"))? {
                 CommitResult::Committed(_) => return Ok(true),
                 CommitResult::Conflicted(_) => {}
-                CommitResult::Retryable(failed) => return Err(failed.error),
+                CommitResult::Retryable(failed) => return Err(cannot("commit to the Delta log")(failed.error)),
             }
         }
         Ok(false)
     }
 
-    /// The log's entries of these files, or `None` unless the version has all of them without a deletion vector.
-    fn select(&self, snapshot: &SnapshotRef, paths: &HashSet<&str>) -> KernelResult<Option<Vec<FilteredEngineData>>> {
+    /// The log's entries of these files, or `None` unless the version has all of them with these deletion vectors.
+    fn select(
+        &self,
+        snapshot: &SnapshotRef,
+        vectors: &HashMap<&str, &DvInfo>,
+    ) -> KernelResult<Option<Vec<FilteredEngineData>>> {
         let mut selected = Vec::new();
         let mut found = 0;
         for metadata in snapshot.clone().scan_builder().build()?.scan_metadata(&*self.engine)? {
@@ -137,120 +190,26 @@ impl Archive {
             selection.resize(data.len(), true);
             let found_before = found;
             for (is_selected, file) in selection.iter_mut().filter(|it| **it).zip(files) {
-                *is_selected = paths.contains(file.path.as_str()) && !file.dv_info.has_vector();
+                *is_selected = vectors.get(file.path.as_str()) == Some(&&file.dv_info);
                 found += usize::from(*is_selected);
             }
             if found > found_before {
                 selected.push(FilteredEngineData::try_new(data, selection)?);
             }
         }
-        Ok((found == paths.len()).then_some(selected))
-    }
-
-    async fn clean(&self, latest: &SnapshotRef, cutoff: Timestamp, report: &mut Report) -> Result<()> {
-        let mut log = self.list(self.location.root.clone().join("_delta_log")).await?;
-        log.sort_by(|one, other| one.location.cmp(&other.location));
-        let is_base = |object: &&ObjectMeta| {
-            object.location.as_ref().ends_with(".checkpoint.parquet") && modified(object) <= cutoff
-        };
-        let Some(base) = log.iter().rfind(is_base) else {
-            return Ok(());
-        };
-        let Some(base_number) = version_of(base) else {
-            return Ok(());
-        };
-        let snapshot = Snapshot::builder_for(&self.root)
-            .at_version(base_number)
-            .build(&*self.engine);
-        let mut used = HashSet::new();
-        for snapshot in [&snapshot.map_err(cannot("read the Delta log"))?, latest] {
-            for file in self.scan_files(snapshot, None).map_err(cannot("read the Delta log"))? {
-                let url = self.root.join(&file.path).map_err(cannot("read the Delta log"))?;
-                used.insert(Path::from_url_path(url.path()).map_err(cannot("read the Delta log"))?);
-            }
-        }
-        let written_before = modified(base) - COMMIT_DELAY_MAX;
-        let mut unused = Vec::new();
-        for kind in ["readings", "deletes"] {
-            for object in self
-                .list(self.location.root.clone().join(format!("{KIND_COLUMN}={kind}")))
-                .await?
-            {
-                let is_data = object.location.extension() == Some("parquet");
-                if is_data && modified(&object) < written_before && !used.contains(&object.location) {
-                    unused.push(object.location);
-                }
-            }
-        }
-        report.deleted_files = self.delete_all(unused).await?;
-        let is_old = |object: &&ObjectMeta| version_of(object).is_some_and(|number| number < base_number);
-        let old = log.iter().filter(is_old).map(|object| object.location.clone());
-        report.deleted_log_files = self.delete_all(old.collect()).await?;
-        Ok(())
-    }
-
-    async fn list(&self, directory: Path) -> Result<Vec<ObjectMeta>> {
-        let objects = self.location.objects.list(Some(&directory));
-        objects.try_collect().await.map_err(cannot("list the archive"))
-    }
-
-    async fn delete_all(&self, paths: Vec<Path>) -> Result<usize> {
-        let count = paths.len();
-        let mut results = self
-            .location
-            .objects
-            .delete_stream(futures::stream::iter(paths).map(Ok).boxed());
-        while let Some(result) = results.next().await {
-            match result {
-                // The job of another region has been faster.
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(cannot("delete a file")(error)),
-            }
-        }
-        Ok(count)
+        Ok((found == vectors.len()).then_some(selected))
     }
 }
 
-/// Keeps the order of the files, so that a merged file covers a short time.
-fn bins_of(files: Vec<ScanFile>) -> Vec<Bin> {
-    let mut open: BTreeMap<FileKey, Bin> = BTreeMap::new();
-    let mut bins = Vec::new();
-    for file in files {
-        let is_empty = file.stats.as_ref().is_some_and(|stats| stats.num_records == 0);
-        let Some(key) = key_of(&file) else { continue };
-        if file.size >= SMALL_FILE_BYTES || file.dv_info.has_vector() || is_empty {
-            continue;
+/// Sorts the partitions that no other thread takes. A damaged file must not keep the other days from being sorted.
+async fn sort_each(sorter: &Sorter<'_>, partitions: &[FileKey], next: &AtomicUsize) -> Vec<Result<Sorted>> {
+    let mut results = Vec::new();
+    while let Some(key) = partitions.get(next.fetch_add(1, Ordering::Relaxed)) {
+        let result = sorter.sort(*key).await;
+        if let Err(error) = &result {
+            tracing::error!("cannot sort {key}: {error}");
         }
-        let bin = open.entry(key).or_insert_with(|| Bin {
-            key,
-            files: Vec::new(),
-            bytes: 0,
-        });
-        bin.bytes += file.size;
-        bin.files.push(file);
-        if bin.bytes >= MERGED_FILE_BYTES {
-            bins.extend(open.remove(&key));
-        }
+        results.push(result);
     }
-    bins.extend(open.into_values().filter(|bin| bin.files.len() > 1));
-    bins
-}
-
-/// `None` for a partition that no archiver writes.
-fn key_of(file: &ScanFile) -> Option<FileKey> {
-    let mut day = None;
-    if file.partition_values.get(KIND_COLUMN)? != "deletes" {
-        let date: Date = file.partition_values.get(DAY_COLUMN)?.parse().ok()?;
-        day = Some((date.duration_since(Date::constant(1970, 1, 1)).as_hours() / 24) as i32);
-    }
-    Some(FileKey { day, commit_day: None })
-}
-
-/// The version with which the name of a file in the log begins.
-fn version_of(object: &ObjectMeta) -> Option<u64> {
-    object.location.filename()?.split('.').next()?.parse().ok()
-}
-
-fn modified(object: &ObjectMeta) -> Timestamp {
-    Timestamp::from_millis(object.last_modified.timestamp_millis())
+    results
 }

@@ -9,16 +9,20 @@
 //!
 //! The kernel's calls block the thread.
 
+mod columns;
+mod encode;
+mod history;
 mod maintain;
 mod progress;
 mod read;
+mod sort;
+mod vacuum;
 mod write;
 
 pub use progress::{Conversion, Job, PermanentGap, Progress};
 pub use write::{Outcome, PendingFile};
 
 use crate::error::{ArchiveError, Result, cannot};
-use crate::limits::STORE_RETRY_TIMEOUT;
 use crate::record::table_schema;
 use delta_kernel::committer::FileSystemCommitter;
 use delta_kernel::schema::DataType;
@@ -28,7 +32,8 @@ use delta_kernel::{Engine, Snapshot, SnapshotRef};
 use delta_kernel_default_engine::DefaultEngineBuilder;
 use delta_kernel_default_engine::executor::tokio::TokioMultiThreadExecutor;
 use futures::StreamExt;
-use object_store::RetryConfig;
+use object_store::ListResult;
+use object_store::path::Path;
 use std::sync::Arc;
 use tidemark_client::TableInfo;
 use tidemark_location::Location;
@@ -112,11 +117,7 @@ pub struct Version {
 impl Archive {
     /// Sends no request.
     pub fn open(url: &str) -> Result<Archive> {
-        let retry = RetryConfig {
-            retry_timeout: STORE_RETRY_TIMEOUT,
-            ..RetryConfig::default()
-        };
-        let location = Location::open(url, retry)?;
+        let location = Location::open(url)?;
         let base = if location.directory.is_some() {
             "file:///"
         } else {
@@ -153,9 +154,19 @@ impl Archive {
                            tidemark archive run --create";
             return Err(ArchiveError::Refused(message.to_owned()));
         }
+        self.version_of(self.newest_snapshot()?, job).await
+    }
+
+    /// An update of an earlier snapshot would not notice that the store has been restored to an earlier time.
+    fn newest_snapshot(&self) -> Result<SnapshotRef> {
         let snapshot = Snapshot::builder_for(&self.root).build(&*self.engine);
-        self.version_of(snapshot.map_err(cannot("read the Delta log"))?, job)
-            .await
+        snapshot.map_err(cannot("read the Delta log"))
+    }
+
+    /// The objects and the directories directly in `directory`.
+    async fn children(&self, directory: &Path) -> Result<ListResult> {
+        let listing = self.location.objects.list_with_delimiter(Some(directory)).await;
+        listing.map_err(cannot("list the archive"))
     }
 
     /// An earlier version.
@@ -183,8 +194,7 @@ impl Archive {
     /// Other files may be an archive that has lost its log, and Delta's VACUUM would delete them.
     async fn ensure_empty(&self) -> Result<()> {
         let root = &self.location.root;
-        let listing = self.location.objects.list_with_delimiter(Some(root)).await;
-        let listing = listing.map_err(cannot("list the archive"))?;
+        let listing = self.children(root).await?;
         let objects = listing.objects.iter().map(|object| &object.location);
         let paths = objects.chain(&listing.common_prefixes).filter(|path| *path != root);
         let is_harmless = |name: &str| name.starts_with('.') || ["lost+found", "_delta_log"].contains(&name);
@@ -206,34 +216,19 @@ impl Archive {
             (TABLE_PROPERTY, origin.table.clone()),
         ];
         properties.extend(origin.converted_version.map(|it| (CONVERTED_PROPERTY, it.to_string())));
-        create_table(
-            &self.root,
-            table_schema(&Format::ByDay.partition_columns()),
-            ENGINE_INFO,
-            true,
-        )
-        .with_table_properties(properties)
-        .with_data_layout(DataLayout::partitioned([KIND_COLUMN, DAY_COLUMN]))
-        .build(&*self.engine, Box::new(FileSystemCommitter::new()))
-        .and_then(|transaction| transaction.commit(&*self.engine))
-        .map(drop)
-        .map_err(cannot("create the Delta table"))
+        let mut added = Format::ByDay.partition_columns();
+        added.push((columns::ROW_HEX_COLUMN, DataType::STRING));
+        create_table(&self.root, table_schema(&added), ENGINE_INFO, true)
+            .with_table_properties(properties)
+            .with_data_layout(DataLayout::partitioned([KIND_COLUMN, DAY_COLUMN]))
+            .build(&*self.engine, Box::new(FileSystemCommitter::new()))
+            .and_then(|transaction| transaction.commit(&*self.engine))
+            .map(drop)
+            .map_err(cannot("create the Delta table"))
     }
 
     async fn version_of(&self, snapshot: SnapshotRef, job: &Job) -> Result<Version> {
-        let refused = |problem: &str| Err(ArchiveError::Refused(problem.to_owned()));
-        let Some(property) = snapshot.metadata_configuration().get(FORMAT_PROPERTY) else {
-            return refused("the location has a Delta table that is not an archive; choose an empty location");
-        };
-        let formats = [Format::ByCommitDay, Format::ByDay];
-        let Some(format) = formats.into_iter().find(|format| format.property() == property) else {
-            return refused("a later release wrote this archive; upgrade tidemark-archive");
-        };
-        if snapshot.schema() != table_schema(&format.partition_columns()) {
-            return refused(
-                "the archive's columns have been altered; undo that with Delta's RESTORE, or choose an empty location",
-            );
-        }
+        let format = format_of(&snapshot)?;
         let transaction = self.transaction_id(&snapshot, job)?;
         Ok(Version {
             progress: self.read_progress(job, transaction).await?,
@@ -245,7 +240,26 @@ impl Archive {
     }
 }
 
+/// Fails unless the table is an archive that this release can use.
+fn format_of(snapshot: &Snapshot) -> Result<Format> {
+    let refused = |problem: &str| Err(ArchiveError::Refused(problem.to_owned()));
+    let Some(property) = snapshot.metadata_configuration().get(FORMAT_PROPERTY) else {
+        return refused("the location has a Delta table that is not an archive; choose an empty location");
+    };
+    let formats = [Format::ByCommitDay, Format::ByDay];
+    let Some(format) = formats.into_iter().find(|format| format.property() == property) else {
+        return refused("a later release wrote this archive; upgrade tidemark-archive");
+    };
+    columns::check(snapshot, format)?;
+    Ok(format)
+}
+
 impl Version {
+    /// Whether the table has the column `row_hex`.
+    pub fn has_row_hex(&self) -> bool {
+        columns::has_row_hex(&self.snapshot)
+    }
+
     pub fn number(&self) -> u64 {
         self.snapshot.version()
     }

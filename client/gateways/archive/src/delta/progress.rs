@@ -16,9 +16,11 @@ use futures::TryStreamExt;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutMode};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tidemark_client::{RowRange, Timestamp};
 use tidemark_serving::Rows;
 
-const APPLICATION_ID: &str = "tidemark-archive";
+pub(super) const APPLICATION_ID: &str = "tidemark-archive";
 const RANDOM_BITS: u32 = 24;
 
 /// A writer with its own token. Processes that do the same job take turns, and different jobs commit independently.
@@ -52,6 +54,11 @@ impl Job {
         self.child("backfilled".to_owned())
     }
 
+    /// Whether it is the job of an archiver.
+    pub(super) fn is_following(&self) -> bool {
+        self.path.iter().all(|name| rows_of(name).is_some())
+    }
+
     pub(super) fn application_id(&self) -> String {
         self.path
             .iter()
@@ -72,6 +79,13 @@ pub struct Progress {
     /// The progress of the conversion, if `convert` has made the commit.
     #[serde(default)]
     pub conversion: Option<Conversion>,
+    /// For each family with a TTL and with cells, a lower bound of its timestamps when the job began. Release 0.3 did
+    /// not record them.
+    #[serde(default)]
+    pub oldest_micros: Option<BTreeMap<String, i64>>,
+    /// When the commit was made, or 0 for release 0.3.
+    #[serde(default)]
+    pub committed_micros: i64,
     pub read_through_micros: i64,
     pub complete_through_micros: i64,
     pub snapshots_pending: u32,
@@ -96,6 +110,30 @@ pub struct PermanentGap {
     pub cause: String,
 }
 
+impl PermanentGap {
+    pub fn now(cause: String) -> PermanentGap {
+        PermanentGap {
+            found_micros: Timestamp::now().as_micros(),
+            cause,
+        }
+    }
+}
+
+/// The rows of the job with this name, which [`Rows::name`] has made.
+fn rows_of(name: &str) -> Option<RowRange> {
+    let (start, end) = name.strip_prefix("rows-")?.split_once('-')?;
+    let end = hex::decode(end).ok()?;
+    Some(RowRange {
+        start: hex::decode(start).ok()?.into(),
+        end: if end.is_empty() { None } else { Some(end.into()) },
+    })
+}
+
+/// The version whose commit has this transaction ID.
+pub(super) fn version_of(transaction: i64) -> u64 {
+    transaction as u64 >> RANDOM_BITS
+}
+
 impl Progress {
     /// Logs a warning if the archive has a permanent gap. Commands that read the archive call this method.
     pub fn warn_of_gap(&self) {
@@ -107,17 +145,55 @@ impl Progress {
 }
 
 impl Archive {
-    /// Whether the archive has the cells from before the job of `version` began. Release 0.2.0 began with those cells.
-    pub fn has_past(&self, version: &Version) -> Result<bool> {
-        if version.progress.as_ref().is_some_and(|it| it.started_region.is_empty()) {
-            return Ok(true);
+    /// The progress of the backfill that has archived the cells from before the job of `version` began, with the gap
+    /// that it has left. `None` until one is complete.
+    pub async fn backfill_of(&self, version: &Version) -> Result<Option<Progress>> {
+        // Release 0.2.0 began with those cells.
+        if let Some(progress) = version.progress.as_ref().filter(|it| it.started_region.is_empty()) {
+            return Ok(Some(Progress {
+                permanent_gap: None,
+                ..progress.clone()
+            }));
         }
-        for job in [version.job.backfilled(), Job::default().backfilled()] {
-            if self.transaction_id(&version.snapshot, &job)?.is_some() {
-                return Ok(true);
+        if let Some(own) = self.progress_of(version, &version.job.backfilled()).await? {
+            return Ok(Some(own));
+        }
+        // The archiver of the whole table counts only if it has read on until this job began.
+        let started = version.progress.as_ref().map_or(i64::MAX, |it| it.started_micros);
+        match self.progress_of(version, &Job::default()).await? {
+            Some(whole) if whole.read_through_micros >= started => {
+                self.progress_of(version, &Job::default().backfilled()).await
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// The rows of each archiver that has committed changes from `since_micros` or later.
+    pub async fn followed_rows(&self, version: &Version, since_micros: i64) -> Result<Vec<RowRange>> {
+        let mut jobs = vec![(Job::default(), RowRange::all())];
+        for directory in self
+            .children(&self.progress_directory(&Job::default()))
+            .await?
+            .common_prefixes
+        {
+            let name = directory.filename().unwrap_or_default();
+            if let Some(rows) = rows_of(name) {
+                jobs.push((Job::default().child(name.to_owned()), rows));
             }
         }
-        Ok(false)
+        let mut followed = Vec::new();
+        for (job, rows) in jobs {
+            let progress = self.progress_of(version, &job).await?;
+            if progress.is_some_and(|it| it.read_through_micros >= since_micros) {
+                followed.push(rows);
+            }
+        }
+        Ok(followed)
+    }
+
+    async fn progress_of(&self, version: &Version, job: &Job) -> Result<Option<Progress>> {
+        let transaction = self.transaction_id(&version.snapshot, job)?;
+        self.read_progress(job, transaction).await
     }
 
     pub(super) fn transaction_id(&self, snapshot: &Snapshot, job: &Job) -> Result<Option<i64>> {
@@ -158,7 +234,7 @@ impl Archive {
     /// numbers.
     pub(super) async fn delete_old_progress(&self, current: &Version) -> object_store::Result<()> {
         let job = &current.job;
-        let version = current.transaction.map_or(0, |number| number as u64 >> RANDOM_BITS);
+        let version = current.transaction.map_or(0, version_of);
         let first_kept = (version.saturating_sub(PROGRESS_VERSIONS_KEPT) << RANDOM_BITS) as i64;
         let first_kept = self.progress_path(job, first_kept);
         let mut objects = self.location.objects.list(Some(&self.progress_directory(job)));

@@ -3,24 +3,28 @@
 //! A commit is valid only on top of the token that its stream started from. So after a conflict, it is repeated only
 //! if the other commit has left the transaction ID alone, as a compaction does.
 
-use super::{Archive, COMMIT_DAY_COLUMN, DAY_COLUMN, ENGINE_INFO, Job, KIND_COLUMN, Progress, Version};
-use crate::buffer::{Buffer, DAY_MAX, FileContents, FileKey};
-use crate::error::{ArchiveError, Result, cannot};
-use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, CHECKPOINT_COMMITS, COMMIT_ATTEMPTS_MAX};
-use crate::record::{ARROW_SCHEMA, FILE_SCHEMA, to_batch};
-use delta_kernel::arrow::array::RecordBatch;
+use super::columns::physical_row_hex;
+use super::encode::{Encoder, count_statistics};
+use super::history::{CHECKED_ID, Repair};
+use super::progress::version_of;
+use super::read::key_of;
+use super::{Archive, COMMIT_DAY_COLUMN, DAY_COLUMN, ENGINE_INFO, Job, KIND_COLUMN};
+use super::{PermanentGap, Progress, Version, format_of};
+use crate::buffer::{Buffer, FileKey};
+use crate::error::{ArchiveError, Result, cannot, cannot_write};
+use crate::limits::{CHECKPOINT_COMMITS, COMMIT_ATTEMPTS_MAX};
+use crate::record::Record;
+use delta_kernel::arrow::array::{RecordBatch, StructArray};
 use delta_kernel::committer::FileSystemCommitter;
 use delta_kernel::engine::arrow_data::ArrowEngineData;
-use delta_kernel::expressions::{ColumnName, Scalar};
-use delta_kernel::parquet::arrow::ArrowWriter;
-use delta_kernel::parquet::basic::{Compression, ZstdLevel};
-use delta_kernel::parquet::file::properties::WriterProperties;
+use delta_kernel::expressions::Scalar;
+use delta_kernel::scan::state::ScanFile;
 use delta_kernel::schema::DataType;
-use delta_kernel::transaction::{BoundWriteContext, CommitResult, Transaction, UpdateTableOperation};
-use delta_kernel::{FileMeta, KernelResult, Snapshot, SnapshotRef};
+use delta_kernel::transaction::{BoundWriteContext, BoundWriteContextBuilder, CommitResult};
+use delta_kernel::transaction::{Transaction, UpdateTableOperation};
+use delta_kernel::{FileMeta, Snapshot, SnapshotRef};
 use delta_kernel_default_engine::build_add_file_metadata;
 use delta_kernel_default_engine::parquet::DataFileMetadata;
-use delta_kernel_default_engine::stats::FileStatsAccumulator;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use std::collections::HashMap;
@@ -29,7 +33,7 @@ use tidemark_location::describe;
 
 /// A file that is in the store, but in no commit yet.
 pub struct PendingFile {
-    path: Path,
+    pub(super) path: Path,
     /// The file's entry in the Delta log.
     pub(super) action: RecordBatch,
     pub bytes: u64,
@@ -54,37 +58,51 @@ impl Archive {
         while buffer.bytes() > bytes_max
             && let Some((key, contents)) = buffer.pop_largest()
         {
-            let encoder = encode(key, contents).map_err(cannot("encode a Parquet file"))?;
+            let encoder = Encoder::of_records(key, contents.records(), &physical_row_hex(&base.snapshot));
+            // The upload need not keep the records in memory.
+            drop(contents);
+            let encoder = encoder.map_err(cannot("encode a Parquet file"))?;
             files.push(self.write_file(&base.snapshot, encoder).await?);
         }
         Ok(())
     }
 
+    /// Writes one file of records that are no puts, for an archive that is partitioned by day.
+    pub async fn write_deletes(&self, base: &Version, mut records: Vec<Record<'_>>) -> Result<PendingFile> {
+        records.sort_by_key(|record| record.row);
+        let key = FileKey {
+            day: None,
+            commit_day: None,
+        };
+        let encoder = Encoder::of_records(key, records.into_iter(), &physical_row_hex(&base.snapshot));
+        let encoder = encoder.map_err(cannot("encode a Parquet file"))?;
+        self.write_file(&base.snapshot, encoder).await
+    }
+
     pub(super) async fn write_file(&self, snapshot: &SnapshotRef, encoder: Encoder) -> Result<PendingFile> {
-        let context = self.write_context(snapshot, encoder.key);
+        let context = self.write_context(snapshot, encoder.key)?.build();
         let context = context.map_err(cannot("prepare a Parquet file"))?;
-        let statistics = encoder.statistics.finish().map_err(cannot("encode a Parquet file"))?;
-        let statistics = statistics.expect("no caller encodes an empty file");
-        let parquet = encoder.writer.into_inner().map_err(cannot("encode a Parquet file"))?;
+        let records = encoder.records;
+        let encoded = encoder.finish().map_err(cannot("encode a Parquet file"))?;
         let now = Timestamp::now();
         let name = format!("{}-{:016x}.parquet", now.as_micros(), rand::random::<u64>());
         let url = context.write_dir().join(&name).expect("the name is a relative URL");
-        let path = Path::from_url_path(url.path()).map_err(cannot("name a Parquet file"))?;
-        let bytes = parquet.len() as u64;
-        let metadata = DataFileMetadata::new(FileMeta::new(url, now.as_millis(), bytes), statistics);
-        let action = build_add_file_metadata(metadata, &context).and_then(ArrowEngineData::try_from_engine_data);
-        let action = action
-            .map_err(cannot("describe a Parquet file"))?
-            .record_batch()
-            .clone();
-        let written = self.location.objects.put(&path, parquet.into()).await;
+        let meta = FileMeta::new(url, now.as_millis(), encoded.parquet.len() as u64);
+        let file = PendingFile::new(&context, meta, encoded.statistics, records)?;
+        let written = self.location.objects.put(&file.path, encoded.parquet.into()).await;
         written.map_err(cannot("write a Parquet file"))?;
-        Ok(PendingFile {
-            path,
-            action,
-            bytes,
-            records: encoder.records,
-        })
+        Ok(file)
+    }
+
+    /// Describes a file of an earlier version for another commit. The next maintenance gives it its statistics back.
+    pub(super) fn existing_file(&self, snapshot: &SnapshotRef, file: &ScanFile) -> Result<PendingFile> {
+        let damaged = || ArchiveError::Refused(format!("the log's entry of {} is damaged; restore it", file.path));
+        let context = self.write_context(snapshot, key_of(file).ok_or_else(damaged)?)?.build();
+        let context = context.map_err(cannot("describe a Parquet file"))?;
+        let records = file.stats.as_ref().ok_or_else(damaged)?.num_records;
+        let url = self.root.join(&file.path).map_err(cannot("read the Delta log"))?;
+        let meta = FileMeta::new(url, file.modification_time, file.size as u64);
+        PendingFile::new(&context, meta, count_statistics(records), records)
     }
 
     /// Deletes files that are in no commit. Delta's VACUUM finds those that it leaves.
@@ -107,23 +125,37 @@ impl Archive {
     /// After an error the commit may exist, so the files must stay.
     pub async fn commit(&self, base: &Version, files: &[PendingFile], progress: Progress) -> Result<Outcome> {
         let job = &base.job;
-        let mut snapshot = base.snapshot.clone();
         for _ in 0..COMMIT_ATTEMPTS_MAX {
-            let latest = Snapshot::builder_from(snapshot).build(&*self.engine);
-            snapshot = latest.map_err(cannot("read the Delta log"))?;
-            if self.transaction_id(&snapshot, job)? != base.transaction {
+            let mut snapshot = self.newest_snapshot()?;
+            format_of(&snapshot)?;
+            let transaction = self.transaction_id(&snapshot, job)?;
+            if transaction < base.transaction {
+                tracing::warn!("the archive's storage has gone back in time; continuing from the token that it has");
+            }
+            if transaction != base.transaction {
                 return Ok(Outcome::Overtaken);
+            }
+            let mut progress = progress.clone();
+            let mut repair = None;
+            // Only an archiver's progress reaches the metrics.
+            if job.is_following() {
+                repair = Some(self.repair_of(&snapshot, transaction.map(version_of)).await?);
+            }
+            if let Some(loss) = repair.as_ref().and_then(|repair| repair.loss.clone()) {
+                progress.permanent_gap = Some(PermanentGap::now(loss));
             }
             let version = snapshot.version() + 1;
             let number = self.write_progress(job, version, &progress).await?;
-            self.append(&snapshot, files, job, number)
-                .map_err(cannot("commit to the Delta log"))?;
+            self.append(&snapshot, files, repair.as_ref(), Some((job, number)))?;
             // Only the log tells who has won: a request that the store's client repeats conflicts with itself.
             let next = Snapshot::builder_from(snapshot)
                 .at_version(version)
                 .build(&*self.engine);
             snapshot = next.map_err(cannot("read the Delta log"))?;
             if self.transaction_id(&snapshot, job)? == Some(number) {
+                if let Some(repair) = &repair {
+                    repair.log();
+                }
                 let mut committed = Box::new(Version {
                     snapshot,
                     format: base.format,
@@ -135,23 +167,33 @@ impl Archive {
                 return Ok(Outcome::Committed(committed));
             }
         }
-        Err(ArchiveError::Store {
-            doing: "commit to the Delta log",
-            cause: format!("other programs have committed first {COMMIT_ATTEMPTS_MAX} times"),
-        })
+        Err(ArchiveError::outrun())
     }
 
-    /// Succeeds also after a conflict.
-    fn append(&self, snapshot: &SnapshotRef, files: &[PendingFile], job: &Job, number: i64) -> KernelResult<()> {
-        let mut transaction = self
-            .transaction(snapshot, !files.is_empty())?
-            .with_transaction_id(job.application_id(), number);
+    /// Commits on top of `snapshot`, with the new transaction ID of a job. Returns false after a conflict.
+    pub(super) fn append(
+        &self,
+        snapshot: &SnapshotRef,
+        files: &[PendingFile],
+        repair: Option<&Repair>,
+        transaction_id: Option<(&Job, i64)>,
+    ) -> Result<bool> {
+        let files = Vec::from_iter(files.iter().chain(repair.iter().flat_map(|repair| &repair.files)));
+        let mut transaction = self.transaction(snapshot, !files.is_empty())?;
+        if let Some((job, number)) = transaction_id {
+            transaction = transaction.with_transaction_id(job.application_id(), number);
+        }
+        if repair.is_some() {
+            transaction = transaction.with_transaction_id(CHECKED_ID.to_owned(), snapshot.version() as i64 + 1);
+        }
         for file in files {
             transaction.add_files(Box::new(ArrowEngineData::new(file.action.clone())));
         }
-        match transaction.commit(&*self.engine)? {
-            CommitResult::Committed(_) | CommitResult::Conflicted(_) => Ok(()),
-            CommitResult::Retryable(failed) => Err(failed.error),
+        let result = transaction.commit(&*self.engine);
+        match result.map_err(cannot_write("commit to the Delta log"))? {
+            CommitResult::Committed(_) => Ok(true),
+            CommitResult::Conflicted(_) => Ok(false),
+            CommitResult::Retryable(failed) => Err(cannot("commit to the Delta log")(failed.error)),
         }
     }
 
@@ -175,17 +217,21 @@ impl Archive {
     }
 
     /// A blind append does not conflict with a compaction. The kernel refuses one without files.
-    fn transaction(&self, snapshot: &SnapshotRef, has_files: bool) -> KernelResult<Transaction> {
+    fn transaction(&self, snapshot: &SnapshotRef, has_files: bool) -> Result<Transaction> {
         let mut builder = snapshot
             .clone()
             .update_table(UpdateTableOperation::Write, ENGINE_INFO, true);
         if has_files {
             builder = builder.with_blind_append();
         }
-        builder.build(&*self.engine, Box::new(FileSystemCommitter::new()))
+        let transaction = builder.build(&*self.engine, Box::new(FileSystemCommitter::new()));
+        let mut transaction = transaction.map_err(cannot_write("commit to the Delta log"))?;
+        // The archiver leaves the columns of users null, even if they have a default.
+        transaction.ack_column_defaults();
+        Ok(transaction)
     }
 
-    fn write_context(&self, snapshot: &SnapshotRef, key: FileKey) -> KernelResult<BoundWriteContext> {
+    pub(super) fn write_context(&self, snapshot: &SnapshotRef, key: FileKey) -> Result<BoundWriteContextBuilder> {
         let values = match (key.commit_day, key.day) {
             (Some(day), _) => vec![(COMMIT_DAY_COLUMN, Scalar::Date(day))],
             (None, Some(day)) => vec![(KIND_COLUMN, "readings".into()), (DAY_COLUMN, Scalar::Date(day))],
@@ -195,65 +241,31 @@ impl Archive {
             ],
         };
         let partition = HashMap::<_, _>::from_iter(values.into_iter().map(|(name, value)| (name.to_owned(), value)));
-        let state = self.transaction(snapshot, true)?.write_state()?;
-        state.write_context_builder().with_partition_values(partition).build()
+        let state = self.transaction(snapshot, true)?.write_state();
+        let state = state.map_err(cannot_write("prepare a Parquet file"))?;
+        Ok(state.write_context_builder().with_partition_values(partition))
     }
 }
 
-/// A Parquet file in memory, with its statistics.
-pub(super) struct Encoder {
-    key: FileKey,
-    writer: ArrowWriter<Vec<u8>>,
-    statistics: FileStatsAccumulator,
-    pub(super) records: u64,
-}
-
-impl Encoder {
-    pub(super) fn new(key: FileKey) -> KernelResult<Encoder> {
-        let mut columns = vec![ColumnName::new(["operation"]), ColumnName::new(["hlc"])];
-        // Statistics cannot express the timestamps after the last day.
-        if key.day != Some(DAY_MAX) {
-            columns.push(ColumnName::new(["timestamp"]));
-        }
-        Ok(Encoder {
-            key,
-            writer: ArrowWriter::try_new(Vec::new(), ARROW_SCHEMA.clone(), Some(writer_properties()))?,
-            statistics: FileStatsAccumulator::new(&columns, &FILE_SCHEMA),
-            records: 0,
+impl PendingFile {
+    fn new(context: &BoundWriteContext, meta: FileMeta, statistics: StructArray, records: u64) -> Result<PendingFile> {
+        let path = Path::from_url_path(meta.location.path()).map_err(cannot("name a Parquet file"))?;
+        let bytes = meta.size;
+        let action = build_add_file_metadata(DataFileMetadata::new(meta, statistics), context)
+            .and_then(ArrowEngineData::try_from_engine_data)
+            .map_err(cannot("describe a Parquet file"))?;
+        Ok(PendingFile {
+            path,
+            action: action.into(),
+            bytes,
+            records,
         })
     }
-
-    pub(super) fn add(&mut self, batch: &RecordBatch) -> KernelResult<()> {
-        self.statistics.merge(batch)?;
-        self.writer.write(batch)?;
-        self.records += batch.num_rows() as u64;
-        Ok(())
-    }
 }
 
-fn encode(key: FileKey, contents: FileContents) -> KernelResult<Encoder> {
-    let mut encoder = Encoder::new(key)?;
-    let mut records = contents.records().peekable();
-    let mut batch = Vec::new();
-    let mut batch_bytes = 0;
-    while let Some(record) = records.next() {
-        batch_bytes += record.variable_bytes();
-        batch.push(record);
-        if batch.len() == BATCH_RECORDS_MAX || batch_bytes >= BATCH_BYTES_MAX || records.peek().is_none() {
-            encoder.add(&to_batch(&batch))?;
-            batch.clear();
-            batch_bytes = 0;
-        }
-    }
-    Ok(encoder)
-}
-
-/// The columns of a row repeat the same timestamps and clock values, which zstd finds only in the plain encoding: each
-/// takes 0.5 bytes a sample instead of 2.7 with deltas.
-fn writer_properties() -> WriterProperties {
-    WriterProperties::builder()
-        .set_compression(Compression::ZSTD(ZstdLevel::try_new(3).expect("zstd has this level")))
-        .set_column_dictionary_enabled("timestamp".into(), false)
-        .set_column_dictionary_enabled("hlc".into(), false)
-        .build()
+/// Whether the file has a name that [`Archive::write_file`] gives.
+pub(super) fn is_own(file: &ScanFile) -> bool {
+    let name = file.path.rsplit('/').next().unwrap_or_default();
+    let parts = name.strip_suffix(".parquet").and_then(|stem| stem.split_once('-'));
+    parts.is_some_and(|(micros, random)| micros.parse::<u64>().is_ok() && u64::from_str_radix(random, 16).is_ok())
 }
