@@ -123,8 +123,8 @@ pub struct Options {
     #[arg(long, help_heading = "Times")]
     #[serde(deserialize_with = "switch")]
     pub record_time: bool,
-    /// Format in strftime syntax, such as '%d/%m/%Y %H:%M'; repeat it for alternatives [default: ISO 8601;
-    /// detected in files]
+    /// Format in strftime syntax, such as '%d/%m/%Y %H:%M'; repeat it for alternatives. Or spreadsheet, for
+    /// serial dates such as 46095.25 [default: ISO 8601; detected in files]
     #[arg(long, value_name = "FORMAT", conflicts_with = "time_unit", help_heading = "Times")]
     #[serde(deserialize_with = "list")]
     pub time_format: Vec<String>,

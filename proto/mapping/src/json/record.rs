@@ -112,6 +112,7 @@ impl RecordReader {
     ) -> Result<()> {
         let document = resolver.document;
         self.used.clear();
+        self.name.clear();
         self.roles.update(document, id);
         let is_export = self.roles.is_export && self.needs_objects();
         let is_escaped = is_export && !self.is_literal;
@@ -120,12 +121,11 @@ impl RecordReader {
         if is_export {
             return self.fill_export(resolver, id, times, record);
         }
-        self.set_time(resolver, id, times, record)?;
-        self.name.clear();
         if let Some(column) = &self.column {
             render(column, resolver, id, false, &mut self.used, &mut self.name)
                 .map_err(|error| error.context("the column"))?;
         }
+        self.set_time(resolver, id, times, record)?;
         let selected = self.select(resolver, id, is_withheld)?;
         let mut readings = Readings {
             document,
@@ -164,7 +164,7 @@ impl RecordReader {
         let text = self.time_text(resolver, id)?;
         let of_envelope = resolver.envelope.time_micros.filter(|_| self.uses_record_time);
         record.time = match text.or(of_envelope.map(Err)) {
-            Some(Ok(text)) => times.read(&text, &[&record.row])?,
+            Some(Ok(text)) => times.read(&text, &[&record.row[..], &self.name[..]])?,
             Some(Err(micros)) => Time::from_nanos(i128::from(micros) * 1_000)?,
             None if resolver.envelope.time_micros.is_some() => {
                 let message = "the record has no time; name it with --time-column, or use the message's timestamp";
