@@ -58,3 +58,21 @@ fn a_file_is_read_past_an_empty_block_and_not_past_damage() {
         assert!(read(&file[..file.len() - missing]).is_err(), "{missing}");
     }
 }
+
+#[test]
+fn only_the_binary_properties_of_a_captured_event_are_marked() {
+    let schema = r#"{"type":"record","name":"EventData","fields":[
+        {"name":"SystemProperties","type":{"type":"map","values":["string","bytes"]}},
+        {"name":"Body","type":["null","bytes"]}]}"#;
+    let text = [sized(b"a"), long(0), sized(b"pump")].concat();
+    let binary = [sized(b"b"), long(1), sized(b"pump")].concat();
+    let event = [long(2), text, binary, long(0), long(1), sized(b"{}")].concat();
+    let json = |schema: &str| {
+        let json = MessageSchema::new(schema, &[]).unwrap().to_json(&event);
+        String::from_utf8(json.unwrap()).unwrap()
+    };
+    let captured = r#"{"SystemProperties":{"a":"pump","b":{"bytes":"cHVtcA=="}},"Body":"e30="}"#;
+    assert_eq!(json(schema), captured);
+    let other = r#"{"p":{"a":"pump","b":"cHVtcA=="},"Body":"e30="}"#;
+    assert_eq!(json(&schema.replace("SystemProperties", "p")), other);
+}

@@ -171,4 +171,21 @@ mod tests {
             assert_eq!(response.headers()[RETRY_AFTER], retry_after, "{reason}");
         }
     }
+
+    #[test]
+    fn telegraf_gets_a_status_after_which_it_keeps_a_valid_batch() {
+        for (path, agent, expected) in [
+            ("/write", "curl/8", [400, 503, 503, 503, 413, 503]),
+            ("/api/v2/write", "Telegraf/1.40 Go/1.27", [400, 401, 403, 503, 413, 429]),
+            ("/api/v2/write", "curl/8", [400, 401, 403, 404, 413, 429]),
+        ] {
+            let request = http::Request::post(path).header(USER_AGENT, agent).body(());
+            let sender = Sender::of(&request.unwrap().into_parts().0);
+            for (status, expected) in [400, 401, 403, 404, 413, 429].into_iter().zip(expected) {
+                let response = HttpError::new(StatusCode::from_u16(status).unwrap(), "m").into_response(sender);
+                assert_eq!(response.status().as_u16(), expected, "{path} {agent} {status}");
+                assert_eq!(response.headers().contains_key(RETRY_AFTER), expected >= 429);
+            }
+        }
+    }
 }

@@ -391,6 +391,13 @@ mod tests {
     }
 
     #[test]
+    fn lines_that_replace_each_other_are_reported() {
+        let lines = "a v=1 1700000000000000001\na v=2 1700000000000000002\nb v=2 1700000000000000002";
+        let error = packed(lines, |_| Ok(())).unwrap().outcome.into_result().unwrap_err();
+        assert_eq!((error.status.as_u16(), error.line), (400, Some(2)));
+    }
+
+    #[test]
     fn batches_need_memory_and_points_without_a_time_need_the_clock() {
         assert!(packed("cpu v=1", |_| Ok(())).unwrap().uses_server_time);
         assert!(packed("cpu v=1", |_| Err(HttpError::invalid("full"))).is_err());

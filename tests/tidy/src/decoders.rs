@@ -39,6 +39,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "reads fixed-size numbers with checked lengths",
     ),
     ("TimeSpans::decode", "reads fixed-size numbers with checked lengths"),
+    ("amqp::decode", "has its own property test with arbitrary bytes"),
     ("Run::decode", "has its own property test with arbitrary bytes"),
     ("Header::parse", "has its own property test with arbitrary bytes"),
     ("Index::decode", "has its own property test with arbitrary bytes"),

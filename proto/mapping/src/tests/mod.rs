@@ -1,9 +1,12 @@
 //! Tests of messages, from their bytes to typed cells. The tests of `tidemark import` cover files.
 
+mod accounting;
+mod event_hubs;
 mod formats;
 mod identity;
 mod messages;
 mod properties;
+mod quality;
 mod routine;
 mod rules;
 
