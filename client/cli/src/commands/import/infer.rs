@@ -63,7 +63,7 @@ struct Evidence {
     has_binary: bool,
     /// Whether an export has a text such as `1.10`, which only a column of text leaves unescaped.
     has_spelled_values: bool,
-    /// Whether an export states that a value such as `1.10` is a string. A numeric column would store it as 1.1.
+    /// Whether an export states that a value such as `1.10` is a string. A column of floats would show it as 1.1.
     has_numerals_as_strings: bool,
     /// The first different words, up to one more than [`MARKERS_MAX`].
     examples: Vec<String>,
@@ -91,7 +91,7 @@ fn is_numeral_as_string(reading: &Reading<'_>) -> bool {
         _ => return false,
     };
     // A JSON export writes the numbers that are not finite as strings.
-    str::from_utf8(&text).is_ok_and(|text| text.parse().is_ok_and(f64::is_finite))
+    str::from_utf8(&text).is_ok_and(|text| text.parse().is_ok_and(f64::is_finite) && !has_leading_zero(text))
 }
 
 /// Whether a word certainly stands for no reading, as `?` and `#DIV/0!` do. `OFF`, `<0.5` and `(3.25)` are readings.
@@ -187,9 +187,9 @@ impl Evidence {
             _ => self.has_declared_strings || (self.has_declared_bools_or_bytes && self.has_binary),
         };
         (self.given.is_none() && kinds > 1 && is_stated).then_some(match self.numbers {
-            _ if self.has_numerals_as_strings => ValueType::String,
             0 => ValueType::Bool,
             _ if self.wants_int64 && !self.has_floats => ValueType::Int64,
+            _ if self.has_numerals_as_strings => ValueType::String,
             _ => ValueType::Float64,
         })
     }
