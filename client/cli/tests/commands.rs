@@ -386,3 +386,122 @@ fn the_archive_program_gets_the_connection_by_its_environment() {
         assert_eq!(run(line), (7, format!("{expected}\n"), String::new()));
     }
 }
+
+/// Previews a file, and pastes each suggested command into a shell. Returns the last exit code, stdout and stderr.
+fn follow_import(content: &[u8]) -> (i32, String, String) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    std::fs::write(directory.path().join("f.csv"), content).expect("a file can be written");
+    let binary = std::path::Path::new(env!("CARGO_BIN_EXE_tidemark"));
+    let mut line = "tidemark import f.csv --dry-run --output csv".to_owned();
+    for _ in 0..4 {
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env("TIDEMARK_PROFILES", "/dev/null");
+        shell.env("PATH", binary.parent().expect("the binary is in a directory"));
+        let (code, stdout, stderr) = outcome(shell.current_dir(directory.path()).args(["-c", &line]));
+        match stderr.lines().find_map(|text| text.strip_prefix("next:  tidemark ")) {
+            Some(arguments) => line = format!("tidemark {arguments}"),
+            None => return (code, stdout, stderr),
+        }
+    }
+    panic!("the suggestions do not end: {line}");
+}
+
+#[test]
+fn every_suggested_import_keeps_every_reading() {
+    // The file, its number of cells, and a part of the last cell.
+    let cases: [(&[u8], usize, &str); 19] = [
+        (
+            b"time,device,v\n2026-03-14,a,1.5\n2026-03-14,b,2.5\n",
+            2,
+            "b,m:v,2026-03-14",
+        ),
+        (b"device,site\npump-1,oslo\npump-2,pune\n", 2, "pump-2,m:site"),
+        (
+            b"From,At,To,Until,v\n2026-03-14,06:00,2026-03-15,07:00,5.5\n",
+            3,
+            "m:v,2026-03-14T06:00",
+        ),
+        (b"date,ts,v\n2026-03-14,1773468000,1.5\n", 2, "m:v,2026-03-14T06:00"),
+        (
+            b"time,read_at,v\n2026-03-14 09:00,2026-03-14 05:00,1\n2026-03-14 09:00,2026-03-14 06:00,2\n",
+            4,
+            "v,2026-03-14T06",
+        ),
+        (b"time,v\n46095.25,1.5\n", 1, "2026-03-14T06:00"),
+        (b"time,v\n1773468000000,1.5\n", 1, "2026-03-14T06:00"),
+        (b"time,v\n20260314,1.5\n", 1, "2026-03-14T00:00"),
+        (b"time (GMT-05:00),v\n2026-03-14 01:00,1.5\n", 1, "2026-03-14T06:00"),
+        (b"m v=1.5 1773468000\n", 1, "2026-03-14T06:00"),
+        (
+            b"#datatype measurement,dateTime,dateTime,double\nm,a,b,v\nt,2026-03-14,2026-03-15,1.5\n",
+            2,
+            "v,2026-03-14",
+        ),
+        (
+            b"time,v\n2026-03-14,?\n2026-03-15,#DIV/0!\n2026-03-16,1.5\n",
+            1,
+            "float64,1.5",
+        ),
+        (b"time,v\n2026-03-14,true\n2026-03-15,1.5\n", 2, "string,1.5"),
+        (
+            b"time,v\n2026-03-14,1.5\n2026-03-15,40000000000000001\n",
+            2,
+            "40000000000000001",
+        ),
+        (b"time;v\n2026-03-14;1.234,5\n", 1, "1234.5"),
+        (b"time;v\n2026-03-14;1.5\n2026-03-15;2,5\n", 2, "float64,2.5"),
+        (b"time,\xb0C\n2026-03-14,1.5\n", 1, "m:°C"),
+        (b"time,v,v\n2026-03-14,1.5,2.5\n", 2, "m:v_3"),
+        (b"time,v\n1,2026-03-14,1.5\n", 2, "m:v,2026-03-14"),
+    ];
+    for (content, count, last) in cases {
+        let (code, stdout, stderr) = follow_import(content);
+        let cells: Vec<&str> = stdout.lines().skip(1).collect();
+        let is_right = code == 0 && cells.len() == count && cells[count - 1].contains(last);
+        assert!(is_right, "{}: {stdout}{stderr}", content.escape_ascii());
+    }
+}
+
+#[test]
+fn a_choice_that_could_lose_readings_is_described_in_words() {
+    for (content, flag) in [
+        ("time,v\n01/02/2026,1.5\n", "--time-format"),
+        ("time,v\n12.5,1.5\n", "--force-time-unit"),
+        ("time;v\n2026-03-14;1,234\n", "--thousands"),
+        ("time;v\n2026-03-14;1,5\n2026-03-15;12 034,75\n", "--thousands"),
+        ("time,v\n2026-03-14,1.5\n2026-03-15,(3.25)\n", "--missing"),
+        ("time,v\n2026-03-14,1.5\n2026-03-15,OFF\n", "--missing"),
+        (
+            "time,site,device,v\n2026-03-14,x,a,1.5\n2026-03-15,y,a,1.5\n2026-03-16,y,b,1.5\n",
+            "--row",
+        ),
+        ("m v=1\nm v=2\n", "--default-time"),
+    ] {
+        let (code, _, stderr) = follow_import(content.as_bytes());
+        assert!(code == 2 && stderr.contains(flag), "{content}: {stderr}");
+    }
+}
+
+#[test]
+fn import_reads_ahead_for_names_and_repeated_hours_before_connecting() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("f");
+    let path = file.to_str().expect("temporary paths are UTF-8");
+    let csv = "time,v,empty\n2026-10-25 02:00,1,\n2026-10-25 02:30,2,\n";
+    let json = "{\"time\":\"2026-03-14T06:00:00Z\",\"v\":1}\n{\"time\":\"2026-03-14T07:00:00Z\",\"late\":1}\n";
+    // Exit code 3 says that the file has passed, and the region is unreachable.
+    for (content, flag, expected) in [
+        (csv, "--timezone=Europe/Berlin", 2),
+        (csv, "--timezone=+01:00", 3),
+        (csv, "--exclude=typo", 2),
+        (csv, "--rename=typo=x", 2),
+        (csv, "--exclude=empty", 3),
+        (json, "--columns=v,typo", 2),
+        (json, "--columns=v,late", 3),
+    ] {
+        std::fs::write(&file, content).expect("a file can be written");
+        let region = ["--address", UNUSED_ADDRESS, "--timeout", "100ms"];
+        let (code, _, stderr) = run(&[&["import", path, "--table", "t", flag], &region[..]].concat());
+        assert_eq!(code, expected, "{flag}: {stderr}");
+    }
+}

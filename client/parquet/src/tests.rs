@@ -5,6 +5,9 @@ use crate::layout::{Families, RowType};
 use crate::location::Location;
 use crate::{DAY_MICROS, Export, Kind, Reader, Shape, Target, is_parquet, list};
 use object_store::memory::InMemory;
+use parquet::data_type::{Int96, Int96Type};
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::parser::parse_message_type;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_client::{Cell, ColumnTypes, Timestamp, Value, ValueType};
@@ -190,4 +193,49 @@ async fn a_directory_is_listed_as_query_engines_list_it() {
     ));
     create("_delta_log/0.json");
     assert!(list(dir.path().to_str().unwrap()).is_err());
+}
+
+/// Writes a file without records, whose schema has these fields, and opens it.
+fn open_schema(fields: &str) -> crate::Result<Reader> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("f.parquet");
+    let schema = Arc::new(parse_message_type(&format!("message m {{ {fields} }}")).unwrap());
+    let writer = SerializedFileWriter::new(std::fs::File::create(&path).unwrap(), schema, Default::default());
+    writer.unwrap().close().unwrap();
+    Reader::open(&files(&path)[0])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_schema_beyond_the_limits_is_refused() {
+    let nested = |depth| {
+        let (open, close) = ("optional group g {".repeat(depth), "}".repeat(depth));
+        format!("{open} optional int64 t (TIMESTAMP(MICROS,true)); {close} optional double v;")
+    };
+    assert_eq!(open_schema(&nested(10)).unwrap().unsupported(), ["g"]);
+    // Groups side by side do not add up.
+    assert!(open_schema(&nested(1).repeat(200)).is_ok());
+    let error = open_schema(&nested(101)).err().unwrap();
+    assert!(error.to_string().contains("100 levels"), "{error}");
+    let wide: String = (0..10_001).map(|at| format!("optional double v{at};")).collect();
+    let error = open_schema(&wide).err().unwrap();
+    assert!(error.to_string().contains("10001 fields"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn int96_holds_the_dates_that_spark_uses_for_never_and_always() {
+    const JULIAN_DAYS: [u32; 3] = [5_373_484, 1_721_426, 2_440_589];
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("f.parquet");
+    let schema = Arc::new(parse_message_type("message m { required int96 t; }").unwrap());
+    let mut writer =
+        SerializedFileWriter::new(std::fs::File::create(&path).unwrap(), schema, Default::default()).unwrap();
+    let mut group = writer.next_row_group().unwrap();
+    let mut column = group.next_column().unwrap().unwrap();
+    let values = JULIAN_DAYS.map(|day| Int96::from(vec![1_000, 0, day]));
+    column.typed::<Int96Type>().write_batch(&values, None, None).unwrap();
+    column.close().unwrap();
+    group.close().unwrap();
+    writer.close().unwrap();
+    let expected = ["9999-12-31", "0001-01-01", "1970-01-02"].map(|day| format!("{day}T00:00:00.000001Z"));
+    assert_eq!(records(&files(&path)[0]), expected);
 }

@@ -2,6 +2,7 @@
 
 use super::Fixture;
 use anyhow::{Result, ensure};
+use serde_json::{Value, json};
 use tidemark_integration::cluster::run_test;
 
 impl Fixture {
@@ -196,6 +197,93 @@ async fn every_form_of_export_is_imported() {
             ensure!(copy == expected, "{form} gave {copy}, not {expected}");
         }
         Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exported_text_that_spells_a_number_comes_back_as_text() {
+    run_test(async {
+        let fixture = Fixture::start().await?;
+        let family = "m:type=float64,auto-types=true,type.version=string,type.count=int64";
+        fixture.ok(&format!("table create t --family {family}")).await?;
+        let lines = "a count=2i,level=0.5,version=\"1.10\" 1714557600000000000\n\
+                     b count=7i,level=1.5,version=\"2\" 1714557600000000000\n\
+                     c count=\"1.10\",level=\"007\" 1714557600000000000\n";
+        fixture.import("t", lines, "", 0, &[]).await?;
+        let values = async |table: &str| -> Result<Vec<Value>> {
+            let cells: Vec<Value> = serde_json::from_str(&fixture.ok(&format!("scan {table} --output json")).await?)?;
+            Ok(cells.iter().map(|cell| cell["value"].clone()).collect())
+        };
+        let expected = values("t").await?;
+        ensure!(
+            json!(expected) == json!([2, 0.5, "1.10", 7, 1.5, "2", "1.10", "007"]),
+            "{expected:?}"
+        );
+        for (number, form) in [
+            "csv",
+            "jsonl",
+            "parquet",
+            "csv --wide",
+            "jsonl --wide",
+            "parquet --wide",
+        ]
+        .iter()
+        .enumerate()
+        {
+            let target = format!("{}/{number}.{form}", fixture.cluster.world.root().display());
+            fixture.ok(&format!("export t --to {target}")).await?;
+            let file = target.trim_end_matches(" --wide");
+            fixture
+                .ok(&format!("import {file} --table copy{number} --create"))
+                .await?;
+            let found = values(&format!("copy{number}")).await?;
+            ensure!(found == expected, "{form}: {found:?}");
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_registry_is_resumed_and_does_not_wake_silent_devices() {
+    run_test(async {
+        let fixture = Fixture::start().await?;
+        let readings = "time,row,pressure,meta:site\n2026-03-01T00:00:00Z,pump-1,4.2,oslo\n";
+        fixture.import("fleet", readings, "", 0, &[]).await?;
+        let registry = "device,site,model\npump-1,rome,P100\npump-2,pune\npump-3,oslo,P300\npump-4,oslo,P400\n";
+        let flags = "--row {device} --family meta";
+        fixture.import("fleet", registry, flags, 5, &["line 3"]).await?;
+        let fixed = registry.replace("pune", "pune,P200");
+        fixture
+            .import("fleet", fixed, &format!("{flags} --resume"), 0, &["no time column"])
+            .await?;
+        let silent = fixture
+            .ok("state fleet --silent-since -1h --column meta:site --output json")
+            .await?;
+        let silent: Vec<Value> = serde_json::from_str(&silent)?;
+        ensure!(
+            silent.len() == 4 && silent[0].to_string().contains("rome"),
+            "{silent:?}"
+        );
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_pass_through_the_repeated_hour_is_never_stored() {
+    run_test(async {
+        let fixture = Fixture::start().await?;
+        let text = "time,kwh\n2023-10-29 01:30,4\n2023-10-29 02:00,5\n2023-10-29 02:30,6\n";
+        let flags = "--timezone Europe/Berlin";
+        fixture.import("meter", text, flags, 2, &["occurs twice"]).await?;
+        ensure!(!fixture.ok("table list").await?.contains("meter"));
+        let flags = format!("{flags} --on-error skip");
+        fixture.import("meter", text, &flags, 5, &["skipped 2 records"]).await?;
+        fixture
+            .expect_exported("meter", &["meter,m,kwh,2023-10-28T23:30:00Z,4.0"])
+            .await
     })
     .await;
 }

@@ -6,6 +6,8 @@
 mod collisions;
 mod encode;
 mod progress;
+#[cfg(test)]
+mod tests;
 
 pub(super) use self::progress::Totals;
 

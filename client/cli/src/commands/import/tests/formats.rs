@@ -61,3 +61,59 @@ fn a_file_name_does_not_stand_for_a_primary_key() {
     let (_, mut source) = open(text.as_bytes(), &["--mapping", "debezium", "--row", "{id}"]).unwrap();
     assert!(source.next(&mut Record::default()).unwrap() && source.routine_messages() == 1);
 }
+
+#[test]
+fn an_array_on_one_line_is_read_in_pieces() {
+    let note = "], {".repeat(500);
+    let element = |at| format!(r#"{{"row":"r{at}","time":"2024-05-01T10:00:00Z","a":{at},"note":"\"{note}"}}"#);
+    let elements: Vec<String> = (0..400).map(element).collect();
+    let array = format!("[{}]", elements.join(", "));
+    let mut lines = open_text(Box::new(Cursor::new(array.clone())), None).unwrap();
+    assert!(lines.next().unwrap().unwrap().text.len() < array.len() / 2);
+    let expected = read(elements.join("\n"), &[]);
+    assert!(expected.len() == 800 && read(&array, &[]) == expected);
+    let truncated = read(&array[..array.len() - 1], &[]);
+    assert!(truncated.last().unwrap().contains("before its JSON array is closed"));
+}
+
+#[test]
+fn a_flag_that_the_format_would_ignore_is_an_error() {
+    let json = "{\"time\":\"2024-05-01T10:00:00Z\",\"a\":1}\n";
+    let points = "m a=1 1714557600000000000\n";
+    let influx = "name,tags,time,a\nm,,1714557600000000000,1\n";
+    let csv = "time,a\n2024-05-01,1\n";
+    let export = "row,timestamp,m:a\nr,2024-05-01T10:00:00Z,1\n";
+    for (text, flag) in [
+        (json, "--decimal=,"),
+        (json, "--no-header"),
+        (json, "--comment=%"),
+        (points, "--names=a"),
+        (points, "--timezone=UTC"),
+        (points, "--literal"),
+        (influx, "--thousands=,"),
+        (influx, "--record-time"),
+        (csv, "--records=a"),
+        (csv, "--unquote=a"),
+        (export, "--decimal=,"),
+    ] {
+        assert!(open(text.as_bytes(), &[]).is_ok(), "{text}");
+        let error = open(text.as_bytes(), &[flag]).err().expect("the flag is refused");
+        let name = flag.split('=').next().unwrap();
+        assert!(error.is_usage() && error.to_string().contains(name), "{flag}: {error}");
+    }
+}
+
+#[test]
+fn a_tag_can_become_an_attribute() {
+    for text in [
+        "ups,id=u1,site=oslo load=20 1714557600000000000\n",
+        "name,tags,time,load\nups,\"id=u1,site=oslo\",1714557600000000000,20\n",
+    ] {
+        let mut lines = read(text, &["--row", "{id}", "--rename", "site=m:place"]);
+        lines.sort();
+        assert_lines(
+            &lines,
+            &["u1 2024-05-01T10:00:00Z load=20", "u1 2024-05-01T10:00:00Z place=oslo"],
+        );
+    }
+}

@@ -1,7 +1,9 @@
 //! Tests of reading files, from their bytes to typed cells.
 
+mod clocks;
 mod formats;
 mod properties;
+mod rows;
 mod text;
 mod times;
 mod values;

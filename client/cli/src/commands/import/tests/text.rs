@@ -114,3 +114,41 @@ fn a_real_delimiter_wins_over_whitespace() {
     assert_eq!(read("time v\n2024-01-05 1,5\n2024-01-06 2,0\n", &[])[0], TWO[0]);
     assert_asks("date T,in\n2024-01-05 1,5\n2024-01-06 2,5\n", "--delimiter ,");
 }
+
+#[test]
+fn names_that_look_like_numbers_or_times_are_a_header() {
+    for time in ["Timestamp", "Zeitpunkt"] {
+        for [first, second] in [
+            ["Temp (S/N: 40011223)", "RH (S/N: 40011223)"],
+            ["1.8.0", "2.8.0"],
+            ["1-0:1.8.0", "1-0:2.8.0"],
+            ["192.0.2.5", "192.0.2.6"],
+            ["21-TT-1001", "21-PT-1002"],
+        ] {
+            let text =
+                format!("Plot 7\n{time},{first},{second}\n2026-03-14 08:00:00,20.5,41\n2026-03-14 08:15:00,21,\n");
+            let expected = [format!("{first}=20.5"), format!("{second}=41"), format!("{first}=21")];
+            assert_lines(&read(&text, &[]), &expected.each_ref().map(String::as_str));
+        }
+    }
+}
+
+#[test]
+fn a_record_with_too_many_fields_is_refused() {
+    let commas = ",".repeat(300_000);
+    let error = format!("{:?}", open(commas.as_bytes(), &["--delimiter", ","]).err());
+    assert!(error.contains("limit of 100000 fields"), "{error}");
+    let text = format!("time,v\n2024-01-05,1.5\n{commas}\n2024-01-06,2\n");
+    let lines = read(text, &["--delimiter", ","]);
+    assert_lines(&lines, &[TWO[0], "line 3: a record has more than the limit", TWO[1]]);
+}
+
+#[test]
+fn a_line_beyond_the_limit_is_refused() {
+    let mut lines = open_text(Box::new(std::io::repeat(b'a')), None).unwrap();
+    let error = format!("{:?}", lines.next().err());
+    assert!(
+        error.contains("limit of 48 MiB") && !error.contains("intact"),
+        "{error}"
+    );
+}

@@ -216,3 +216,23 @@ fn an_exported_version_number_stays_text_beside_numbers() {
     assert!(family.types.is_automatic && family.types.of(b"fw") == ValueType::String);
     assert_lines(&read_into(family, &export, &[]), &["fw=1.10", "fw=2.5", "fw=7"]);
 }
+
+#[test]
+fn the_minus_signs_of_spreadsheets_make_numbers() {
+    for negative in [
+        "\u{2212}0,5",
+        "\u{2013}0,5",
+        "\u{ff0d}0.5",
+        "0,5-",
+        "\u{2212}5E\u{2212}1",
+    ] {
+        let text = file(&["1", negative]);
+        let family = inferred(&text, &[]).unwrap().remove(0);
+        assert_lines(&read_into(family, &text, &[]), &["v=1.0", "v=-0.5"]);
+    }
+    assert!(read(file(&["\u{2212}999"]), &["--missing", "-999"]).is_empty());
+    assert_lines(
+        &read(file(&["a\u{2013}b", "1\u{2013}2"]), &[]),
+        &["v=a\u{2013}b", "v=1\u{2013}2"],
+    );
+}
