@@ -99,6 +99,16 @@ impl ClockMonitor {
             region_nodes: region.nodes,
         };
         let Comparison { trusted, verified } = compare(&own, &offsets_ms);
+        let mut certain_ms = Vec::new();
+        for other in steady.clone() {
+            certain_ms.push(certain_offset_ms(other.time.ahead_of_ms(wall), other.round_trip));
+        }
+        if trusted.contains(&self.node) && is_contradicted(&certain_ms, region.nodes) {
+            self.distrust(&format!(
+                "this node's clock is more than {MAX_SKEW_MS} ms from most of the region's clocks"
+            ));
+            return steady.map(|other| other.node).collect();
+        }
         if verified {
             self.verified_at = Some(wall);
         }
@@ -183,6 +193,21 @@ fn compare(own: &OwnClock, offsets_ms: &BTreeMap<NodeId, i64>) -> Comparison {
         trusted: trusted.collect(),
         verified: false,
     }
+}
+
+/// The part of a measured offset that the round trip cannot explain.
+pub(crate) fn certain_offset_ms(measured_ms: i64, round_trip: Duration) -> i64 {
+    let error_ms = round_trip.as_millis() as i64 / 2;
+    measured_ms - measured_ms.clamp(-error_ms, error_ms)
+}
+
+/// True if a majority of the region's clocks is certainly too far ahead, or too far behind. A reading that is too slow
+/// to verify a clock can still prove it wrong.
+fn is_contradicted(certain_ms: &[i64], region_nodes: usize) -> bool {
+    let skew_ms = MAX_SKEW_MS as i64;
+    let ahead = certain_ms.iter().filter(|offset| **offset > skew_ms).count();
+    let behind = certain_ms.iter().filter(|offset| **offset < -skew_ms).count();
+    ahead.max(behind) * 2 > region_nodes
 }
 
 /// Explains to the operator why this node's clock is suspect.
@@ -273,6 +298,21 @@ mod tests {
         let trusts_itself = |jumped_ms| compared(jumped_ms, 2, &[0, 60_000]).trusted.contains(&NodeId(1));
         assert!(trusts_itself(None) && trusts_itself(Some(0)));
         assert!(!trusts_itself(Some(60_000)));
+    }
+
+    #[test]
+    fn slow_readings_can_prove_a_clock_wrong() {
+        let is_wrong = |measured_ms: [i64; 2]| {
+            let certain_ms = measured_ms.map(|ms| certain_offset_ms(ms, Duration::from_millis(800)));
+            is_contradicted(&certain_ms, 3)
+        };
+        assert!(is_wrong([651, 5_000]) && is_wrong([-651, -5_000]));
+        assert!(!is_wrong([650, 650]), "the round trip may explain it");
+        assert!(
+            !is_wrong([0, 5_000]) && !is_wrong([-5_000, 5_000]),
+            "the others are wrong"
+        );
+        assert!(!is_contradicted(&[5_000], 2), "no majority");
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //!     own clock not trusted  -> transfer all leaderships away
 //! ```
 
-use crate::clock_trust::{ClockMonitor, NodeClock, Region};
+use crate::clock_trust::{ClockMonitor, NodeClock, Region, certain_offset_ms};
 use crate::leader_balance::{LeaderBalancer, evacuation_target, ships_as_well};
 use crate::region::{Pong, RegionState};
 use crate::registry::TabletRegistry;
@@ -238,10 +238,7 @@ impl Liveness {
 
 /// How far `own` is ahead of the median of all clocks. A slow ping widens the error, and so never shows as an offset.
 fn offset_from_median_ms(own: ClockAnchor, others: &[NodeClock]) -> i64 {
-    let certain = |other: &NodeClock| {
-        let (measured, error) = (own.ahead_of_ms(other.time), other.round_trip.as_millis() as i64 / 2);
-        measured - measured.clamp(-error, error)
-    };
+    let certain = |other: &NodeClock| certain_offset_ms(own.ahead_of_ms(other.time), other.round_trip);
     let mut offsets: Vec<i64> = others.iter().map(certain).chain([0]).collect();
     offsets.sort_unstable();
     offsets[offsets.len() / 2]
