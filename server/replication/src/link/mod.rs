@@ -8,6 +8,7 @@ pub(crate) mod follow;
 pub(crate) mod location;
 pub(crate) mod mesh;
 pub(crate) mod monitor;
+mod peer_delay;
 pub(crate) mod retention;
 pub(crate) mod rollback;
 pub(crate) mod round;

@@ -56,7 +56,9 @@ pub(crate) struct Monitor {
     responses: Mutex<BTreeMap<String, Response>>,
     /// The peers whose latest request has succeeded, and when it ended.
     responding: Mutex<BTreeMap<String, Duration>>,
-    clock: SharedClock,
+    /// See [`Monitor::peer_slack`].
+    pub(super) delays: Mutex<BTreeMap<String, Duration>>,
+    pub(super) clock: SharedClock,
 }
 
 impl Monitor {
@@ -77,6 +79,7 @@ impl Monitor {
             requests: AtomicU64::new(0),
             responses: Mutex::default(),
             responding: Mutex::default(),
+            delays: Mutex::default(),
             clock,
         }
     }
@@ -95,6 +98,7 @@ impl Monitor {
             () = self.follow_changes() => {}
             () = polling => {}
             () = self.learn_versions() => {}
+            () = self.measure_delays() => {}
         }
     }
 
@@ -244,7 +248,7 @@ impl Monitor {
         responded.is_some_and(|at| self.clock.monotonic() < at + POLL_INTERVAL + REFRESH_TIMEOUT)
     }
 
-    /// Returns the peers that responded in time.
+    /// Returns the peers that responded within `timeout` and their slack.
     pub(crate) async fn ask_all(
         &self,
         view: &CatalogView,
@@ -257,6 +261,7 @@ impl Monitor {
         }
         let peers = peers.into_iter().filter_map(|name| view.peers.get(name));
         let requests = peers.map(|peer| async move {
+            let timeout = timeout + self.peer_slack(&peer.name);
             let responded = tokio::time::timeout(timeout, self.ask(view, peer, linearizable)).await;
             if responded == Ok(true) {
                 self.responding.lock().insert(peer.name.clone(), self.clock.monotonic())

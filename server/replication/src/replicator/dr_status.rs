@@ -254,13 +254,11 @@ impl Replicator {
         });
         let link = self.inner.admin.peers.link(peer);
         let ask = |lane| link.call_on_lane(lane, RegionIdentity::of(view), call.clone());
+        let limit = self.inner.catalog.allow_for_delay(PEER_TIMEOUT) + self.inner.monitor.peer_slack(&peer.name);
         if ask_all {
             let mut calls = Vec::new();
             for lane in 0..HEDGE_LANES {
-                calls.push(receive_facts(
-                    self.inner.catalog.allow_for_delay(PEER_TIMEOUT),
-                    ask(lane),
-                ));
+                calls.push(receive_facts(limit, ask(lane)));
             }
             let best = join_all(calls).await.into_iter().min_by_key(severity);
             return best.unwrap_or_else(|| Err(timed_out()));
@@ -273,7 +271,7 @@ impl Replicator {
             let attempts = std::iter::once(first).chain((1..HEDGE_LANES).map(ask));
             select_ok(attempts).await.map(|(response, _)| response)
         };
-        receive_facts(self.inner.catalog.allow_for_delay(PEER_TIMEOUT), hedged).await
+        receive_facts(limit, hedged).await
     }
 }
 

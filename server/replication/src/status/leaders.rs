@@ -110,7 +110,7 @@ impl Leaders {
         LeaderSample { at, at_ms, leaders }
     }
 
-    /// A sample in which each leader without a lease has asked its quorum. Takes a fraction of a second at most.
+    /// A sample in which each leader without a lease has asked its quorum. Takes about a round trip.
     pub(crate) async fn confirm(&self) -> LeaderSample {
         let mut sample = self.sample();
         let doubtful = sample.leaders.values_mut().filter(|one| !one.unconfirmed.is_zero());
