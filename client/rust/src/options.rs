@@ -111,6 +111,8 @@ pub struct ClientOptions {
     pub(crate) failover_stalled_after: Duration,
     pub(crate) failback_after: Duration,
     pub(crate) failback_lag: Duration,
+    /// Replaces `failback_lag` once the lag has long stayed between the two.
+    pub(crate) overdue_failback_lag: Duration,
     pub(crate) retry: RetryPolicy,
     pub(crate) connections_per_node: usize,
     pub(crate) allow_stale: bool,
@@ -136,6 +138,7 @@ impl ClientOptions {
                 failover_stalled_after: Duration::from_secs(6),
                 failback_after: Duration::from_secs(10),
                 failback_lag: Duration::from_secs(1),
+                overdue_failback_lag: Duration::from_secs(5),
                 retry: RetryPolicy::default(),
                 connections_per_node: 1,
                 allow_stale: false,
@@ -292,11 +295,12 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// The maximum replication lag at which the client fails back. Default: 1 s; range: 10 ms to 24 h.
+    /// The maximum replication lag at which the client fails back. Range: 10 ms to 24 h. The default is 1 s, and 5 s
+    /// once the lag has stayed below that for a minute, because the lag of a slow link never falls to 1 s.
     ///
-    /// Before it fails back, the client pauses its writes for up to about two seconds until they have all been
-    /// replicated, so it reads its own writes. Other clients' most recent writes, up to this lag, may be missing just
-    /// after failback. An increment made then does not include them.
+    /// Before it fails back, the client pauses its writes until they have all been replicated, so it reads its own
+    /// writes. The pause lasts up to about two seconds, or longer on a slow link. Other clients' most recent writes,
+    /// up to this lag, may be missing just after failback. An increment made then does not include them.
     ///
     /// Only tables that this client has used and that are replicated to the preferred region count. While lag delays
     /// failback, the client logs a warning once a minute.
@@ -305,6 +309,7 @@ impl ClientOptionsBuilder {
     /// another one first.
     pub fn failback_lag(mut self, duration: Duration) -> Self {
         self.options.failback_lag = duration;
+        self.options.overdue_failback_lag = duration;
         self
     }
 

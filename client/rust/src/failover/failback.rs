@@ -15,6 +15,7 @@ use crate::error::Failure;
 use crate::failover::state::Event;
 use crate::rpc::retry::jitter;
 use crate::rpc::shared::Shared;
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 use tidemark_base::backoff::with_jitter;
@@ -27,20 +28,50 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The timeout of a status request. The region itself waits two seconds for an unresponsive node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long writes may be paused, in addition to the time that a status request takes.
+/// A lag that has stayed small for this long is the link's own, and no backlog.
+const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+/// How long writes may be paused on a fast link; see [`pause_max`].
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The polling interval while writes are paused.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum interval between warnings about what blocks failback.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Since when the lag towards each region has been within `overdue_failback_lag`.
+#[derive(Default)]
+struct SmallLags(BTreeMap<usize, Instant>);
+
+impl SmallLags {
+    /// Records the links' status, and returns the lag at which the region counts as caught up.
+    fn lag_max(&mut self, shared: &Shared, links: &[LinkStatus], region: usize) -> Duration {
+        let is_small = lag(shared, links, region, shared.options.overdue_failback_lag).is_ok();
+        if self.is_overdue(region, is_small, Instant::now()) {
+            shared.options.overdue_failback_lag
+        } else {
+            shared.options.failback_lag
+        }
+    }
+
+    fn is_overdue(&mut self, region: usize, is_small: bool, now: Instant) -> bool {
+        if !is_small {
+            self.0.remove(&region);
+            return false;
+        }
+        now >= *self.0.entry(region).or_insert(now) + OVERDUE_AFTER
+    }
+}
+
 /// Polls until the client is dropped.
 pub(crate) async fn run(client: Weak<Shared>) {
     let mut interval = POLL_INTERVAL;
     let mut warned_at: Option<Instant> = None;
+    let mut small_lags = SmallLags::default();
     while let Some(shared) = client.upgrade() {
-        let blocker = try_failback(&shared).await;
-        let blocker = blocker.or(try_readmit(&shared).await);
+        let blocker = try_failback(&shared, &mut small_lags).await;
+        let blocker = blocker.or(try_readmit(&shared, &mut small_lags).await);
+        if blocker.is_none() {
+            small_lags.0.clear();
+        }
         drop(shared);
         let next = match &blocker {
             None => POLL_INTERVAL,
@@ -57,7 +88,7 @@ pub(crate) async fn run(client: Weak<Shared>) {
 
 /// Fails back if a preferred region is healthy and has caught up. Returns the reason if healthy candidates exist but
 /// none has caught up.
-async fn try_failback(shared: &Shared) -> Option<String> {
+async fn try_failback(shared: &Shared, small_lags: &mut SmallLags) -> Option<String> {
     let (active, candidates) = shared.read_failover(|failover, now| (failover.active(), failover.healthy_again(now)));
     if candidates.is_empty() {
         return None;
@@ -69,11 +100,12 @@ async fn try_failback(shared: &Shared) -> Option<String> {
     };
     let mut blocker = None;
     for region in candidates {
-        match lag(shared, &links, region) {
+        let lag_max = small_lags.lag_max(shared, &links, region);
+        match lag(shared, &links, region, lag_max) {
             Ok(lag) => {
-                let until = Instant::now() + PAUSE_MAX + requested_at.elapsed();
+                let until = Instant::now() + pause_max(lag, requested_at.elapsed());
                 shared.update_failover(|failover, _| failover.pause_writes(Some(until)));
-                let switched = tokio::time::timeout_at(until, switch(shared, active, region, lag)).await;
+                let switched = tokio::time::timeout_at(until, switch(shared, active, region, lag, lag_max)).await;
                 shared.update_failover(|failover, _| failover.pause_writes(None));
                 let too_slow = "this client's last writes were not replicated while it paused writing";
                 return switched.unwrap_or_else(|_| Err(too_slow.to_owned())).err();
@@ -84,9 +116,15 @@ async fn try_failback(shared: &Shared) -> Option<String> {
     blocker
 }
 
+/// How long writes may be paused. The writes in flight must end and be replicated, and a status request or two must
+/// show that. On a slow link, each of these takes about as long as the lag or the last status request.
+fn pause_max(lag: Duration, status_time: Duration) -> Duration {
+    PAUSE_MAX + 2 * (lag.saturating_sub(PAUSE_MAX / 2) + status_time)
+}
+
 /// Returns their weighted share of rows to the regions that are healthy and have caught up. Returns the reason if a
 /// healthy one has not.
-async fn try_readmit(shared: &Shared) -> Option<String> {
+async fn try_readmit(shared: &Shared, small_lags: &mut SmallLags) -> Option<String> {
     let (active, recovered) = shared.read_failover(|failover, now| (failover.active(), failover.recovered(now)));
     if recovered.is_empty() || !shared.has_weights() {
         return None;
@@ -97,7 +135,8 @@ async fn try_readmit(shared: &Shared) -> Option<String> {
     };
     let mut blocker = None;
     for region in recovered {
-        match lag(shared, &links, region) {
+        let lag_max = small_lags.lag_max(shared, &links, region);
+        match lag(shared, &links, region, lag_max) {
             Ok(_) => shared.update_failover(|failover, _| failover.readmit(region)),
             Err(behind) => blocker = Some(behind),
         }
@@ -107,7 +146,13 @@ async fn try_readmit(shared: &Shared) -> Option<String> {
 
 /// With writes paused, waits until `region` has those that were sent to `active`, and fails back to it. The caller
 /// applies the timeout.
-async fn switch(shared: &Shared, active: usize, region: usize, mut last_lag: Duration) -> Result<(), String> {
+async fn switch(
+    shared: &Shared,
+    active: usize,
+    region: usize,
+    mut last_lag: Duration,
+    lag_max: Duration,
+) -> Result<(), String> {
     let through = loop {
         match shared.read_failover(|failover, _| failover.last_write(active)) {
             Some(through) => break through,
@@ -120,7 +165,7 @@ async fn switch(shared: &Shared, active: usize, region: usize, mut last_lag: Dur
             let likely = written_at + last_lag.min(PAUSE_MAX / 2);
             tokio::time::sleep_until(likely.max(Instant::now()) + PAUSED_POLL_INTERVAL).await;
             let age = written_at.elapsed();
-            last_lag = lag(shared, &links(shared, active).await?, region)?;
+            last_lag = lag(shared, &links(shared, active).await?, region, lag_max)?;
             // The lag is the age of the oldest write that has not been replicated, in whole milliseconds.
             if last_lag.as_millis() < age.as_millis() {
                 break;
@@ -132,7 +177,7 @@ async fn switch(shared: &Shared, active: usize, region: usize, mut last_lag: Dur
 }
 
 /// The highest lag of the tables in use towards `region`, or a description of a link that has not caught up.
-fn lag(shared: &Shared, links: &[LinkStatus], region: usize) -> Result<Duration, String> {
+fn lag(shared: &Shared, links: &[LinkStatus], region: usize, lag_max: Duration) -> Result<Duration, String> {
     let name = shared.regions[region].name();
     let tables = shared.tables_in_use();
     let mut highest_ms = 0;
@@ -141,7 +186,7 @@ fn lag(shared: &Shared, links: &[LinkStatus], region: usize) -> Result<Duration,
         .filter(|link| *link.peer == *name && tables.contains(&link.table))
     {
         let (table, state, lag_ms, cause) = (&link.table, link.state(), link.lag_ms, &link.cause);
-        if !link.has_caught_up(shared.options.failback_lag) {
+        if !link.has_caught_up(lag_max) {
             return Err(format!(
                 "replication of table {table} to {name} is {state} with a lag of {lag_ms} ms; {cause}"
             ));
@@ -160,4 +205,21 @@ async fn links(shared: &Shared, region: usize) -> Result<Vec<LinkStatus>, String
     let rpc = async { Ok(replication.replication_status(request).await?.into_inner()) };
     let response = target.with_timeout(rpc).await.map_err(unknown)?;
     Ok(response.links)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lag_that_has_stayed_small_is_accepted() {
+        let start = Instant::now();
+        let mut lags = SmallLags::default();
+        assert!(!lags.is_overdue(0, false, start));
+        assert!(!lags.is_overdue(0, true, start + OVERDUE_AFTER), "the end of a backlog");
+        assert!(lags.is_overdue(0, true, start + 2 * OVERDUE_AFTER));
+        assert!(!lags.is_overdue(1, true, start + 2 * OVERDUE_AFTER), "another region");
+        assert!(!lags.is_overdue(0, false, start + 3 * OVERDUE_AFTER));
+        assert!(!lags.is_overdue(0, true, start + 4 * OVERDUE_AFTER), "a new backlog");
+    }
 }
