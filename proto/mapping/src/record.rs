@@ -14,10 +14,7 @@ const NULL_NAMES_BYTES_MAX: usize = 16 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notation {
     /// Delimited text, with the file's decimal mark and no escapes.
-    Local {
-        /// `--literal`.
-        is_literal: bool,
-    },
+    Local,
     /// The text has a decimal point and no escapes.
     Plain,
     /// The text is as `export` writes it: strings and untyped values are escaped, unless `--literal` is given.

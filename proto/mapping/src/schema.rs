@@ -219,7 +219,7 @@ pub fn is_not_available(text: &str) -> bool {
 /// The reading's text, with a decimal point if it is a number.
 pub fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result<Cow<'a, str>> {
     match reading.notation {
-        Notation::Local { .. } => numbers.normalize(reading.text),
+        Notation::Local => numbers.normalize(reading.text),
         _ => Ok(Cow::Borrowed(reading.text)),
     }
 }

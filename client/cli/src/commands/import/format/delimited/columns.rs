@@ -5,6 +5,7 @@ use crate::commands::import::format::devices::{self, Sampled};
 use crate::commands::import::options::{ReadOptions, ask, excerpt};
 use crate::failure::{Failure, Result};
 use std::collections::HashSet;
+use tidemark_base::names::check_name;
 use tidemark_mapping::export::{check_not_review_list, exported_column};
 use tidemark_mapping::row_key::Template;
 use tidemark_mapping::time::{Time, TimeReader, find_time_columns, has_time_names, may_hold_time};
@@ -178,9 +179,8 @@ impl Columns {
 
 /// Whether a name is `FAMILY:QUALIFIER`, unlike `Temp (S/N: 4001)`.
 pub(super) fn has_family(name: &str) -> bool {
-    let is_name = |family: &str| family.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     name.split_once(':')
-        .is_some_and(|(family, _)| !family.is_empty() && is_name(family))
+        .is_some_and(|(family, _)| check_name("family", family).is_ok())
 }
 
 fn find_time(names: &[String], sample: &[Vec<String>], form: Form, options: &ReadOptions) -> Result<Vec<usize>> {

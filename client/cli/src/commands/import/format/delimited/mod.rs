@@ -172,12 +172,13 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         notes.push("there is no header, so the columns are column1, column2, ...; name them with --names".to_owned());
     }
     let description = format!("delimited by {}, {}", shape.delimiter, columns.describe_time());
-    let notation = match (is_export, options.literal) {
-        (true, is_literal) => Notation::Exported {
-            is_literal,
+    let notation = if is_export {
+        Notation::Exported {
+            is_literal: options.literal,
             is_string: false,
-        },
-        (false, is_literal) => Notation::Local { is_literal },
+        }
+    } else {
+        Notation::Local
     };
     Ok(Opened {
         header: long.is_none().then(|| columns.header()),
@@ -295,7 +296,7 @@ impl Format for Delimited {
         let is_escaped = notation.is_escaped();
         record.is_exported = self.body.is_export;
         let field = |at: usize| match notation {
-            Notation::Local { .. } => splitter.get(at).trim(),
+            Notation::Local => splitter.get(at).trim(),
             _ => splitter.get(at),
         };
         let mut row_fields = columns.row_fields.iter();
@@ -320,7 +321,7 @@ impl Format for Delimited {
                 continue;
             }
             if column.family.is_empty() && record.is_exported {
-                record.push("", &column.name, text.trim(), Notation::Local { is_literal: true });
+                record.push("", &column.name, text.trim(), Notation::Local);
             } else {
                 record.push(&column.family, &column.name, text, notation);
             }
