@@ -12,6 +12,8 @@ JAVA_VERSION=25
 MAVEN_VERSION=3.10.3
 NODE_VERSION=26
 GCC_VERSION=16
+# The tests of client/python need no connectorx, so they run on the latest Python.
+PACKAGE_PYTHON_VERSION=3.15
 # Spark 3.5 supports no later Python.
 SPARK3_PYTHON_VERSION=3.11
 # For `./x dist` and `./x interop helm`, unless helm is on the PATH.
