@@ -17,6 +17,7 @@ const THAI_ROW: &str = "ปั๊มน้ำ-1";
 
 pub(super) async fn under_write_load(browser: &Browser, url: &str, east: &Client) -> Result<()> {
     write_silent_device(east).await?;
+    write_pumps(east).await?;
     let checks = async {
         keyboard_and_history(browser, url).await?;
         silent_device(browser, url).await?;
@@ -40,13 +41,17 @@ async fn write_for_ever(east: &Client) -> Result<()> {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let mut rows = Vec::new();
-        for number in 100..160 {
-            let row = RowMutation::new(format!("pump-{number}")).put("m", "flow", Timestamp::now(), 65.05);
-            rows.push(row.put("m", "temperature", Timestamp::now(), 21.5));
-        }
-        write(east, &rows).await?;
+        write_pumps(east).await?;
     }
+}
+
+async fn write_pumps(east: &Client) -> Result<()> {
+    let mut rows = Vec::new();
+    for number in 100..160 {
+        let row = RowMutation::new(format!("pump-{number}")).put("m", "flow", Timestamp::now(), 65.05);
+        rows.push(row.put("m", "temperature", Timestamp::now(), 21.5));
+    }
+    write(east, &rows).await
 }
 
 /// Two hours of latitudes that end three days ago, in a column behind a hundred others.
