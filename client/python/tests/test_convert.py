@@ -51,6 +51,12 @@ def test_ambiguous_arguments_are_rejected(arguments):
         tidemark.connect().table("t").scan(**arguments)
 
 
+def test_two_values_of_one_attribute_must_be_a_list():
+    assert len(convert.attributes([("site", "in", ["oslo", "rome"]), ("site", "!=", "rome"), ("floor", "=", 1)])) == 3
+    with pytest.raises(ValueError, match="one list"):
+        convert.attributes([("site", "=", "oslo"), ("site", "=", "rome")])
+
+
 def test_a_token_is_not_sent_in_plaintext():
     with pytest.raises(ValueError, match="without TLS"):
         tidemark.connect("example.com:7311", token="secret")

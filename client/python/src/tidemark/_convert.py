@@ -163,7 +163,12 @@ def attributes(entries: Mapping[str, Any] | Iterable[Condition]) -> list[dict[st
             raise ValueError('`attributes` is a dict such as {"meta:site": "oslo"}, or a list of (column, op, value)')
         column, op, value = entry
         values = several(value) if isinstance(value, Iterable) else [value]
-        conditions.append({"column": column, "op": "=" if op == "in" else op, "values": list(map(_operand, values))})
+        if op in ("=", "in"):
+            # The command line reads them as alternatives. Here both would have to hold, which selects nothing.
+            if any(earlier["column"] == column and earlier["op"] == "=" for earlier in conditions):
+                raise ValueError(f"{column} has two conditions with = or in; give its allowed values as one list")
+            op = "="
+        conditions.append({"column": column, "op": op, "values": list(map(_operand, values))})
     return conditions
 
 
