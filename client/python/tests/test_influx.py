@@ -269,3 +269,29 @@ def test_tokens_and_certificates_need_the_grant(start_node: Callable[..., Node],
     assert failure(url, line, ssl_ca_cert=ca, token=writer)[0] == 401
     stored = cli(node, "scan", "t")
     assert "by-token" in stored and "by-cert" in stored and "denied" not in stored
+
+
+def test_telegraf_keeps_a_batch_for_a_missing_table(server: Node, address: str) -> None:
+    for path, agent in [("/write?db=missing", "curl"), ("/api/v2/write?bucket=missing", "Telegraf/1.40")]:
+        connection = http.client.HTTPConnection(address, timeout=LIMIT)
+        connection.request("POST", path, "a v=1", {"User-Agent": agent})
+        response = connection.getresponse()
+        assert (response.status, json.loads(response.read())["code"]) == (503, "not found")
+        connection.close()
+
+
+def test_a_tag_becomes_an_attribute_and_a_wrong_name_is_shown(server: Node, address: str) -> None:
+    cli(server, "table", "create", "ups", "--family", "m:type=float64,default=true", "--family", "meta:type=string")
+    connection = http.client.HTTPConnection(address, timeout=LIMIT)
+    path = "/api/v2/write?bucket=ups&precision=s&row={serial}&rename=site=meta:site&exclude=laod"
+    connection.request("POST", path, f"ups,serial=u1,site=oslo load=20 {SECONDS}")
+    response = connection.getresponse()
+    assert (response.status, response.getheader("Tidemark-Unmatched")) == (204, "exclude laod")
+    connection.close()
+    assert "u1" in cli(server, "state", "ups", "--attribute", "meta:site=oslo")
+
+
+def test_many_small_json_messages_fit_into_one_request(server: Node, address: str) -> None:
+    messages = [{"id": n % 100, "ts": SECONDS + n, "v": 1} for n in range(40_000)]
+    assert post(address, json.dumps(messages).encode(), query="precision=s&row={id}") == 204
+    assert len(records(server)) == len(messages)

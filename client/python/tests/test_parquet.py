@@ -231,9 +231,9 @@ def test_a_selected_column_must_occur_in_the_input(node: Node, source: str, tmp_
     cli(node, "export", source, "--to", tmp_path / name)
     command = ["import", tmp_path / name, "--table", source, "--columns"]
     cli(node, *command, "m:starts,state")
-    for columns, expected in [("typo", 2), ("starts,typo", 5)]:
+    for columns in ["typo", "starts,typo"]:
         code, message = failure(node, *command, columns)
-        assert code == expected and "no record has a reading of typo" in message, message
+        assert code == 2 and "no column matches --columns typo" in message, message
 
 
 def test_parquet_is_not_gzipped(node: Node, source: str, tmp_path: Path) -> None:
