@@ -19,7 +19,7 @@ pub async fn oldest_micros(client: &Client, table: &TableInfo, rows: &RowRange) 
             continue;
         };
         let mut span = expired..now;
-        // A search that ends early leaves a lower bound, with which the backfill reports too much rather than too little.
+        // A search that ends early leaves a lower bound, with which the backfill may report too much.
         let search = tokio::time::timeout(OLDEST_TIMEOUT, narrow(&reader, rows, &family.name, &mut span)).await;
         if !matches!(search, Ok(Ok(false))) {
             oldest.insert(family.name.clone(), span.start);
