@@ -91,6 +91,13 @@ struct HostInner {
     rng_source: RngSource,
 }
 
+impl Drop for HostInner {
+    /// A [`Group`] may outlive its host, and would keep the heartbeats going.
+    fn drop(&mut self) {
+        self.liveness.set_targets(BTreeSet::new());
+    }
+}
+
 #[derive(Default)]
 struct Groups {
     running: BTreeMap<GroupId, Group>,
@@ -516,6 +523,7 @@ async fn tick_loop(host: Weak<HostInner>, clock: SharedClock, interval: Duration
         next_tick(&clock, interval).await;
         let Some(inner) = host.upgrade() else { return };
         let needs_all = inner.liveness.advance(&inner.settings);
+        inner.liveness.probe_overdue(&*inner.transport, &inner.settings);
         inner.batch_slots.tick();
         let (groups, closed): (Vec<Group>, bool) = {
             let groups = inner.groups.lock();

@@ -35,7 +35,7 @@ const PROBATION: Duration = Duration::from_secs(10);
 const POISONED_EXIT: Duration = Duration::from_secs(10);
 /// The bounds for `cluster.dead_node_timeout` as the time after which a stalled node exits.
 const STALLED_EXIT: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(30));
-/// A disk operation that is pending for this long is late. A leader waits no longer for a follower's sync by default.
+/// A disk operation that is pending for this long is late.
 const LATE: Duration = Duration::from_secs(1);
 /// A [`Window`] is in doubt, fails and recovers at these amounts of bad time within these periods.
 const DOUBT: Threshold = Threshold {

@@ -48,6 +48,8 @@ struct Contact {
     heard_at: u64,
     /// The leader has said since that it does not lead, or its node has refused a connection.
     is_gone: bool,
+    /// The leader has begun a transfer. That ends its leadership, although it still replicates its last entries.
+    is_leaving: bool,
 }
 
 impl Contact {
@@ -64,6 +66,7 @@ impl LeaderContact {
             leader: types::raft_vote(&vote),
             heard_at: tick,
             is_gone: false,
+            is_leaving: false,
         });
         LeaderContact {
             last: Mutex::new(contact),
@@ -88,10 +91,12 @@ impl GroupInner {
         let _order = self.leader_contact.order.lock().await;
         let mut last = self.leader_contact.last.lock();
         if last.is_none_or(|contact| leader >= contact.leader) {
+            let is_leaving = last.is_some_and(|contact| contact.is_leaving && contact.leader == leader);
             *last = Some(Contact {
                 leader,
                 heard_at: self.liveness.now(),
                 is_gone: false,
+                is_leaving,
             });
         }
     }
@@ -102,7 +107,7 @@ impl GroupInner {
             && contact.leader == from
         {
             contact.heard_at = self.liveness.now();
-            contact.is_gone = true;
+            contact.is_leaving = true;
         }
     }
 
@@ -119,7 +124,7 @@ impl GroupInner {
         if silent_ticks <= timeout_ticks {
             return false;
         }
-        if contact.is_gone || !self.liveness.is_live(contact.node(), timeout_ticks) {
+        if contact.is_gone || contact.is_leaving || !self.liveness.is_live(contact.node(), timeout_ticks) {
             return true;
         }
         silent_ticks > timeout_ticks * u64::from(STALL_TIMEOUTS) + to_ticks(self.transport.slack(), &self.settings)

@@ -13,7 +13,7 @@
 use crate::codec;
 use crate::group::leader_contact::STALL_TIMEOUTS;
 use crate::settings::ConsensusSettings;
-use crate::transport::{MessageKind, RaftMessage, Transport};
+use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,6 +127,34 @@ impl NodeLiveness {
             let margin = heard.margin_ends_at.saturating_sub(now) / MARGIN_DECAY_TICKS;
             now.saturating_sub(heard.at) < timeout_ticks + margin
         })
+    }
+
+    /// Sends an empty vote check to each node that only its margin keeps live from this tick on. A node that refuses
+    /// the connection is not slow but dead, and loses its margin.
+    pub(crate) fn probe_overdue(self: &Arc<Self>, transport: &dyn Transport, settings: &ConsensusSettings) {
+        let now = self.now();
+        let timeout = to_ticks(settings.lease(), settings);
+        let mut overdue = Vec::new();
+        for (node, heard) in self.heard.lock().iter() {
+            if heard.at + timeout == now && heard.margin_ends_at > now {
+                overdue.push(*node);
+            }
+        }
+        for node in overdue {
+            let message = RaftMessage {
+                group: GroupId(0),
+                kind: MessageKind::VoteCheck,
+                body: Bytes::new(),
+            };
+            let asking = transport.send(node, message, settings.reply_timeout());
+            let liveness = self.clone();
+            tokio::spawn(async move {
+                if let Err(TransportError::Unreachable(_)) = asking.await {
+                    let mut heard = liveness.heard.lock();
+                    heard.entry(node).and_modify(|last| last.margin_ends_at = 0);
+                }
+            });
+        }
     }
 
     /// Sets the nodes that get the coalesced heartbeats.

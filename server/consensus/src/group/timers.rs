@@ -23,6 +23,9 @@ use tidemark_runtime::RngSource;
 
 /// The pause after an election grows to this many election timeouts.
 const BACKOFF_TIMEOUTS_MAX: u32 = 8;
+/// The most slack in a pause. A late vote still counts after the next pre-vote, and the slack may stem from the
+/// node that has just failed.
+const PAUSE_SLACK_MAX: Duration = Duration::from_secs(1);
 
 /// The timer state of one replica.
 #[derive(Default)]
@@ -105,7 +108,7 @@ async fn campaign_until_led(group: &Weak<GroupInner>, rng_source: RngSource) {
     let mut pause = if inner.follows_leader() {
         Duration::ZERO
     } else {
-        retry + inner.transport.slack()
+        retry + inner.transport.slack().min(PAUSE_SLACK_MAX)
     };
     let mut backoff = shortest;
     let mut seen = current_vote(&inner).await;
@@ -121,12 +124,13 @@ async fn campaign_until_led(group: &Weak<GroupInner>, rng_source: RngSource) {
         if vote == seen {
             // It fails only if the replica has stopped.
             let _ = replica.campaign().await;
-            pause = retry + replica.slack();
+            pause = retry;
         } else {
             seen = vote;
             pause = backoff;
             backoff = (backoff * 2).min(shortest * BACKOFF_TIMEOUTS_MAX);
         }
+        pause += replica.slack().min(PAUSE_SLACK_MAX);
     }
 }
 

@@ -116,6 +116,34 @@ async fn a_stopped_leader_on_a_live_node_is_replaced_within_a_second() {
     cluster.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_quiescent_leader_that_was_late_and_is_killed_is_replaced_within_a_second() {
+    let (mut cluster, leader) = start(0, ConsensusSettings::default()).await;
+    let node = leader.status().node;
+    eventually("all replicas to quiesce", async || {
+        cluster.running(G).iter().all(Group::is_quiescent)
+    })
+    .await;
+    // Each gap is tolerated because of the one before, and the last earns the largest margin.
+    for gap_ms in [280, 430, 730] {
+        cluster.network.isolate(node, cluster.nodes());
+        sleep(Duration::from_millis(gap_ms)).await;
+        cluster.network.heal();
+        sleep(Duration::from_millis(300)).await;
+    }
+    assert!(cluster.running(G).iter().all(Group::is_quiescent));
+    // Unlike a stop of the group, this announces nothing.
+    cluster.network.isolate(node, cluster.nodes());
+    cluster.kill(node).await;
+    drop(leader);
+    sleep(Duration::from_millis(200)).await;
+    cluster.network.heal();
+    let healed = Instant::now();
+    cluster.leader_except(G, node).await;
+    assert!(healed.elapsed() < Duration::from_millis(800), "{:?}", healed.elapsed());
+    cluster.stop().await;
+}
+
 /// INV-193. A follower that has once lost its leader has ended openraft's lease for the rest of the term.
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_hears_its_leader_again_refuses_candidates_again() {

@@ -56,6 +56,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 const SEARCH_MAX: Duration = Duration::from_millis(1_500);
 /// How long to search while enough nodes run to elect a leader, as they may be slow or have just created many tablets.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(10);
+/// That longer search ends this long before the deadline, so that a distant caller learns that nothing was applied.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// How long a request that a retired tablet has rejected waits for the catalog to publish the children.
 const SPLIT_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -266,7 +268,7 @@ async fn search(
                 Some(error)
             }
         };
-        if (is_late() || attempts.searched >= search_max(context, record)) && !is_gone() {
+        if (is_late() || attempts.searched >= search_max(context, call, record)) && !is_gone() {
             let damaged = damage::all_damaged(context, record);
             return Err(damaged.unwrap_or_else(|| search_failed(tablet.id, policy, last)).into());
         }
@@ -277,7 +279,7 @@ async fn search(
 }
 
 /// How long to search for the leader of `tablet`. Without a quorum, the caller should soon try another region.
-fn search_max(context: &ServiceContext, tablet: &TabletRecord) -> Duration {
+fn search_max(context: &ServiceContext, call: &Call, tablet: &TabletRecord) -> Duration {
     let observed = context.region.get();
     let mut voters = 0;
     for node in &tablet.replicas {
@@ -286,7 +288,7 @@ fn search_max(context: &ServiceContext, tablet: &TabletRecord) -> Duration {
             .is_some_and(|pong| !pong.health.failed.contains_key(&tablet.id.group()));
         voters += usize::from(runs && observed.is_intact(*node, tablet.id));
     }
-    if 2 * voters > tablet.replicas.len() {
+    if 2 * voters > tablet.replicas.len() && call.remaining() > RESPONSE_MARGIN {
         ELECTION_WAIT_MAX
     } else {
         SEARCH_MAX
