@@ -68,6 +68,8 @@ Develop
            formatting, repository rules and clippy; with CRATE (such as `tablet`), clippy and tests of that crate
   check advisories
            known vulnerabilities of the dependencies; downloads the RustSec database
+  check lints
+           ruff, mypy, ShellCheck, ESLint, go vet and javac, for the files that are not Rust
   check release
            the licences and features of all dependencies, the workflows and the version numbers
   test     storage, consensus, replication, the Rust client, and a simulated loss of a region; needs no root
@@ -78,7 +80,7 @@ Develop
            one group of the longer checks, which take turns in CI; by default the group that the commit selects
            NAME: simulation, nemesis, outages, storage, kafka, pipeline, operations, python, sql, archive, azure, longevity
   test --all
-           all lints and Rust tests, rustdoc and the fast mutants; needs no other program
+           all lints and Rust tests, rustdoc and the fast mutants; the lints need Go
   test --release [PART]
            every check, including those that are too heavy for a group; takes many hours and needs root
            PART: rust, interop, upgrade, soak; the parts can run on different machines
@@ -323,6 +325,7 @@ run_check() {
     local package="${1:+tidemark-${1#tidemark-}}"
     case "${1:-}" in
         release) check_release; return ;;
+        lints) run_linters; return ;;
         advisories) check_dependencies advisories; return ;;
     esac
     setup_with_kafka
@@ -468,7 +471,7 @@ run_interop() {
                 packages+=(jq protobuf-compiler{,-grpc-java-plugin} protoc-gen-go{,-grpc})
                 install_program grpcurl grpcurl "$GRPCURL_VERSION"
                 ;;
-            python) needs_python=1 ;;
+            python) ;;
             spark) needs_python=1 && install_java ;;
             spark3) install_java_17 ;;
             azure) needs_python=1 && packages+=(openssl) && install_azurite && install_kafka_broker ;;
@@ -543,8 +546,8 @@ check_interop() {
     [[ $1 != *::* ]] || test="${1#*::}"
     case "$name" in
         python)
-            (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) &&
-                run_pytest tests --ignore-glob '*/test_spark*.py' -k "$test"
+            (install_python -package "$PACKAGE_PYTHON_VERSION" &&
+                run_pytest tests --ignore-glob '*/test_spark*.py' -k "$test")
             ;;
         sql) build_sql debug && run_pytest ../gateways/sql/tests -k "$test" ;;
         archive)
@@ -560,7 +563,7 @@ check_interop() {
             fi
             ;;
         ansible) ./x dist --sql && (check_playbook "$DIST/$ARCHIVE.tar.gz") ;;
-        spark) run_pytest tests/test_spark.py -k "$test" ;;
+        spark) (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) && run_pytest tests/test_spark.py -k "$test" ;;
         spark3) (install_spark3 -spark3 && run_pytest tests/test_spark_cluster.py -k "$test") ;;
         azure) run_pytest ../../tests/interop/azure -k "$test" ;;
         hbase) (select_java 17 && run_interop_tests "hbase::$test") ;;
@@ -768,6 +771,7 @@ fuzz_one() {
 }
 
 source tests/tools/install.sh
+source tests/tools/lint.sh
 source tests/tools/ci.sh
 source tests/tools/dist.sh
 

@@ -119,10 +119,11 @@ check_rustdoc() { RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --
 # All other builds enable the test features, so only this step sees whether a release compiles without them.
 check_shipped_features() { cargo check "${SHIPPED_BUILD[@]}" --bins; }
 
-# Lints all three workspaces, and runs the Rust tests that match a nextest filter.
+# Lints all three workspaces and the other languages, and runs the Rust tests that match a nextest filter.
 lint_and_test() {
     stage "formatting"
     check_formatting
+    try_stage "other languages" run_linters
     stage "clippy"
     cargo clippy "${TEST_BUILD[@]}" --features interop --all-targets -- --deny warnings
     stage "clippy of tidemark-sql"
@@ -146,7 +147,7 @@ run_commit_tests() {
     finish_tests
 }
 
-# Everything that needs no other program.
+# Everything except the checks against other programs.
 run_all_tests() {
     announce nextest 70
     begin_tests all
