@@ -42,6 +42,8 @@ pub const ROW_GROUP_BYTES: usize = 4 << 20;
 pub const FOREIGN_ROW_GROUP_BYTES: usize = 128 << 20;
 /// What a merge decodes of a file at a time.
 pub const CHUNK_BYTES: usize = 1 << 20;
+/// A chunk grows to this size for one row, such as a device's 14,400 readings. A larger row is sorted in parts.
+pub const ROW_CHUNK_BYTES: usize = 4 << 20;
 /// An open file in a merge: a row group, the decoders' pages and a chunk. The default buffer thus opens 64 files, and
 /// two passes sort 4,096. A day of 2 million devices has about 58 GB in 2,200 files.
 pub const READER_BYTES: usize = 8 << 20;

@@ -5,7 +5,7 @@
 
 use super::plan::File;
 use crate::delta::encode::rows_of;
-use crate::limits::CHUNK_BYTES;
+use crate::limits::{CHUNK_BYTES, ROW_CHUNK_BYTES};
 use delta_kernel::arrow::array::{Array, AsArray, BinaryArray, RecordBatch};
 use delta_kernel::arrow::compute::{concat_batches, interleave_record_batch};
 use delta_kernel::arrow::datatypes::TimestampMicrosecondType;
@@ -103,9 +103,12 @@ impl Cursor {
     fn load(mut batches: Batches, rest: Option<RecordBatch>) -> KernelResult<Option<Cursor>> {
         let mut parts = Vec::from_iter(rest);
         let mut bytes = 0;
-        while bytes < CHUNK_BYTES
-            && let Some(batch) = batches.next().transpose()?
-        {
+        let mut has_more = true;
+        while bytes < CHUNK_BYTES || (bytes < ROW_CHUNK_BYTES && is_one_row(&parts)?) {
+            let Some(batch) = batches.next().transpose()? else {
+                has_more = false;
+                break;
+            };
             if batch.num_rows() > 0 {
                 bytes += batch.get_array_memory_size();
                 parts.push(batch);
@@ -121,7 +124,7 @@ impl Cursor {
         let rows = rows_of(&chunk)?;
         let complete = count_while(rows, |row| row < last_row(rows));
         let mut rest = None;
-        if bytes >= CHUNK_BYTES && complete > 0 {
+        if has_more && complete > 0 {
             rest = Some(chunk.slice(complete, chunk.num_rows() - complete));
             chunk = chunk.slice(0, complete);
         }
@@ -132,6 +135,13 @@ impl Cursor {
             rest,
         }))
     }
+}
+
+fn is_one_row(parts: &[RecordBatch]) -> KernelResult<bool> {
+    let Some((first, last)) = parts.first().zip(parts.last()) else {
+        return Ok(true);
+    };
+    Ok(rows_of(first)?.value(0) == last_row(rows_of(last)?))
 }
 
 fn last_row(rows: &BinaryArray) -> &[u8] {

@@ -120,7 +120,9 @@ fn next_merge(files: &[&File], sizes: Sizes) -> Option<Step> {
     let mut final_before = work.get(taken.len()).map(|next| next.first().to_vec());
     // Otherwise a row that fills more files than a step takes would stay in small files for ever.
     if let Some(bound) = &mut final_before
-        && taken.last().is_some_and(|file| file.first() == bound.as_slice())
+        && taken
+            .iter()
+            .any(|file| file.first() == bound.as_slice() && file.last() == bound.as_slice())
     {
         bound.push(0);
     }
