@@ -226,14 +226,14 @@ def readings(records):
     return sorted(reading(*record) for record in records)
 
 
-def in_duckdb(directory):
-    query = f"SELECT row, family, qualifier, epoch_us(timestamp), {VALUES} FROM readings"
+def in_duckdb(directory, condition="true"):
+    query = f"SELECT row, family, qualifier, epoch_us(timestamp), {VALUES} FROM readings WHERE {condition}"
     return readings(connect_duckdb(directory).execute(query).fetchall())
 
 
-def in_spark(spark, directory):
+def in_spark(spark, directory, condition="true"):
     spark.sql(view("spark", directory))
-    query = f"SELECT row, family, qualifier, unix_micros(timestamp), {VALUES} FROM readings"
+    query = f"SELECT row, family, qualifier, unix_micros(timestamp), {VALUES} FROM readings WHERE {condition}"
     return readings(spark.sql(query).collect())
 
 
