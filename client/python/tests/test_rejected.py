@@ -72,6 +72,14 @@ def test_readings_that_replace_each_other_are_reported(table: tidemark.Table) ->
     assert table.write([fleet(3), other], on_duplicate="last") == tidemark.Written(4, 4)
 
 
+def test_a_column_is_compared_with_and_without_its_family(table: tidemark.Table) -> None:
+    qualified = fleet(2).assign(starts=[1.0, 2.0]).rename(columns={"starts": "m:starts"})
+    written = table.write([fleet(2), qualified], family="m", on_error="skip")
+    assert written == tidemark.Written(3, 2, 1) and reasons(written.rejected) == {1: "READING_REPLACED"}
+    with pytest.raises(ValueError, match="drop it"):
+        table.write(written.rejected)
+
+
 def test_the_long_form_is_compared_by_column(table: tidemark.Table) -> None:
     cells = {"qualifier": ["a", "b", "a"], "value_float64": [1.5, 2.5, None], "value_int64": [None, None, 7]}
     data = pa.table({"row": ["d"] * 3, "timestamp": [NOW] * 3, "family": ["m"] * 3, **cells})
@@ -83,26 +91,26 @@ def test_the_replaced_records_are_those_of_a_model(seed: int) -> None:
     rng = random.Random(seed)
     values = [None, None, 1.0, 2.0, math.nan]
     records: list[dict[str, Any]] = []
-    newest: dict[tuple[str, int, str], dict[str, Any]] = {}
-    expected = set()
+    writes: dict[tuple[str, int, str], list[dict[str, Any]]] = {}
     for position in range(rng.randint(1, 15)):
         record: dict[str, Any] = {"row": rng.choice("abc"), "timestamp": rng.randint(1, 3), "_position": position}
         for column in ("t", "pump#1", "pump#2"):
             record[column] = rng.choice(values)
             if record[column] is not None:
-                key = (record["row"], record["timestamp"], column)
-                if key in newest and newest[key][column] is not record[column]:
-                    expected.add(newest[key]["_position"])
-                newest[key] = record
+                writes.setdefault((record["row"], record["timestamp"], column), []).append(record)
         records.append(record)
+    expected: set[int] = set()
+    for (_, _, column), writers in writes.items():
+        expected.update(one["_position"] for one in writers if one[column] is not writers[-1][column])
 
     tally = _written.Tally()
-    check = _duplicates.DuplicateCheck(tally, is_stream=False)
+    tally.cells = sum(map(len, writes.values()))
+    check = _duplicates.DuplicateCheck(tally, None, is_stream=False)
     for first in range(0, len(records), 4):
         check.add(tally.add_response(pa.Table.from_pylist(records[first : first + 4]), {"cells": 0}))
     check.flush()
     total = tally.total()
-    assert total.records + total.rejected_count == len(records)
+    assert total.records + total.rejected_count == len(records) and total.cells == len(writes)
     assert set(reasons(total.rejected) if total.rejected else ()) == expected
 
 

@@ -24,7 +24,7 @@ from ._duplicates import DuplicateCheck
 from ._errors import PeerPendingError, TidemarkError, UnavailableError
 from ._routing import Router, log
 from ._transport import POLL, Call, Credentials, File, Node
-from ._written import POSITION, OnError, Tally, Written, report
+from ._written import POSITION, OnError, Tally, Written, check_field_names, report
 
 if TYPE_CHECKING:
     import pandas
@@ -377,9 +377,10 @@ class Table:
         peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
         target = {"table": self.name, "family": family or self.family, "allow_1970": allow_1970}
         tally = Tally()
-        duplicates = DuplicateCheck(tally, is_stream=not isinstance(data, Sized))
+        duplicates = DuplicateCheck(tally, family or self.family, is_stream=not isinstance(data, Sized))
         pending = None
         for chunk in convert.chunks(data):
+            check_field_names(chunk[0].schema)
             try:
                 try:
                     result = self._put(chunk, target, 0 if pending else peer_wait)

@@ -16,7 +16,7 @@ from ._written import POSITION, Tally, concat
 STREAM_WINDOW_BYTES = 64 << 20
 REPLACED = "READING_REPLACED"
 _MESSAGE = (
-    "a later record has another value for the same row, timestamp and column; "
+    "a later record has another value for the same row, timestamp and column (other columns are stored); "
     'check the row keys and the time zone, or pass on_duplicate="last"'
 )
 _KEYS = ("row", "timestamp", "family", "qualifier")
@@ -25,8 +25,9 @@ _KEYS = ("row", "timestamp", "family", "qualifier")
 class DuplicateCheck:
     """Holds the stored records of a write until `flush` compares them, and corrects the tally."""
 
-    def __init__(self, tally: Tally, is_stream: bool) -> None:
+    def __init__(self, tally: Tally, family: str | None, is_stream: bool) -> None:
         self._tally = tally
+        self._family = family
         self._is_stream = is_stream
         self._stored: list[pa.Table] = []
         self._bytes = 0
@@ -39,39 +40,52 @@ class DuplicateCheck:
             self.flush()
 
     def flush(self) -> None:
-        if self._stored and len(cells := _replaced(concat(map(_with_plain_keys, self._stored)))):
-            self._tally.cells -= len(cells)
-            self._tally.reject(concat(self._stored).take(cells.unique().sort()), REPLACED, _MESSAGE)
+        if self._stored:
+            records = concat(_normalized(table, self._family) for table in self._stored)
+            overwritten, replaced = _overwrites(records)
+            self._tally.cells -= overwritten
+            if len(replaced):
+                self._tally.reject(concat(self._stored).take(replaced), REPLACED, _MESSAGE)
         self._stored = []
         self._bytes = 0
 
 
-def _replaced(records: pa.Table) -> pa.Array:
-    """For each cell that was replaced, the index of its record."""
-    losers = [pa.array([], pa.uint64())]
+def _overwrites(records: pa.Table) -> tuple[int, pa.Array]:
+    """The number of cells that a later record overwrites, and the indexes of the records that lose a value by that."""
     codes = _coordinate_codes(records)
     # The sort is stable, so the records of one coordinate follow each other in the order of writing.
     order = pc.sort_indices(codes)
     ascending = codes.take(order)
+    overwritten = 0
+    losers = [order[:0]]
     if not pc.equal(ascending[:-1], ascending[1:]).true_count:
-        return losers[0]
+        return overwritten, losers[0]
     for fields in _fields_by_column(records):
         values = records.select(fields)
         writers = order.filter(reduce(pc.or_, map(pc.is_valid, values.columns)).take(order).combine_chunks())
-        earlier, later = writers[:-1], writers[1:]
-        is_repeated = pc.equal(codes.take(earlier), codes.take(later))
-        earlier, later = earlier.filter(is_repeated), later.filter(is_repeated)
-        differences = [_differ(field.take(earlier), field.take(later)) for field in values.columns]
+        if not len(writers):
+            continue
+        has_successor = pc.equal(codes.take(writers[:-1]), codes.take(writers[1:]))
+        is_overwritten = pa.concat_arrays([has_successor, pa.array([False])])
+        winners = pc.fill_null_backward(pc.if_else(is_overwritten, None, writers))
+        earlier = writers.filter(is_overwritten)
+        last = winners.filter(is_overwritten)
+        differences = [_differ(field.take(earlier), field.take(last)) for field in values.columns]
+        overwritten += len(earlier)
         losers.append(earlier.filter(reduce(pc.or_, differences).combine_chunks()))
-    return pa.concat_arrays(losers)
+    return overwritten, pa.concat_arrays(losers).unique().sort()
 
 
-def _with_plain_keys(table: pa.Table) -> pa.Table:
-    """Gives each key field one type, whatever the frame that it came from."""
-    for name in _key_names(table):
+def _normalized(table: pa.Table, family: str | None) -> pa.Table:
+    """Gives each key field one type, and each column of `family` one name, whatever the frame that it came from."""
+    keys = _key_names(table)
+    for name in keys:
         column = table[name].cast(pa.timestamp("us") if name == "timestamp" else pa.large_binary())
         table = table.set_column(table.column_names.index(name), name, column)
-    return table
+    if family is None:
+        return table
+    names = table.column_names
+    return table.rename_columns([it if it in (*keys, POSITION) or ":" in it else f"{family}:{it}" for it in names])
 
 
 def _key_names(table: pa.Table) -> tuple[str, ...]:

@@ -30,7 +30,7 @@ READ = _SCAN | {"allow_stale", "on_stale", "tasks_per_tablet"}
 TASKS_PER_TABLET = 8
 WRITE = {"wait_for_peer", "allow_1970", "create", "on_error", "on_duplicate"}
 #: The rejected records that a task sends to the driver.
-TASK_REJECTED_RECORDS = 10_000
+TASK_REJECTED_RECORDS = 1_000
 # Spark passes these options of a streaming query on to the sink.
 SPARK = {"checkpointlocation", "queryname"}
 _LITERAL = r"'(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?"

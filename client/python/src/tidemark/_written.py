@@ -94,6 +94,13 @@ class Tally:
         return Written(self.records, self.cells, self.rejected_count, rejected, self._messages)
 
 
+def check_field_names(schema: pa.Schema) -> None:
+    """Refuses the fields that `Written.rejected` adds, which would otherwise be stored as readings."""
+    for name in (POSITION, REASON):
+        if name in schema.names:
+            raise ValueError(f"the field {name} describes a rejected record; drop it, or name a column FAMILY:{name}")
+
+
 def concat(tables: Iterable[pa.Table]) -> pa.Table:
     """Joins tables of any schemas. If a field has several types, the later ones become fields `NAME#TYPE`."""
     types: dict[str, pa.DataType] = {}
