@@ -13,6 +13,7 @@
 use super::pattern::nanos_at;
 use crate::error::{MappingError, Result, invalid};
 use hashbrown::{HashMap, HashSet};
+use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime};
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::{AmbiguousOffset, TimeZone};
@@ -21,6 +22,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum number of series whose order is followed, about 200 MB.
 const SERIES_MAX: usize = 7_000_000;
+/// A shorter step back is more likely a late record than the start of the second pass.
+const TURN_MIN: SignedDuration = SignedDuration::from_mins(15);
 
 /// Parses the value of `--timezone`.
 pub(crate) fn zone_arg(name: &str) -> std::result::Result<TimeZone, String> {
@@ -50,7 +53,8 @@ impl Doubts {
 
 fn ambiguous(local: DateTime) -> MappingError {
     let message = format!(
-        "{local} occurs twice, because clocks went back, and the order of the row's records does not tell which is meant"
+        "{local} occurs twice, because clocks went back, and the order of the row's records does not tell which \
+         is meant"
     );
     MappingError::usage(message).hint(
         "add UTC offsets to the times of that hour, give --timezone the offset if the whole file has one, or leave the \
@@ -93,6 +97,7 @@ impl Visit {
     /// The visit after one more record in the hour, unless that record fits neither order.
     fn with(self, local: DateTime) -> Option<Visit> {
         let stage = match (self.stage, self.step(local)) {
+            (_, Ordering::Less) if local.duration_since(self.last).abs() < TURN_MIN => return None,
             (Stage::OneRecord | Stage::FirstPass, Ordering::Greater) => Stage::FirstPass,
             (Stage::OneRecord, Ordering::Less) if self.is_descending.is_none() => Stage::Turned,
             (Stage::OneRecord | Stage::FirstPass, Ordering::Less) => Stage::SecondPass,

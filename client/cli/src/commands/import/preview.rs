@@ -20,17 +20,19 @@ const RECORDS_SHOWN: usize = 5;
 
 pub(super) fn run(import: &Import, inputs: &[Input], format: OutputFormat) -> Result<()> {
     let mut printer = Printer::stdout(format, &["line", "row", "column", "timestamp", "type", "value"])?;
-    let result = inputs.iter().try_for_each(|input| show(import, input, &mut printer));
+    let result: Result<Vec<bool>> = inputs.iter().map(|input| show(import, input, &mut printer)).collect();
     printer.finish()?;
-    result?;
-    if inputs.iter().all(Input::is_repeatable) {
+    // The survey may read a file to its end, which takes too long for the preview of a large one.
+    if result?.iter().all(|has_ended| *has_ended) && inputs.iter().all(Input::is_repeatable) {
         survey::run(import, inputs, &ProgressBar::hidden())?;
     }
     Ok(())
 }
 
-/// Prints the first cells of one input. Fails with the first error that an import would meet among them.
-fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
+/// Prints the first cells of one input, and returns whether it has been read to its end. Fails with the first error
+/// that an import would meet in that part.
+fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<bool> {
+    let mut has_ended = false;
     let mut source = Source::open(input, &import.read, &ProgressBar::hidden())?;
     let mut inference = Inference::new(import.family(), &import.types);
     inference.add_declared(&source)?;
@@ -43,7 +45,10 @@ fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
                 bytes += record.size_hint();
                 records.push(record);
             }
-            Ok(_) => break,
+            Ok(has_more) => {
+                has_ended = !has_more;
+                break;
+            }
             Err(error) if error.is_rejection() => first_error = first_error.or(Some(error)),
             Err(error) => return Err(error),
         }
@@ -77,5 +82,5 @@ fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
             }
         }
     }
-    first_error.map_or(Ok(()), Err)
+    first_error.map_or(Ok(has_ended), Err)
 }

@@ -6,13 +6,15 @@ use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 
 // Names, in lower case and without punctuation.
-const DEVICES: &str = "device sensor station meter machine asset host node serial tag equipment logger gateway mac imei \
-                       eui deveui ean mpan topic entity thing vehicle turbine inverter uuid gerät zähler";
+const DEVICES: &str = "device sensor station meter machine asset host node serial tag equipment logger gateway mac \
+                       imei eui deveui ean mpan topic entity thing vehicle turbine inverter uuid gerät zähler";
 /// These name a device only if their value changes within the file.
 const PLACES: &str = "name site location room plant building source channel";
 const ID_SUFFIXES: [&str; 8] = ["id", "name", "no", "nr", "number", "key", "code", "address"];
 /// A column of more consecutive integers than this numbers the records.
 const COUNTER_RECORDS_MIN: usize = 10;
+/// A file with this many records may go on after its sample.
+const LONG_FILE_RECORDS_MIN: usize = 1_000;
 
 /// One column of the first records.
 pub(super) struct Sampled<'a> {
@@ -72,9 +74,10 @@ impl Sampled<'_> {
         self.filled().any(|value| value.parse::<f64>().is_err())
     }
 
-    fn varies(&self) -> bool {
+    /// Whether the value changes, or may change later: a file that is sorted by device starts with only one.
+    fn may_vary(&self) -> bool {
         let first = self.filled().next();
-        self.filled().any(|value| Some(value) != first)
+        self.values.len() >= LONG_FILE_RECORDS_MIN || self.filled().any(|value| Some(value) != first)
     }
 
     /// Whether the values could name devices other than the file's: they are no measurements, and no record numbers.
@@ -112,7 +115,7 @@ impl Sampled<'_> {
     }
 
     fn is_named_like_a_device(&self) -> bool {
-        self.is_named(DEVICES) || self.is_named_id() || (self.is_named(PLACES) && self.varies())
+        self.is_named(DEVICES) || self.is_named_id() || (self.is_named(PLACES) && self.may_vary())
     }
 
     /// Whether the values are like `pump-1` and `pump-2`. An error code such as `E42` is not.
@@ -124,7 +127,7 @@ impl Sampled<'_> {
             number.is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
         };
         let is_word = prefix.starts_with(char::is_alphabetic) && prefix.len() >= 2;
-        is_word && self.varies() && self.filled().all(is_numbered)
+        is_word && self.may_vary() && self.filled().all(is_numbered)
     }
 
     /// Whether a template can name the column, and no reading is lost in the key. Integers in `meter` may be readings.

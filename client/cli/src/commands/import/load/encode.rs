@@ -5,7 +5,7 @@ use super::progress::{Loss, Outcome};
 use crate::commands::import::source::Source;
 use tidemark_base::limits::{ROW_MUTATION_BYTES_MAX, ROW_MUTATIONS_MAX};
 use tidemark_client::{RowMutation, Timestamp};
-use tidemark_mapping::record::Record;
+use tidemark_mapping::record::{Notation, Record};
 use tidemark_mapping::schema::Schema;
 
 /// A record's mutations, and the fingerprints of their cells. It is reused from record to record.
@@ -25,7 +25,8 @@ impl Encoded {
         let seed = Fingerprint::seed(&record.row, source.repeatable_time(record));
         let mut current: Option<(&str, RowMutation)> = None;
         for reading in record.readings() {
-            let cell = if record.is_exported {
+            let is_exported = record.is_exported || matches!(reading.notation, Notation::Exported { .. });
+            let cell = if is_exported {
                 schema.exported_cell(&reading, source.numbers())
             } else {
                 schema.cell(&reading, source.numbers())
@@ -61,7 +62,7 @@ impl Encoded {
                 Timestamp::from_micros(record.time.micros),
                 cell.value,
             );
-            if record.is_exported {
+            if is_exported {
                 mutation = mutation.allow_former_types();
             }
             current = Some((cell.family, mutation));

@@ -6,15 +6,14 @@ use crate::commands::import::input::Input;
 use crate::commands::import::options::ReadOptions;
 use crate::commands::import::source::Source;
 use crate::syntax::time::format_time;
-use arrow_array::{ArrayRef, Float64Array, RecordBatch, StringArray, TimestampMicrosecondArray};
 use indicatif::ProgressBar;
-use parquet::arrow::ArrowWriter;
 use proptest::prelude::*;
 use std::path::Path;
-use std::sync::Arc;
-use tidemark_client::{ColumnTypes, ValueType};
+use tidemark_client::{Cell, ColumnTypes, Timestamp, ValueType};
 use tidemark_mapping::record::Record;
 use tidemark_mapping::schema::Schema;
+use tidemark_parquet::layout::{Families, RowType};
+use tidemark_parquet::{Export, Shape, Target};
 
 const MARKER: f64 = -999.0;
 /// The table's columns hold integers.
@@ -87,25 +86,29 @@ fn write_csv(path: &Path, records: &[Written]) {
     std::fs::write(path, text).unwrap();
 }
 
+/// An export always has a valid time, so a bad record lacks the field `key` of its row key instead.
 fn write_parquet(path: &Path, records: &[Written]) {
-    let rows = StringArray::from_iter_values((0..records.len()).map(|at| format!("pump-{at}")));
-    let times: TimestampMicrosecondArray = records.iter().map(|record| record.micros).collect();
-    let mut fields: Vec<(&str, ArrayRef)> = vec![
-        ("row", Arc::new(rows)),
-        ("timestamp", Arc::new(times.with_timezone("+00:00"))),
-    ];
-    for (at, name) in COLUMNS.into_iter().enumerate() {
-        let values: Float64Array = records.iter().map(|record| record.values[at]).collect();
-        fields.push((name, Arc::new(values)));
+    let families = Families::new(vec![("m".to_owned(), ColumnTypes::all(ValueType::Float64))]);
+    let names = ["a", "b", "c", "key", "unused"];
+    let shape = Shape::Wide(names.map(|name| families.column("m", name.as_bytes()).unwrap()).into());
+    let target = Target::open(path.to_str().unwrap(), false).unwrap();
+    let mut export = Export::start(target, shape, RowType::String).unwrap();
+    for (at, record) in records.iter().enumerate() {
+        let [a, b, c] = record.values;
+        let key = (record.micros == Some(VALID_MICROS)).then_some(1.0);
+        let mut cells = Vec::new();
+        for (name, value) in names.into_iter().zip([a, b, c, key, Some(0.0)]) {
+            cells.extend(value.map(|value| Cell::new("m", name, Timestamp::from_micros(VALID_MICROS), value)));
+        }
+        export.push(format!("pump-{at}").as_bytes(), &cells).unwrap();
     }
-    let batch = RecordBatch::try_from_iter(fields).unwrap();
-    let mut writer = ArrowWriter::try_new(std::fs::File::create(path).unwrap(), batch.schema(), None).unwrap();
-    writer.write(&batch).unwrap();
-    writer.close().unwrap();
+    export.finish().unwrap();
 }
 
-fn imported(path: &Path) -> Counts {
+fn imported(path: &Path, row: &str) -> Counts {
     let mut options = ReadOptions::default();
+    options.mapping.row = Some(row.to_owned());
+    options.mapping.columns = vec![COLUMNS.join(",")];
     options.mapping.missing = vec![MARKER.to_string()];
     let input = Input::list(path, None).unwrap().remove(0);
     let mut source = Source::open(&input, &options, &ProgressBar::hidden()).unwrap();
@@ -145,7 +148,7 @@ fn every_reading_of_csv_and_parquet_is_counted_once() {
     proptest!(ProptestConfig::with_cases(64), |(records in records())| {
         write_csv(&csv, &records);
         write_parquet(&parquet, &records);
-        prop_assert_eq!(imported(&csv), expected(&records));
-        prop_assert_eq!(imported(&parquet), expected(&records));
+        prop_assert_eq!(imported(&csv, "{row}"), expected(&records));
+        prop_assert_eq!(imported(&parquet, "{row}/{key}"), expected(&records));
     });
 }

@@ -68,7 +68,8 @@ fn an_hour_that_the_order_does_not_resolve_is_refused_whole() {
         ("a 02:30,a 02:00", "? ?"),
         ("a 01:30,a 02:00,a 02:30,a 03:00", "23:30 ? ? 02:00"),
         ("a 02:40,a 02:20,a 02:10", "? ? ?"),
-        // A duplicate record is no second pass.
+        // Neither a late record nor a duplicate starts the second pass.
+        ("a 02:10,a 02:20,a 02:19,a 02:30,a 03:00", "? ? ? ? 02:00"),
         ("a 02:00,a 02:00,a 02:30,a 03:00", "? ? ? 02:00"),
         ("a 02:00,a 02:00,a 01:00", "? ? 23:00"),
         ("a 02:00,b 02:00,a 02:00", "00:00 ? 01:00"),

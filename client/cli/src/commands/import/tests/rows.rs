@@ -32,6 +32,26 @@ fn a_column_that_looks_like_a_device_needs_a_row_key() {
 }
 
 #[test]
+fn a_long_file_may_be_sorted_by_device() {
+    let first: String = (0..11_000)
+        .map(|at| format!("{},pump-1,1.5\n", format_time(1_772_366_400_000_000 + at)))
+        .collect();
+    assert_asks(
+        format!("time,unit,v\n{first}2026-03-02T00:00:00Z,pump-2,2.5\n"),
+        "--row '{unit}'",
+    );
+}
+
+#[test]
+fn a_renamed_part_of_the_row_key_is_also_stored() {
+    let lines = read(
+        "time,site,v\n2026-03-01,oslo,1\n",
+        &["--row", "{site}", "--rename", "site=m:place"],
+    );
+    assert_lines(&lines, &["place=oslo", "v=1"]);
+}
+
+#[test]
 fn other_columns_leave_the_row_key_to_the_file() {
     for (name, first, second) in [
         ("status", "open", "shut"),

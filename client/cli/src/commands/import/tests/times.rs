@@ -122,6 +122,7 @@ fn an_implausible_unit_is_refused_unless_forced() {
 fn every_format_rejects_an_unset_clock() {
     for text in [
         "time,v\n1970-01-01T00:00:12Z,1\n",
+        "row,timestamp,m:site,v\nr,1970-01-01T00:00:12Z,,1\n",
         "{\"time\":\"1970-01-01T00:00:12Z\",\"v\":1}\n",
         "name,tags,time,v\nm,,1970-01-01T00:00:12Z,1\n",
     ] {

@@ -70,11 +70,16 @@ impl Columns {
         let row = Template::new(template, stem)?;
         let row_fields: Vec<usize> = row.fields().map(|name| find(&names, name)).collect::<Result<_>>()?;
         let is_key = |at: &usize| row_fields.contains(at) || (form == Form::WideExport && names[*at] == "row");
+        // As with a tag, a part of the row key is also stored if it is renamed.
+        let is_renamed = |at: &usize| {
+            let mut renames = options.mapping.rename.iter().filter_map(|rule| rule.rsplit_once('='));
+            renames.any(|(old, _)| old == names[*at])
+        };
         let positions = if form == Form::Long {
             Vec::new()
         } else if options.mapping.columns.is_empty() {
             (0..names.len())
-                .filter(|at| !time.contains(at) && !is_key(at))
+                .filter(|at| is_renamed(at) || !(time.contains(at) || is_key(at)))
                 .collect()
         } else {
             find_all(&names, &options.mapping.columns)?

@@ -87,6 +87,8 @@ struct Delimited {
     columns: Columns,
     /// The notation of the fields, except for those that someone has added to an export.
     notation: Notation,
+    /// Whether `export` wrote all readings. A file such as `row,timestamp,meta:site,pressure` may come from a logger.
+    is_exported: bool,
     long: Option<CellFields>,
     /// The joined fields of the time.
     time: String,
@@ -147,13 +149,15 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         (None, true) => Form::WideExport,
         (None, false) => Form::Table,
     };
-    if is_export && (options.decimal.is_some() || options.thousands.is_some()) {
+    let columns = Columns::new(names, &sample, form, stem, options)?;
+    let local = columns.values.iter().filter(|column| column.family.is_empty());
+    let mut positions: Vec<usize> = local.map(|column| column.at).collect();
+    let is_exported = is_export && positions.is_empty();
+    if is_exported && (options.decimal.is_some() || options.thousands.is_some()) {
         return Err(Failure::usage("--decimal and --thousands do not apply to an export").hint("omit them"));
     }
-    let columns = Columns::new(names, &sample, form, stem, options)?;
     let times = detect_times(&columns, &sample, options)?;
     notes.extend(columns.time_note());
-    let mut positions: Vec<usize> = columns.values.iter().map(|column| column.at).collect();
     if let Some(long) = long {
         positions.push(long.value);
         let added = columns
@@ -162,7 +166,7 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
             .filter(|name| !SALVAGE_COLUMNS.contains(&name.as_str()));
         notes.extend(added.map(|name| format!("{} is not stored; it is no column of an export", excerpt(name))));
     }
-    let values = sample.iter().filter(|_| !is_export);
+    let values = sample.iter().filter(|_| !is_exported);
     let values = values.flat_map(|fields| positions.iter().filter_map(|at| Some(fields.get(*at)?.as_str())));
     let mut numbers = options.numbers().detect(values)?;
     if is_campbell {
@@ -186,6 +190,7 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
             body,
             columns,
             notation,
+            is_exported,
             long,
             time: String::new(),
         }),
@@ -294,7 +299,7 @@ impl Format for Delimited {
         }
         let (splitter, columns, notation) = (&self.body.splitter, &self.columns, self.notation);
         let is_escaped = notation.is_escaped();
-        record.is_exported = self.body.is_export;
+        record.is_exported = self.is_exported;
         let field = |at: usize| match notation {
             Notation::Local => splitter.get(at).trim(),
             _ => splitter.get(at),
@@ -320,7 +325,7 @@ impl Format for Delimited {
             if text.is_empty() {
                 continue;
             }
-            if column.family.is_empty() && record.is_exported {
+            if column.family.is_empty() && self.body.is_export {
                 record.push("", &column.name, text.trim(), Notation::Local);
             } else {
                 record.push(&column.family, &column.name, text, notation);

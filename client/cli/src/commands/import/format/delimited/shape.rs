@@ -298,8 +298,8 @@ pub(super) fn detect(sample: &[Line], options: &ReadOptions) -> Result<Shape> {
         let message =
             format!("the records after line {body_after} have {width} fields, but no line before them names that many");
         return Err(Failure::usage(message).hint(format!(
-            "if the lines before them hold no readings, add --skip-lines {body_after} --no-header, and name the columns \
-             with --names"
+            "if the lines before them hold no readings, add --skip-lines {body_after} --no-header, and name the \
+             columns with --names"
         )));
     }
     Ok(best.shape)
