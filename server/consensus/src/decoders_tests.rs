@@ -182,7 +182,7 @@ fn messages_between_replicas() {
         expected: last,
         actual: None,
     });
-    let (_, heartbeat) = NodeLiveness::new(NodeId(3), 9).tick(&[], || 0.0);
+    let heartbeat = NodeLiveness::new(NodeId(3), 9).heartbeat();
     // As `quiesce_followers` builds it: the node and its epoch, then the leader's last heartbeat.
     let quiesce = [&heartbeat[..], &wire::encode_append(&append(false))].concat();
     let rejected = AppendAck::HigherVote(request.vote);

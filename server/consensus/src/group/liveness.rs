@@ -85,6 +85,13 @@ impl NodeLiveness {
         }
     }
 
+    /// The body of this node's coalesced heartbeat.
+    pub(crate) fn heartbeat(&self) -> Bytes {
+        let mut body = Vec::new();
+        self.node_epoch().put(&mut body);
+        body.into()
+    }
+
     pub(super) fn increment_epoch(&self) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
     }
@@ -216,12 +223,10 @@ pub(crate) async fn send_heartbeats(
         if stalled > stalled_max {
             continue;
         }
-        let mut body = Vec::new();
-        liveness.node_epoch().put(&mut body);
         let message = RaftMessage {
             group: GroupId(0),
             kind: MessageKind::CoalescedHeartbeat,
-            body: body.into(),
+            body: liveness.heartbeat(),
         };
         let targets = liveness.targets.lock().clone();
         for node in targets {
