@@ -10,19 +10,15 @@ const METRICS: usize = 10;
 
 fn message(format: MessageFormat, device: usize) -> String {
     let values = (0..METRICS).map(|metric| (metric, (device * 7 + metric) as f64 / 100.0));
-    match format {
-        MessageFormat::Json | MessageFormat::Senml | MessageFormat::Sparkplug => {
-            let members: Vec<String> = values.map(|(at, value)| format!("\"metric{at}\":{value}")).collect();
-            format!(
-                r#"{{"row":"device-{device}","time":"2024-05-01T10:00:00Z",{}}}"#,
-                members.join(",")
-            )
-        }
-        MessageFormat::LineProtocol => {
-            let fields: Vec<String> = values.map(|(at, value)| format!("metric{at}={value}")).collect();
-            format!("device,id={device} {} 1714557600000000000", fields.join(","))
-        }
+    if format == MessageFormat::LineProtocol {
+        let fields: Vec<String> = values.map(|(at, value)| format!("metric{at}={value}")).collect();
+        return format!("device,id={device} {} 1714557600000000000", fields.join(","));
     }
+    let members: Vec<String> = values.map(|(at, value)| format!("\"metric{at}\":{value}")).collect();
+    format!(
+        r#"{{"row":"device-{device}","time":"2024-05-01T10:00:00Z",{}}}"#,
+        members.join(",")
+    )
 }
 
 fn main() -> Result<(), MappingError> {
