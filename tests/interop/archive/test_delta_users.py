@@ -78,6 +78,7 @@ def test_a_restore_takes_back_a_mistake_and_loses_no_reading(node, spawn, spark,
 
     spark.sql(f"RESTORE TABLE delta.`{url}` TO VERSION AS OF {version}")
     spark.sql(f"VACUUM delta.`{url}` RETAIN 0 HOURS")
+    assert "no snapshot replaces a gap" in archive("maintain", url).stderr
     archiver = Archiver(spawn, node.address, "restored", url, create=False).catch_up()
     assert archiver.metric("permanent_gap_timestamp_seconds") > 0
 

@@ -10,7 +10,6 @@ from conftest import (
     Archiver,
     backfill,
     cli,
-    count_records,
     environment,
     in_duckdb,
     in_spark,
@@ -63,32 +62,45 @@ def test_an_undo_shows_the_expired_and_the_evicted_readings_again(node, spawn, s
     cli(node, "table", "create", "undone", *families)
     cli(node, "table", "alter", "undone", "--changes", "1h", "--history", "1h")
     archiver = Archiver(spawn, node.address, "undone", url).catch_up()
-    rows = ["a", "b", "c", "p1", "p2", "p3"]
+    rows = ["a", "b", "c", "column", "p1", "p2", "p3", "since", "until"]
     for row in rows:
-        cli(node, "put", "undone", row, "m:v=2", "meta:site=pune", "--timestamp", "-60s")
-    for row in rows:
-        cli(node, "put", "undone", row, "meta:site=oslo")
-    expiring = f"{time.time_ns() // 1_000_000 - 3_590_000}ms"
-    for row in rows:
-        cli(node, "put", "undone", row, "m:v=1", "--timestamp", expiring)
-    start = f"{time.time_ns() // 1_000_000 + 1}ms"
+        cli(node, "put", "undone", row, "m:v=2", "m:w=20", "meta:site=pune", "--timestamp", "-30m")
+        cli(node, "put", "undone", row, "m:v=3", "meta:site=oslo", "--timestamp", "-10m")
+    cli(node, "put", "undone", "silent", "meta:site=oslo")
+    expiring_ms = time.time_ns() // 1_000_000 - 3_585_000
+    for row in [*rows, "silent"]:
+        cli(node, "put", "undone", row, "m:v=1", "m:w=10", "--timestamp", f"{expiring_ms}ms")
+    undo = ["undo", "undone", "--from", f"{time.time_ns() // 1_000_000 + 1}ms"]
     # The first row is deleted twice.
-    for row in "aabc":
+    for row in ["a", "a", "b", "c", "column", "silent", "since", "until"]:
         cli(node, "delete", "undone", row)
     cli(node, "delete", "undone", "--prefix", "p", "--yes")
     archiver.catch_up()
     assert in_duckdb(url) == []
-    wait_for("the TTL", lambda: time.time() * 1000 > int(expiring[:-2]) + 3_601_000)
+    wait_for("the TTL", lambda: time.time() * 1000 > expiring_ms + 3_601_000)
 
     # A late reading is no undo.
-    cli(node, "put", "undone", "c", "m:v=3", "--timestamp", "-30m")
-    cli(node, "undo", "undone", "--from", start, "--row", "a", "--row", "p2")
-    wait_for("the undo", lambda: archiver.is_running() and len(in_duckdb(url)) >= 9 or time.sleep(1))
+    cli(node, "put", "undone", "c", "m:v=4", "--timestamp", "-40m")
+    cli(node, *undo, "--row", "column", "--column", "m:w")
+    cli(node, *undo, "--row", "since", "--since", "-20m", "--column", "m")
+    cli(node, *undo, "--row", "until", "--until", "-20m")
+    cli(node, *undo, "--row", "a", "--row", "p2", "--row", "silent")
+    everything = [1, 2, 3, 10, 20, "pune", "oslo"]
+    expected = {
+        "a": everything,
+        "c": [4],
+        "column": [10, 20],
+        "p2": everything,
+        "silent": [1, 10, "oslo"],
+        "since": [3],
+        "until": [1, 2, 10, 20],
+    }
+    values = [(row.encode(), value) for row, values in expected.items() for value in values]
+    wait_for("the undo", lambda: archiver.is_running() and len(in_duckdb(url)) >= len(values) or time.sleep(1))
     archiver.catch_up().stop()
     found = in_duckdb(url)
-    restored = [(row, value) for row in (b"a", b"p2") for value in (1, 2, "pune", "oslo")]
-    assert [(reading[0], reading[-1]) for reading in found] == restored[:4] + [(b"c", 3)] + restored[4:]
-    assert in_spark(spark, url) == found and count_records(url, "operation = 'undo' AND row = 'c'") == 0
+    assert [(reading[0], reading[-1]) for reading in found] == values
+    assert in_spark(spark, url) == found
 
 
 def test_a_slow_replay_continues_in_the_archive(node, spawn, tmp_path):

@@ -180,11 +180,10 @@ pub(crate) async fn run(undo: Undo, context: &Context) -> Result<()> {
     }
     let can_lose_cells = |family: &Family| family.ttl.is_some() || family.max_versions.is_some();
     // An archiver recognizes an undo by the cells that are back.
-    let may_go_unnoticed = totals.cells == 0 || !undo.columns.is_empty() || undo.since.or(undo.until).is_some();
-    if may_go_unnoticed && info.changes_window.is_some() && !undo.dry_run && info.families.iter().any(can_lose_cells) {
+    if totals.cells == 0 && info.changes_window.is_some() && !undo.dry_run && info.families.iter().any(can_lose_cells) {
         eprintln!(
-            "note: if the table has an archive, its view may still hide the deleted cells that have expired since the \
-             delete, and older versions; see docs/guides/archive.md#after-an-undo"
+            "note: if the deleted cells have all expired, an archive of the table still hides them; see \
+             docs/guides/archive.md#after-an-undo"
         );
     }
     let refreshed = totals.refresh(&rollups).await;

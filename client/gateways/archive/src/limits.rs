@@ -17,6 +17,10 @@ pub const COMMIT_ATTEMPTS_MAX: usize = 50;
 pub const CHECKPOINT_COMMITS: usize = 10;
 /// A progress object is kept for this many versions, for readers that have just opened an older version.
 pub const PROGRESS_VERSIONS_KEPT: u64 = 100;
+/// Release 0.3 did not check for a RESTORE, so the first check goes back this many commits, or about ten days.
+pub const FIRST_CHECK_COMMITS: u64 = 3_000;
+/// The commits that a check reads at a time.
+pub const LOG_READS_MAX: usize = 16;
 /// The pause after a failure. It doubles while attempts keep failing.
 pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// An attempt that lasts this long resets the pause. A commit does not, because a failing attempt can end with one.
@@ -61,6 +65,8 @@ pub const OLDEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// An archiver counts as covering its rows for the length of the change log after its last commit, within these bounds.
 pub const COVERAGE_LAG_MIN: Duration = Duration::from_secs(10);
 pub const COVERAGE_LAG_MAX: Duration = Duration::from_secs(2 * 3_600);
+/// The records that one review writes for partly undone deletes. It looks at twice as many, of 200 bytes each.
+pub const UNDO_RECORDS_MAX: usize = 200_000;
 /// After a review, the archiver pauses this many times as long as the review took, and at least an interval.
 pub const REVIEW_PAUSE_FACTOR: u32 = 4;
 /// A file is committed at most this long after it was written: the longest interval, and as much again.

@@ -10,7 +10,7 @@ WITH
     ANTI JOIN (SELECT * FROM others WHERE operation = 'undo') u
       ON o.hlc = u.hlc AND o.origin = u.origin AND o.row = u.row AND o.end_row IS NOT DISTINCT FROM u.end_row
       AND o.family IS NOT DISTINCT FROM u.family AND o.qualifier IS NOT DISTINCT FROM u.qualifier
-      AND o.since IS NOT DISTINCT FROM u.since),
+      AND o.since IS NOT DISTINCT FROM u.since AND o.until IS NOT DISTINCT FROM u.until),
   ranked AS (
     SELECT p.*, row_number() OVER (
       PARTITION BY {day}p.row_hex, p.row, p.family, p.qualifier, p.timestamp

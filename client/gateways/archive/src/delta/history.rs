@@ -10,23 +10,32 @@
 //! ```
 
 use super::progress::APPLICATION_ID;
-use super::{Archive, PendingFile};
+use super::{Archive, PendingFile, PermanentGap};
 use crate::error::{ArchiveError, Result, cannot};
+use crate::limits::{FIRST_CHECK_COMMITS, LOG_READS_MAX};
 use delta_kernel::SnapshotRef;
 use delta_kernel::scan::state::{DvInfo, ScanFile};
+use futures::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStoreExt;
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::pin::pin;
+use tidemark_client::Timestamp;
 
 /// The value of this transaction ID is the last version that has been checked for a RESTORE.
 pub(super) const CHECKED_ID: &str = "tidemark-archive:checked";
+
+/// The value of this one is the time at which a check last found that readings are lost. Every archiver reports it,
+/// whichever process has made that check.
+pub(super) const LOST_ID: &str = "tidemark-archive:lost";
+const LOSS: &str = "a RESTORE may have removed readings, and their files or their log entries have been deleted since";
 
 /// What the next commit must do about rollbacks.
 #[derive(Default)]
 pub(super) struct Repair {
     pub(super) files: Vec<PendingFile>,
-    /// Set if some of the removed readings cannot be added again.
-    pub(super) loss: Option<String>,
+    /// The time of this check, if some of the removed readings cannot be added again.
+    pub(super) lost_micros: Option<i64>,
 }
 
 #[derive(Default)]
@@ -86,22 +95,24 @@ impl Archive {
         Ok(files)
     }
 
-    /// Checks the versions through that of `snapshot`. An archive of release 0.3 has no record of a check, so the first
-    /// one begins after `last_append`.
-    pub(super) async fn repair_of(&self, snapshot: &SnapshotRef, last_append: Option<u64>) -> Result<Repair> {
+    /// Checks the versions through that of `snapshot`.
+    pub(super) async fn repair_of(&self, snapshot: &SnapshotRef) -> Result<Repair> {
         let checked = snapshot.get_app_id_version(CHECKED_ID, &*self.engine);
         let checked = checked.map_err(cannot("read the Delta log"))?;
-        let checked = checked.map(|number| number as u64).or(last_append);
+        let after = checked.map_or(snapshot.version().saturating_sub(FIRST_CHECK_COMMITS), |it| it as u64);
+        let commits = stream::iter(after + 1..=snapshot.version())
+            .map(|number| async move { Ok::<_, ArchiveError>((number, self.read_commit(number).await?)) })
+            .buffered(LOG_READS_MAX);
+        let mut commits = pin!(commits);
         let mut repair = Repair::default();
         let mut lost = BTreeMap::new();
-        for number in checked.unwrap_or(snapshot.version()) + 1..=snapshot.version() {
-            if let Some(commit) = self.read_commit(number).await?
-                && commit.is_restore
-                && !self.find_lost(number, &commit, &mut lost).await?
-            {
-                repair.loss = Some(format!(
-                    "version {number} has rolled the archive back beyond its log, and may have removed readings"
-                ));
+        while let Some((number, commit)) = commits.try_next().await? {
+            let is_known = match commit {
+                Some(commit) => !commit.is_restore || self.find_lost(number, &commit, &mut lost).await?,
+                None => checked.is_none(),
+            };
+            if !is_known {
+                repair.lost_micros = Some(Timestamp::now().as_micros());
             }
         }
         if lost.is_empty() {
@@ -113,14 +124,21 @@ impl Archive {
         for file in lost.values() {
             match self.location.objects.head(&self.path_of(file)?).await {
                 Ok(_) => repair.files.push(self.existing_file(snapshot, file)?),
-                Err(object_store::Error::NotFound { .. }) => {
-                    let cause = "a RESTORE has removed readings from the archive, and a VACUUM has deleted their files";
-                    repair.loss = Some(cause.to_owned());
-                }
+                Err(object_store::Error::NotFound { .. }) => repair.lost_micros = Some(Timestamp::now().as_micros()),
                 Err(error) => return Err(cannot("look for a Parquet file")(error)),
             }
         }
         Ok(repair)
+    }
+
+    /// The last loss that this check or an earlier one has found.
+    pub(super) fn last_loss(&self, snapshot: &SnapshotRef, repair: &Repair) -> Result<Option<PermanentGap>> {
+        let earlier = snapshot.get_app_id_version(LOST_ID, &*self.engine);
+        let found_micros = repair.lost_micros.or(earlier.map_err(cannot("read the Delta log"))?);
+        Ok(found_micros.map(|found_micros| PermanentGap {
+            found_micros,
+            cause: LOSS.to_owned(),
+        }))
     }
 
     /// Adds to `lost` the files that were appended after the version that commit `number` has restored. Returns false
@@ -185,8 +203,8 @@ impl Repair {
                 self.files.len()
             );
         }
-        if let Some(loss) = &self.loss {
-            tracing::error!("no snapshot replaces a gap: {loss}");
+        if self.lost_micros.is_some() {
+            tracing::error!("no snapshot replaces a gap: {LOSS}");
         }
     }
 }

@@ -6,7 +6,6 @@
 //!
 //! The sort comes last, because it can take all the time that is left.
 
-use super::progress::version_of;
 use super::read::key_of;
 use super::sort::{Sizes, Sorted, Sorter};
 use super::vacuum::Deleted;
@@ -69,7 +68,7 @@ impl Archive {
                            first run: tidemark archive convert";
             return Err(ArchiveError::Refused(message.to_owned()));
         }
-        self.repair_rollbacks(version.transaction.map(version_of)).await?;
+        self.repair_rollbacks().await?;
         let mut report = Report::default();
         if let Some(age) = arguments.expire_after {
             report.expired_files = self.expire(Timestamp::now() - age)?;
@@ -93,16 +92,13 @@ impl Archive {
     }
 
     /// Without it, the vacuum could delete what a RESTORE has removed while no archiver was running.
-    async fn repair_rollbacks(&self, last_append: Option<u64>) -> Result<()> {
+    async fn repair_rollbacks(&self) -> Result<()> {
         for _ in 0..COMMIT_ATTEMPTS_MAX {
             let snapshot = self.newest_snapshot()?;
-            let repair = self.repair_of(&snapshot, last_append).await?;
+            let repair = self.repair_of(&snapshot).await?;
             if self.append(&snapshot, &[], Some(&repair), None)? {
                 repair.log();
-                return match repair.loss {
-                    None => Ok(()),
-                    Some(loss) => Err(ArchiveError::Refused(format!("{loss}; run the maintenance again"))),
-                };
+                return Ok(());
             }
         }
         Err(ArchiveError::outrun())

@@ -129,11 +129,6 @@ fn rows_of(name: &str) -> Option<RowRange> {
     })
 }
 
-/// The version whose commit has this transaction ID.
-pub(super) fn version_of(transaction: i64) -> u64 {
-    transaction as u64 >> RANDOM_BITS
-}
-
 impl Progress {
     /// Logs a warning if the archive has a permanent gap. Commands that read the archive call this method.
     pub fn warn_of_gap(&self) {
@@ -234,7 +229,7 @@ impl Archive {
     /// numbers.
     pub(super) async fn delete_old_progress(&self, current: &Version) -> object_store::Result<()> {
         let job = &current.job;
-        let version = current.transaction.map_or(0, version_of);
+        let version = current.transaction.map_or(0, |number| number as u64 >> RANDOM_BITS);
         let first_kept = (version.saturating_sub(PROGRESS_VERSIONS_KEPT) << RANDOM_BITS) as i64;
         let first_kept = self.progress_path(job, first_kept);
         let mut objects = self.location.objects.list(Some(&self.progress_directory(job)));

@@ -5,11 +5,10 @@
 
 use super::columns::physical_row_hex;
 use super::encode::{Encoder, count_statistics};
-use super::history::{CHECKED_ID, Repair};
-use super::progress::version_of;
+use super::history::{CHECKED_ID, LOST_ID, Repair};
 use super::read::key_of;
 use super::{Archive, COMMIT_DAY_COLUMN, DAY_COLUMN, ENGINE_INFO, Job, KIND_COLUMN};
-use super::{PermanentGap, Progress, Version, format_of};
+use super::{Progress, Version, format_of};
 use crate::buffer::{Buffer, FileKey};
 use crate::error::{ArchiveError, Result, cannot, cannot_write};
 use crate::limits::{CHECKPOINT_COMMITS, COMMIT_ATTEMPTS_MAX};
@@ -139,10 +138,11 @@ impl Archive {
             let mut repair = None;
             // Only an archiver's progress reaches the metrics.
             if job.is_following() {
-                repair = Some(self.repair_of(&snapshot, transaction.map(version_of)).await?);
-            }
-            if let Some(loss) = repair.as_ref().and_then(|repair| repair.loss.clone()) {
-                progress.permanent_gap = Some(PermanentGap::now(loss));
+                let found = self.repair_of(&snapshot).await?;
+                let gaps = progress.permanent_gap.take().into_iter();
+                let gaps = gaps.chain(self.last_loss(&snapshot, &found)?);
+                progress.permanent_gap = gaps.max_by_key(|gap| gap.found_micros);
+                repair = Some(found);
             }
             let version = snapshot.version() + 1;
             let number = self.write_progress(job, version, &progress).await?;
@@ -185,6 +185,9 @@ impl Archive {
         }
         if repair.is_some() {
             transaction = transaction.with_transaction_id(CHECKED_ID.to_owned(), snapshot.version() as i64 + 1);
+        }
+        if let Some(micros) = repair.and_then(|repair| repair.lost_micros) {
+            transaction = transaction.with_transaction_id(LOST_ID.to_owned(), micros);
         }
         for file in files {
             transaction.add_files(Box::new(ArrowEngineData::new(file.action.clone())));

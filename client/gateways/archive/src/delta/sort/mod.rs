@@ -129,6 +129,13 @@ impl Sorter<'_> {
             }
         }
         output.end_file().await?;
+        // INV-189: the vacuum would make a mistake final.
+        let written: u64 = output.files.iter().map(|file| file.records).sum();
+        let read: Option<u64> = step.files.iter().map(File::records).sum();
+        if let Some(read) = read.filter(|read| *read != written) {
+            let message = format!("files of {key} have {written} records, not {read} as the log says; restore them");
+            return Err(ArchiveError::Refused(message));
+        }
         if started.elapsed() > self.retention.saturating_add(COMMIT_DELAY_MAX) {
             let message = "a merge took so long that another maintenance may have deleted its files; raise --retain";
             return Err(ArchiveError::Refused(message.to_owned()));

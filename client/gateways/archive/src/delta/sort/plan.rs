@@ -46,6 +46,12 @@ impl File {
         self.rows.as_ref().map(|rows| rows.first.as_slice()).unwrap_or_default()
     }
 
+    /// The records that no deletion vector marks, if the log has their number.
+    pub fn records(&self) -> Option<u64> {
+        let marked = self.scan.dv_info.cardinality().ok()?.unwrap_or(0);
+        self.scan.stats.as_ref()?.num_records.checked_sub(marked)
+    }
+
     fn last(&self) -> &[u8] {
         self.rows.as_ref().map(|rows| rows.last.as_slice()).unwrap_or_default()
     }
