@@ -42,6 +42,16 @@ pub fn invariants(repository: &Repository) -> Vec<Violation> {
             place.get_or_insert_with(|| (file.path.clone(), line_at(&file.text, at)));
         }
     }
+    // The deployment's scripts are part of the product.
+    for file in repository.files() {
+        if !file.path.starts_with("server/deploy/") || !file.path.ends_with(".sh") {
+            continue;
+        }
+        for (at, number) in numbers(&file.text) {
+            let code = &mut all.entry(number).or_default().code;
+            code.get_or_insert_with(|| (file.path.clone(), line_at(&file.text, at)));
+        }
+    }
     // The programs with a workspace of their own are tested from Python.
     for file in repository.files() {
         if !file.path.ends_with(".py") || !file.path.contains("/test_") {
