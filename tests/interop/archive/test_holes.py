@@ -24,14 +24,14 @@ def test_rows_without_an_archiver_are_reported(node, spawn, tmp_path):
     url = tmp_path / "archive"
     create(node, "divided")
     whole = Archiver(spawn, node.address, "divided", url).catch_up()
-    backfill(node, "divided", url)
+    backfill(node, "divided", url, "--daily-from", "now")
     first = Archiver(spawn, node.address, "divided", url, "--prefix", "d1").catch_up()
     whole.catch_up()
     wait_for("the inherited backfill", lambda: first.metric("backfill_pending") == 0)
     fill(node, "divided", 1, [1, 7])
     assert first.catch_up().metric("uncovered_ranges") == 0
     whole.stop()
-    cli(node, "table", "alter", "divided", "--changes", "10s")
+    cli(node, "table", "alter", "divided", "--changes", "10s", "--yes")
     # The keys before the prefix have no rows.
     wait_for("the report", lambda: first.metric("uncovered_ranges") == 1)
     assert "no archiver covers row d7" in first.process.log.read_text()
@@ -50,7 +50,7 @@ def test_readings_that_expire_before_the_backfill_are_reported(node, spawn, tmp_
         archivers[table] = Archiver(spawn, node.address, table, tmp_path / table).catch_up()
     wait_for("the TTL", lambda: not in_table(node, "full"))
     for table, archiver in archivers.items():
-        output = backfill(node, table, tmp_path / table)
+        output = backfill(node, table, tmp_path / table, "--daily-from", "now")
         assert ("expired before the backfill" in output) == (table == "full")
         wait_for("the archiver", lambda archiver=archiver: archiver.metric("backfill_pending") == 0)
         assert (archiver.metric("permanent_gap_timestamp_seconds") > 0) == (table == "full")
