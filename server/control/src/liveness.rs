@@ -70,6 +70,12 @@ impl Liveness {
             self.cache_local_leaders();
             let mut others: Vec<NodeId> = self.catalog.view().nodes.keys().copied().collect();
             others.retain(|node| *node != self.node);
+            if others.is_empty() {
+                // INV-198: no node can register on a slow link until pings have extended the catalog's timeouts.
+                let mut voters = self.catalog.group().status().voters;
+                voters.retain(|node| *node != self.node);
+                join_all(voters.into_iter().map(&ping)).await;
+            }
             let probes = join_all(others.iter().map(|node| probe(&self.clock, *node, ping(*node)))).await;
             let mut clocks = Vec::new();
             for probe in &probes {
