@@ -129,12 +129,13 @@ impl Owners {
         })
     }
 
-    /// Repeats `attempt` after transient errors, and returns the last of them after `timeout`.
+    /// Repeats `attempt` after transient errors, and returns the last of them after `timeout` and the delay.
     async fn retry<T, F>(&self, timeout: Duration, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
         let (clock, mut last) = (&self.admin.clock, None);
+        let timeout = self.admin.catalog.allow_for_delay(timeout);
         let deadline = clock.monotonic() + timeout;
         loop {
             let left = deadline.saturating_sub(clock.monotonic());

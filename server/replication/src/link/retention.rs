@@ -106,13 +106,13 @@ impl LinkAdmin {
         }
         let peers = table.live_links().map(|(peer, link)| async move {
             let state = if link.carries_schema() {
-                within(CHECK_TIMEOUT, self.sync_retention(peer, request)).await
+                within(self.check_timeout(), self.sync_retention(peer, request)).await
             } else {
                 Err(refusal(Reason::LinkBroken, "the link is not established".to_owned()))
             };
             state.map_err(|error| absent(name, peer, &error))
         });
-        let here = within(CHECK_TIMEOUT, self.push_schema(table.id, CHECK_TIMEOUT));
+        let here = within(self.check_timeout(), self.push_schema(table.id, self.check_timeout()));
         let ((), mut regions) = try_join(here, try_join_all(peers)).await?;
         regions.push(MemberState::of(view, name));
         // Another region may just have turned the history on.
@@ -150,6 +150,10 @@ impl LinkAdmin {
         }
     }
 
+    fn check_timeout(&self) -> Duration {
+        self.catalog.allow_for_delay(CHECK_TIMEOUT)
+    }
+
     async fn sync_retention(&self, peer: &str, request: &RetentionRequest) -> Result<MemberState> {
         let view = self.catalog.view();
         let call = PeerCall::SyncRetention(request.clone());
@@ -165,7 +169,7 @@ impl LinkAdmin {
         };
         let view = self.catalog.view();
         let ask = self.ask(&view, known_peer(&view, peer)?, PeerCall::RoundStatus(request));
-        within(CHECK_TIMEOUT, ask).await
+        within(self.check_timeout(), ask).await
     }
 
     /// Handles [`PeerCall::SyncRetention`].
@@ -215,7 +219,7 @@ impl LinkAdmin {
         }
         // The state is taken first, so that the tablets have at least what the response says.
         let state = MemberState::of(&self.catalog.view(), name);
-        self.push_schema(table.id, CHECK_TIMEOUT / 2).await?;
+        self.push_schema(table.id, self.check_timeout() / 2).await?;
         Ok(state.into_wire())
     }
 }
