@@ -136,6 +136,7 @@ fn names_that_look_like_numbers_or_times_are_a_header() {
 #[test]
 fn a_record_with_too_many_fields_is_refused() {
     let commas = ",".repeat(300_000);
+    assert_asks(&commas, "line 1: a record has more than the limit of 100000 fields");
     let error = format!("{:?}", open(commas.as_bytes(), &["--delimiter", ","]).err());
     assert!(error.contains("limit of 100000 fields"), "{error}");
     let text = format!("time,v\n2024-01-05,1.5\n{commas}\n2024-01-06,2\n");

@@ -3,7 +3,7 @@
 //! The end of the sample shows what a record looks like: how many fields it has, and which of them hold numbers or
 //! times. The first line that looks the same is the first record, and the header is among the lines before it.
 
-use super::split::{Splitter, check_width};
+use super::split::{FIELDS_MAX, Splitter, check_width};
 use crate::commands::import::delimiter::Delimiter;
 use crate::commands::import::input::Line;
 use crate::commands::import::options::ReadOptions;
@@ -250,6 +250,20 @@ fn candidate(lines: &[&Line], delimiter: Delimiter, options: &ReadOptions) -> Ca
     }
 }
 
+/// Refuses a line that plainly has too many fields, before each delimiter is tried on its megabytes.
+fn check_unquoted_width(line: &Line) -> Result<()> {
+    let bytes = line.text.as_bytes();
+    if bytes.len() < FIELDS_MAX || bytes.contains(&b'"') {
+        return Ok(());
+    }
+    for delimiter in DELIMITERS {
+        if let Delimiter::Byte(byte) = delimiter {
+            check_width(memchr::memchr_iter(byte, bytes).take(FIELDS_MAX).count() + 1)?;
+        }
+    }
+    Ok(())
+}
+
 /// Detects whatever the flags leave open. `sample` starts after `--skip-lines`.
 pub(super) fn detect(sample: &[Line], options: &ReadOptions) -> Result<Shape> {
     // A header that is a comment stays, so that --comment '#' does not hide it.
@@ -264,6 +278,11 @@ pub(super) fn detect(sample: &[Line], options: &ReadOptions) -> Result<Shape> {
         .iter()
         .filter(|line| !line.is_blank() && !is_comment(line))
         .collect();
+    if options.delimiter.is_none() {
+        for line in &lines {
+            check_unquoted_width(line).map_err(|error| error.context(&format!("line {}", line.number)))?;
+        }
+    }
     let delimiters = options
         .delimiter
         .clone()

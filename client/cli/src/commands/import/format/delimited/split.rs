@@ -11,7 +11,7 @@ use std::borrow::Cow;
 const UNIT_SEPARATOR: u8 = 0x1f;
 
 /// Maximum number of fields in a record. A spreadsheet has at most 16,384 columns.
-const FIELDS_MAX: usize = 100_000;
+pub(super) const FIELDS_MAX: usize = 100_000;
 
 /// Parses one record at a time, and holds its fields.
 pub(crate) struct Splitter {
