@@ -279,12 +279,13 @@ impl NodeClients {
             header: self.header(node),
         };
         let mut client = with_size_limits(InternodeClient::new(channel));
-        let timer = self.round_trips.start(node, &self.clock);
+        let clock = self.clock.clone();
         let round_trips = self.round_trips.clone();
         tokio::spawn(async move {
+            let sent_at = clock.monotonic();
             let response = call_with_timeout(node, LATE_PING_TIMEOUT, client.ping(request)).await;
             match &response {
-                Ok(_) => timer.record(),
+                Ok(_) => round_trips.record(node, clock.monotonic().saturating_sub(sent_at)),
                 Err(_) => round_trips.forget(node),
             }
             response
@@ -502,24 +503,13 @@ impl Transport for NodeClients {
             ..wire::RaftRequest::default()
         };
         let fatal_rejection = self.fatal_rejection.clone();
-        // Pings begin only once the catalog lists the nodes, and its first leader needs the slack before that.
-        let timer = match kind {
-            MessageKind::PreVote => Some(self.round_trips.start(target, &self.clock)),
-            _ => None,
-        };
         Box::pin(async move {
             let stream = stream.map_err(|error| TransportError::Unreachable(error.to_string()))?;
             if is_one_way(kind) {
                 stream.notify(request);
                 return Ok(Bytes::new());
             }
-            let outcome = stream.send(request, timeout).await;
-            if let Some(timer) = timer
-                && outcome.is_ok()
-            {
-                timer.record();
-            }
-            match outcome {
+            match stream.send(request, timeout).await {
                 Ok(response) if response.error.is_empty() => Ok(response.body),
                 Ok(response) => Err(rejection_error(&fatal_rejection, &response.error)),
                 Err(SendError::Broken(status)) => Err(stream_error(&fatal_rejection, &status)),

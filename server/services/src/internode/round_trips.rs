@@ -1,12 +1,10 @@
-//! [`RoundTrips`]: the durations of the latest pings and pre-votes to each node, from which timeouts adapt and health
-//! finds slow links.
+//! [`RoundTrips`]: the durations of the latest pings to each node, from which timeouts adapt and health finds slow
+//! links.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::NodeId;
-use tidemark_runtime::SharedClock;
 
 /// The pings that are kept for each node. They span about four seconds.
 const SAMPLES: usize = 8;
@@ -19,33 +17,8 @@ const ROUND_TRIPS_PER_OPERATION: u32 = 3;
 #[derive(Default)]
 pub(super) struct RoundTrips(Mutex<BTreeMap<NodeId, VecDeque<Duration>>>);
 
-/// Measures one request.
-pub(super) struct Timer {
-    round_trips: Arc<RoundTrips>,
-    node: NodeId,
-    clock: SharedClock,
-    sent_at: Duration,
-}
-
-impl Timer {
-    /// Call it when the response has arrived.
-    pub(super) fn record(self) {
-        let round_trip = self.clock.monotonic().saturating_sub(self.sent_at);
-        self.round_trips.record(self.node, round_trip);
-    }
-}
-
 impl RoundTrips {
-    pub(super) fn start(self: &Arc<Self>, node: NodeId, clock: &SharedClock) -> Timer {
-        Timer {
-            round_trips: self.clone(),
-            node,
-            clock: clock.clone(),
-            sent_at: clock.monotonic(),
-        }
-    }
-
-    fn record(&self, node: NodeId, round_trip: Duration) {
+    pub(super) fn record(&self, node: NodeId, round_trip: Duration) {
         let mut nodes = self.0.lock();
         let samples = nodes.entry(node).or_default();
         samples.truncate(SAMPLES - 1);
