@@ -57,6 +57,36 @@ def test_invalid_records_of_any_request_stop_no_other(table: tidemark.Table, mon
     assert skipped == tidemark.Written(6, 6, 4) and reasons(skipped.rejected) == expected
 
 
+def test_an_odd_object_in_a_frame_affects_only_its_record(table: tidemark.Table) -> None:
+    values = [1.5, "ERR", 3, None, True, {"a": 1}, 2**70, np.float32(0.5), "\ud800"]
+    frame = fleet(len(values)).assign(v=pd.Series(values, dtype=object))
+    with pytest.raises(tidemark.RejectedRecordsError) as raised:
+        table.write(frame)
+    rejected = raised.value.rejected
+    assert reasons(rejected) == dict.fromkeys([1, 4, 5, 6, 8], "TYPE_MISMATCH")
+    assert rejected["v#string"][0].as_py() == "ERR" and rejected["_invalid_value"][2].as_py() == "v: {'a': 1}"
+    assert table.scan().to_arrow()["v"].to_pylist() == [1.5, 3, None, 0.5]
+    assert table.write(frame[5:6], on_error="skip") == tidemark.Written(0, 0, 1)
+
+
+def test_an_odd_key_or_time_affects_only_its_record(table: tidemark.Table) -> None:
+    times = [NOW, NOW.tz_convert("Asia/Tokyo"), NOW, "ERR", 17]
+    frame = pd.DataFrame({"row": ["a", 7, 1.5, "d", "e"], "timestamp": times, "v": 1.0})
+    assert list(reasons(table.write(frame, on_error="skip").rejected)) == [2, 3, 4]
+    assert table.scan().to_arrow().to_pydict() == {"row": ["7", "a"], "timestamp": [NOW, NOW], "v": [1, 1]}
+
+
+def test_each_message_names_its_own_row_and_is_short(table: tidemark.Table) -> None:
+    frame = fleet(5).assign(row=["a", "a2", None, "", "x" * 5000])
+    frame.loc[1, "timestamp"] = pd.NaT
+    with pytest.raises(tidemark.RejectedRecordsError) as raised:
+        table.write(frame)
+    messages = raised.value.written.messages
+    assert messages["REQUEST_INVALID"].startswith("row 'a2': field \"timestamp\" is null")
+    assert messages["ROW_INVALID"].startswith("row '': ") and messages["ROW_TOO_LARGE"].startswith("row 'xxx")
+    assert all(message in str(raised.value) for message in messages.values()) and len(str(raised.value)) < 1000
+
+
 def test_a_rejected_record_replaces_no_reading(table: tidemark.Table) -> None:
     written = table.write([fleet(1), fleet(1).assign(starts=0.5)], on_error="skip")
     assert reasons(written.rejected) == {1: "TYPE_MISMATCH"}

@@ -181,7 +181,7 @@ def test_a_rejected_record_fails_the_job_after_the_others_are_stored(spark: Spar
     records = [(f"device-{n}", START.replace(year=2100) if n == 0 else START, 1.5) for n in range(9)]
     frame = spark.createDataFrame(records, "row string, timestamp timestamp, temperature double").repartition(3)
     writer = frame.write.format("tidemark").options(address=node.address, table="one_bad_clock").mode("append")
-    with pytest.raises(Exception, match="stored 8 records and rejected 1, the first of them for row 'device-0'"):
+    with pytest.raises(Exception, match="stored 8 records and rejected 1; TIMESTAMP_INVALID, as for row 'device-0'"):
         writer.save()
     assert tidemark.connect(node.address).table("one_bad_clock").scan().to_arrow().num_rows == 8
     writer.option("on_error", "skip").save()

@@ -381,20 +381,25 @@ class Table:
         pending = None
         for chunk in convert.chunks(data):
             check_field_names(chunk[0].schema)
+            seen = tally.seen
+            records = tally.reject_unsendable(convert.numbered(chunk, POSITION, seen))
+            if not len(records):
+                continue
+            batches = records.drop_columns(POSITION).to_batches()
             try:
                 try:
-                    result = self._put(chunk, target, 0 if pending else peer_wait)
+                    result = self._put(batches, target, 0 if pending else peer_wait)
                 except PeerPendingError as error:
                     pending = error
                     # The error does not say which records were rejected.
-                    result = self._put(chunk, target, 0)
+                    result = self._put(batches, target, 0)
             except TidemarkError as error:
-                if tally.seen:
+                if seen:
                     written = "written, but not confirmed by a peer (PEER_PENDING)" if pending else "written"
                     exception = f", except {tally.rejected_count} rejected ones" if tally.rejected_count else ""
-                    error.args = (f"the first {tally.seen} records are {written}{exception}; of the rest: {error}",)
+                    error.args = (f"the first {seen} records are {written}{exception}; of the rest: {error}",)
                 raise
-            stored = tally.add_response(convert.numbered(chunk, POSITION, tally.seen), result)
+            stored = tally.add_response(records, result)
             if on_duplicate == "report":
                 duplicates.add(stored)
         duplicates.flush()

@@ -15,6 +15,8 @@ from zoneinfo import ZoneInfo, available_timezones
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from . import _frames
+
 if TYPE_CHECKING:
     import pandas
 
@@ -262,7 +264,7 @@ def _batches(data: Any) -> Iterator[pa.RecordBatch]:
     if "pandas" in sys.modules and isinstance(data, sys.modules["pandas"].DataFrame):
         data = _with_key_names(data)
         named = [name for name in data.index.names if name is not None and name not in data.columns]
-        data = pa.Table.from_pandas(data.reset_index(named) if named else data, preserve_index=False)
+        data = _frames.to_arrow(data.reset_index(named) if named else data)
     if isinstance(data, pa.RecordBatch):
         yield data
     elif isinstance(data, pa.Table):

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ._errors import InvalidArgumentError, PeerPendingError
+from ._frames import INVALID
 from ._routing import log
 
 OnError = Literal["raise", "skip"]
@@ -29,7 +30,7 @@ class Written:
     rejected_count: int = 0
     #: The rejected records, up to a million, or None. Each also has its `_position` in the data, and a `_reason`.
     rejected: pa.Table | None = field(default=None, compare=False, repr=False)
-    #: For each reason, the message of one of its records.
+    #: For each reason, the row key and the message of one of its records.
     messages: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
 
@@ -59,6 +60,17 @@ class Tally:
     def seen(self) -> int:
         return self.records + self.rejected_count
 
+    def reject_unsendable(self, records: pa.Table) -> pa.Table:
+        """Rejects the records with a value that Arrow cannot hold, and returns the others."""
+        if not any(INVALID.equals(one, check_metadata=True) for one in records.schema):
+            return records
+        rejected = records.filter(pc.is_valid(records[INVALID.name]))
+        if len(rejected):
+            self.records += len(rejected)
+            message = f"{rejected[INVALID.name][0].as_py()} is not a value that this field can hold"
+            self.reject(rejected, "TYPE_MISMATCH", message)
+        return records.filter(pc.is_null(records[INVALID.name])).drop_columns(INVALID.name)
+
     def add_response(self, sent: pa.Table, response: Mapping[str, Any]) -> pa.Table:
         """Adds the result of a `DoPut` of records that have a position. Returns the stored ones."""
         self.records += len(sent)
@@ -73,7 +85,8 @@ class Tally:
         return sent.filter(pc.invert(pc.is_in(sent[POSITION], pa.concat_arrays(positions))))
 
     def reject(self, records: pa.Table, reason: str, message: str) -> None:
-        """Turns records that are counted as stored into rejected ones."""
+        """Turns records that are counted as stored into rejected ones. `message` is about the first one."""
+        message = f"row {records['row'][0].as_py()!r:.80}: {message}" if "row" in records.column_names else message
         self.records -= len(records)
         rejected = records.append_column(REASON, pa.repeat(reason, len(records)))
         self.add(Written(0, 0, len(rejected), rejected, {reason: message}))
@@ -85,7 +98,7 @@ class Tally:
         self.records += part.records
         self.cells += part.cells
         self.rejected_count += part.rejected_count
-        self._messages = {**part.messages, **self._messages}
+        self._messages = self._messages | {**part.messages, **self._messages}
 
     def total(self) -> Written:
         rejected = concat(self._tables) if self._tables else None
@@ -118,13 +131,10 @@ def report(written: Written, table: str, on_error: OnError, pending: PeerPending
     """Returns `written`, unless it has rejected records that the caller has not chosen to skip."""
     if written.rejected is None:
         return written
-    first = written.rejected[:1]
-    reason, row = first[REASON][0].as_py(), first["row"][0].as_py()
-    causes = "; ".join(f"{name}: {message}" for name, message in written.messages.items())
-    summary = (
-        f"table {table} has stored {written.records} records and rejected {written.rejected_count}, "
-        f"the first of them for row {row!r}: {causes}"
-    )
+    reason = written.rejected[REASON][0].as_py()
+    summary = f"table {table} has stored {written.records} records and rejected {written.rejected_count}"
+    for name, message in written.messages.items():
+        summary += f"; {name}, as for {message}"
     if on_error == "skip":
         log.warning("%s", summary)
         return written
