@@ -194,6 +194,14 @@ def test_small_requests_cannot_exhaust_the_memory(server: Node, address: str) ->
     assert post(address, gzip.compress(b"a v=1\n" * (BODY_MAX // 6)), {"Content-Encoding": "gzip"}) == 204
 
 
+def test_some_of_too_many_requests_complete(server: Node, address: str) -> None:
+    # The bodies fit into the memory together, but only a few can be mapped at a time.
+    body = "".join(f"a,id={row} v=1 {SECONDS}\n" for row in range(8_000)).encode() + b"# padding\n" * 100_000
+    with ThreadPoolExecutor(32) as pool:
+        statuses = set(pool.map(lambda _: post(address, body), range(32)))
+    assert 204 in statuses and statuses <= {204, 429}
+
+
 def test_a_standby_asks_for_a_retry_that_succeeds_after_a_switchover(start_node: Callable[..., Node]) -> None:
     address = free_address()
     east = start_node("--region", "east")
