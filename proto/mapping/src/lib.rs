@@ -33,6 +33,7 @@ pub mod schema;
 #[cfg(test)]
 mod tests;
 pub mod time;
+mod watch;
 
 pub use self::column_rules::ColumnRules;
 pub use self::envelope::Envelope;

@@ -206,7 +206,13 @@ impl PointReader {
     /// Without a template, the row key is the series key.
     pub fn new(row: Option<Template>, options: &Options) -> PointReader {
         let stored_tags = StoredTags::new(options);
+        let row = row.map(|row| row.watched_as_row(options));
         PointReader { row, stored_tags }
+    }
+
+    /// The optional parts of `--row` that no point has had so far.
+    pub fn unmatched(&self) -> impl Iterator<Item = &str> {
+        self.row.iter().flat_map(Template::unmatched)
     }
 
     /// Puts a point into the empty `record`. `default_time` is called if it has no timestamp.

@@ -136,8 +136,11 @@ impl Mapper {
 
     /// The names in the mapping that no message has matched so far, each with its flag, as in `--exclude debug`.
     pub fn unmatched_names(&self) -> impl Iterator<Item = &str> {
-        let paths = self.json().into_iter().flat_map(JsonReader::unmatched);
-        paths.chain(self.rules.unmatched())
+        let own: Vec<&str> = match &self.parser {
+            Parser::Json(reader) => reader.unmatched().collect(),
+            Parser::LineProtocol(reader, _) => reader.unmatched().collect(),
+        };
+        own.into_iter().chain(self.rules.unmatched())
     }
 
     /// How many messages and records were skipped so far, because `--skip` matches them or they have no value to

@@ -70,6 +70,31 @@ impl Numbers {
         Ok(numbers)
     }
 
+    /// Fails if every point in the values may separate thousands, as in `998` and `1.002`, and no flag decides.
+    pub fn check_points<'a>(&self, sample: impl Iterator<Item = &'a str>) -> Result<()> {
+        if self.is_given || self.has_decimal_comma() {
+            return Ok(());
+        }
+        let mut unclear = None;
+        for text in sample.filter(|text| !self.is_marker(text)) {
+            let text = self.ungrouped(text);
+            if !has_fraction(&text, '.') {
+                continue;
+            }
+            if !is_grouped(&text, '.', ',') {
+                return Ok(());
+            }
+            unclear.get_or_insert(text);
+        }
+        match unclear {
+            Some(text) => Err(
+                MappingError::usage(format!("the point in {} is ambiguous", excerpt(&text)))
+                    .hint("add --decimal . for a decimal mark, or --thousands . for a separator"),
+            ),
+            None => Ok(()),
+        }
+    }
+
     /// Whether the decimal mark is a comma.
     pub fn has_decimal_comma(&self) -> bool {
         self.decimal == ','

@@ -192,7 +192,15 @@ impl Options {
     pub fn shipped(name: &str) -> Option<Result<Options>> {
         let (_, text) = SHIPPED.iter().find(|(shipped, _)| *shipped == name)?;
         Some(Options::from_toml(text).map(|mut options| {
-            options.optional_names = [&options.values[..], &options.time_column[..], &options.exclude[..]].concat();
+            options.optional_names = [
+                &options.values[..],
+                &options.time_column[..],
+                &options.exclude[..],
+                &options.skip[..],
+                options.row.as_slice(),
+                options.column.as_slice(),
+            ]
+            .concat();
             options
         }))
     }

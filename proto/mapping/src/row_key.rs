@@ -5,20 +5,21 @@ use crate::error::{MappingError, Result, ask, invalid};
 use crate::export::{unescape, unescape_field};
 use crate::options::Options;
 use crate::record::{Notation, Record};
+use crate::watch::Watch;
 use tidemark_base::value::ValueType;
 
 /// A parsed `--row` template.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Template {
     parts: Vec<Part>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 enum Part {
     Text(Vec<u8>),
     Field(String),
     /// `{'TEXT'?NAME}`: the text and the field, or nothing if that has no value.
-    Optional(Vec<u8>, String),
+    Optional(Vec<u8>, String, Watch),
 }
 
 impl Template {
@@ -55,7 +56,7 @@ impl Template {
             let quoted = name.strip_prefix('\'').and_then(|rest| rest.split_once('\''));
             parts.push(
                 match quoted.and_then(|(text, rest)| Some((text, rest.strip_prefix('?')?))) {
-                    Some((text, name)) => Part::Optional(unescape(text)?, name.to_owned()),
+                    Some((text, name)) => Part::Optional(unescape(text)?, name.to_owned(), Watch::default()),
                     None => placeholder(name)?,
                 },
             );
@@ -65,10 +66,34 @@ impl Template {
         Ok(Template { parts })
     }
 
+    /// Watches the optional parts of `--row`, because a misspelled one merges the rows that it should tell apart.
+    pub fn watched_as_row(self, options: &Options) -> Template {
+        self.watched(options, "--row", options.row.as_deref())
+    }
+
+    /// Watches the optional parts, unless `text`, the value of `flag`, is from a shipped mapping.
+    pub(crate) fn watched(mut self, options: &Options, flag: &str, text: Option<&str>) -> Template {
+        let is_expected = text.is_some_and(|text| options.expected(flag, text).is_some());
+        for part in &mut self.parts {
+            if is_expected && let Part::Optional(_, name, watch) = part {
+                *watch = Watch::new(Some(format!("{flag} {name}")));
+            }
+        }
+        self
+    }
+
+    /// The watched parts that no record has had so far, each with its flag.
+    pub fn unmatched(&self) -> impl Iterator<Item = &str> {
+        self.parts.iter().filter_map(|part| match part {
+            Part::Optional(_, _, watch) => watch.unmatched(),
+            _ => None,
+        })
+    }
+
     /// The names of the fields that the template uses.
     pub fn fields(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Field(name) | Part::Optional(_, name) => Some(name.as_str()),
+            Part::Field(name) | Part::Optional(_, name, _) => Some(name.as_str()),
             Part::Text(_) => None,
         })
     }
@@ -107,13 +132,15 @@ impl Template {
                         return Err(absent(name));
                     }
                 }
-                Part::Optional(text, name) => {
+                Part::Optional(text, name, watch) => {
                     let start = out.len();
                     out.extend_from_slice(match &text[..] {
                         [b',' | b'/', rest @ ..] if start == 0 => rest,
                         text => text,
                     });
-                    if !field(name, out)? {
+                    if field(name, out)? {
+                        watch.note_match();
+                    } else {
                         out.truncate(start);
                     }
                 }

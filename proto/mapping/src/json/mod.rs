@@ -73,7 +73,7 @@ impl JsonReader {
         let row = options.row.as_deref().unwrap_or("{row|#key}");
         let row = stem.map_or_else(|| Template::for_messages(row), |stem| Template::new(row, stem))?;
         Ok(JsonReader {
-            skip: SkipRules::new(&options.skip)?,
+            skip: SkipRules::new(options)?,
             skipped: 0,
             withheld: 0,
             decode: Expected::list(options, "--decode", &options.decode)?,
@@ -100,7 +100,8 @@ impl JsonReader {
     /// The paths that no message has matched so far, each with its flag, as in `--decode data`.
     pub fn unmatched(&self) -> impl Iterator<Item = &str> {
         let expected = self.decode.iter().chain(self.reader.expected());
-        expected.filter_map(|it| it.unmatched.as_deref())
+        let paths = expected.filter_map(|it| it.unmatched.as_deref());
+        paths.chain(self.reader.unmatched_parts()).chain(self.skip.unmatched())
     }
 
     /// Skips a message whose body cannot be read, if `--skip` matches its key or headers.

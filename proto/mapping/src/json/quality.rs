@@ -32,7 +32,7 @@ const TASMOTA_QUANTITIES: [Quantity; 3] = [
     Quantity {
         member: "TempUnit",
         usual_unit: "C",
-        words: &["Temperature", "DewPoint", "HeatIndex"],
+        words: &["Temp", "TMP", "DewPoint", "HeatIndex"],
     },
     Quantity {
         member: "PressureUnit",

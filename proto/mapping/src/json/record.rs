@@ -14,6 +14,7 @@ use crate::schema::DEFAULT_ONLY;
 use crate::time::{ReadTime, Time};
 use std::borrow::Cow;
 use tidemark_base::limits::ROW_BYTES_MAX;
+use tidemark_base::shell::option;
 use tidemark_base::value::ValueType;
 
 /// A template with its parsed references.
@@ -51,8 +52,9 @@ pub(super) struct RecordReader {
 impl RecordReader {
     pub(super) fn new(options: &Options, row: Template, is_literal: bool) -> Result<RecordReader> {
         let column = options.column.as_deref().map(Template::for_messages).transpose()?;
+        let column = column.map(|column| column.watched(options, "--column", options.column.as_deref()));
         Ok(RecordReader {
-            row: Pattern::new(row)?,
+            row: Pattern::new(row.watched_as_row(options))?,
             time: Expected::list(options, "--time-column", &options.time_column)?,
             column: column.map(Pattern::new).transpose()?,
             values: Expected::list(options, "--values", &options.values)?,
@@ -77,6 +79,12 @@ impl RecordReader {
 
     pub(super) fn expected(&self) -> impl Iterator<Item = &Expected> {
         self.time.iter().chain(&self.values)
+    }
+
+    /// The optional parts of the templates that no record has had so far.
+    pub(super) fn unmatched_parts(&self) -> impl Iterator<Item = &str> {
+        let patterns = std::iter::once(&self.row).chain(&self.column);
+        patterns.flat_map(|pattern| pattern.template.unmatched())
     }
 
     /// Whether the mapping selects the status of the record at `id`.
@@ -170,9 +178,28 @@ impl RecordReader {
                 let message = "the record has no time; name it with --time-column, or use the message's timestamp";
                 return Err(invalid(message).flags(&["--record-time"]));
             }
-            None => return Err(invalid("the record has no time").hint("name it with --time-column")),
+            None => return Err(self.without_time(resolver.document, id)),
         };
         Ok(())
+    }
+
+    /// The error for a record without a time, with its most likely remedy.
+    fn without_time(&self, document: &Document<'_>, id: NodeId) -> MappingError {
+        let holds_records = |member: &NodeId| {
+            let first = document.children(*member).next();
+            document[*member].kind == Kind::Array && first.is_some_and(|first| document[first].kind == Kind::Object)
+        };
+        let error = invalid("the record has no time");
+        if let Some(member) = document.children(id).find(holds_records) {
+            let flag = option("--records", &document[member].name);
+            error.hint(format!(
+                "if its readings are in an array of objects, add {flag}; or name it with --time-column"
+            ))
+        } else if let Some(flag) = self.time.iter().find_map(|part| part.unmatched.as_deref()) {
+            error.hint(format!("{flag} matches nothing; correct that name"))
+        } else {
+            error.hint("name it with --time-column")
+        }
     }
 
     /// The record's time as text, or else as the microseconds of `#time`.

@@ -10,7 +10,8 @@ use super::reference::{Found, Reference, Resolver};
 use crate::column_rules::glob_until;
 use crate::envelope::Envelope;
 use crate::error::{MappingError, Result, excerpt};
-use crate::options::split_outside_brackets;
+use crate::options::{Options, split_outside_brackets};
+use crate::watch::Watch;
 
 #[derive(Debug)]
 struct Condition {
@@ -18,6 +19,7 @@ struct Condition {
     reference: Reference,
     /// The patterns, one of which the value must match. The list is empty if any value will do.
     patterns: Vec<String>,
+    watch: Watch,
 }
 
 impl Condition {
@@ -35,6 +37,7 @@ impl Condition {
             is_negated: rest.len() < text.len(),
             reference: Reference::parse(reference)?,
             patterns: patterns.map(|pattern| pattern.trim().to_owned()).collect(),
+            watch: Watch::default(),
         })
     }
 
@@ -55,9 +58,26 @@ impl Condition {
 pub(super) struct SkipRules(Vec<Vec<Condition>>);
 
 impl SkipRules {
-    pub(super) fn new(rules: &[String]) -> Result<SkipRules> {
-        let rule = |text: &String| text.split(" and ").map(Condition::parse).collect();
-        Ok(SkipRules(rules.iter().map(rule).collect::<Result<_>>()?))
+    pub(super) fn new(options: &Options) -> Result<SkipRules> {
+        let mut rules = Vec::new();
+        for text in &options.skip {
+            let mut rule: Vec<Condition> = text.split(" and ").map(Condition::parse).collect::<Result<_>>()?;
+            for condition in &mut rule {
+                if options.expected("--skip", text).is_some() && !condition.reference.is_envelope() {
+                    condition.watch = Watch::new(Some(format!("--skip {}", condition.reference.text)));
+                }
+            }
+            rules.push(rule);
+        }
+        Ok(SkipRules(rules))
+    }
+
+    /// The members that no message has had so far, with any value.
+    pub(super) fn unmatched(&self) -> impl Iterator<Item = &str> {
+        self.0
+            .iter()
+            .flatten()
+            .filter_map(|condition| condition.watch.unmatched())
     }
 
     pub(super) fn has_paths(&self) -> bool {
@@ -65,6 +85,14 @@ impl SkipRules {
     }
 
     pub(super) fn matches(&self, resolver: &Resolver<'_>) -> bool {
+        for condition in self.0.iter().flatten().filter(|it| it.watch.unmatched().is_some()) {
+            if resolver
+                .all(&condition.reference, 0)
+                .is_ok_and(|nodes| !nodes.is_empty())
+            {
+                condition.watch.note_match();
+            }
+        }
         self.0.iter().any(|rule| holds(rule, resolver))
     }
 

@@ -93,7 +93,7 @@ pub(super) fn patterns(sample: &[String]) -> Result<Option<Patterns>> {
     if serials.clone().count() * 2 > sample.len()
         && let Some(first) = serials.next()
     {
-        let message = format!("the time {first} looks like a spreadsheet's count of days since 1900; confirm that");
+        let message = format!("the time {first} looks like a spreadsheet's count of days; confirm that");
         return Err(ask(message, &["--time-format", SPREADSHEET]));
     }
     if numbers.len() * 2 > sample.len() {
@@ -131,7 +131,8 @@ pub(super) fn patterns(sample: &[String]) -> Result<Option<Patterns>> {
 
 fn is_serial_date(text: &str) -> bool {
     let has_five_digits = text.bytes().take_while(u8::is_ascii_digit).count() == 5;
-    has_five_digits && parse_serial(text).is_some_and(|local| (1980..2100).contains(&local.year()))
+    let has_part_of_day = text.contains(" 0.") || text.contains(" 0,");
+    (has_five_digits || has_part_of_day) && parse_serial(text).is_some_and(|local| (1980..2100).contains(&local.year()))
 }
 
 /// The format in which all these numbers are dates, if there is one.

@@ -278,6 +278,11 @@ impl TimeReader {
         self.zone.follows_order()
     }
 
+    /// Stops taking two successive records with the same local time for the two passes through a repeated hour.
+    pub fn distrust_pairs(&mut self) {
+        self.zone.distrust_pairs();
+    }
+
     /// Ends the file, and returns the repeated hours that the order of its records has not resolved.
     pub fn take_doubts(&mut self) -> Doubts {
         self.zone.take_doubts()

@@ -3,7 +3,7 @@
 use super::TimeUnit;
 use clap::ValueEnum;
 use jiff::SignedDuration;
-use jiff::civil::{DateTime, Time};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::fmt::strtime;
 use jiff::fmt::temporal::Pieces;
 use std::borrow::Cow;
@@ -14,7 +14,7 @@ pub(super) const ISO: &str = "ISO 8601";
 pub(super) const SPREADSHEET: &str = "spreadsheet";
 
 /// What may follow a detected date. One file can have several: spreadsheets omit midnight and zero seconds.
-const TIMES_OF_DAY: [&str; 16] = [
+const TIMES_OF_DAY: [&str; 18] = [
     " %H:%M:%S%.f",
     " %H:%M",
     "",
@@ -31,6 +31,8 @@ const TIMES_OF_DAY: [&str; 16] = [
     " %H:%M:%S%.f%z",
     " %H:%M:%S%.f%:z",
     "T%H:%M:%S%.f",
+    " %H:%M %:z",
+    " %H:%M %z",
 ];
 
 /// A parsed time.
@@ -112,13 +114,22 @@ impl Patterns {
         Some(parsed)
     }
 
-    /// Handles what the parsers do not: a trailing `UTC`, and 24:00 for the end of a day.
+    /// Handles what the parsers do not: a trailing `UTC`, a date that is written as its midnight before the time
+    /// of day, and 24:00 for the end of a day.
     fn parse_variant(&mut self, text: &str) -> Option<Parsed> {
         if let Some(rest) = text.strip_suffix("UTC").or_else(|| text.strip_suffix("GMT")) {
             return Some(match self.parse_exactly(rest.trim_end())? {
                 Parsed::Local(local) => Parsed::Instant(nanos_at(local, 0)),
                 instant => instant,
             });
+        }
+        for midnight in [" 00:00:00 ", "T00:00:00 ", " 00:00 ", " 0:00 ", " 12:00:00 AM "] {
+            if let Some((date, time)) = text.split_once(midnight)
+                && time.starts_with(|c: char| c.is_ascii_digit())
+                && time.contains(':')
+            {
+                return self.parse_exactly(&format!("{date} {time}"));
+            }
         }
         let (date, time) = text.rsplit_once([' ', 'T'])?;
         let zeros = time.strip_prefix("24")?;
@@ -155,7 +166,8 @@ fn parse_iso(text: &str) -> Option<Parsed> {
     }
 }
 
-/// Parses days since 30 December 1899, as in `46095.25`. The time of day may follow by itself, as `0.25` or `06:00`.
+/// Parses days since 30 December 1899, as in `46095.25`. The time of day may follow by itself, as `0.25` or `06:00`,
+/// and the date may then be in ISO 8601.
 pub(super) fn parse_serial(text: &str) -> Option<DateTime> {
     const START: DateTime = DateTime::constant(1899, 12, 30, 0, 0, 0, 0);
     let (days, time) = text.split_once(' ').unwrap_or((text, "0"));
@@ -167,8 +179,12 @@ pub(super) fn parse_serial(text: &str) -> Option<DateTime> {
     } else {
         days_as_nanos(time)?
     };
-    let micros = i64::try_from((days_as_nanos(days)? + time) / 1_000).ok()?;
-    START.checked_add(SignedDuration::from_micros(micros)).ok()
+    let (start, days) = match days.parse::<Date>() {
+        Ok(date) if days.contains('-') => (date.to_datetime(Time::midnight()), 0),
+        _ => (START, days_as_nanos(days)?),
+    };
+    let micros = i64::try_from((days + time) / 1_000).ok()?;
+    start.checked_add(SignedDuration::from_micros(micros)).ok()
 }
 
 /// Few times of day are exact as a decimal fraction, so this rounds to the millisecond, or with fewer digits than that

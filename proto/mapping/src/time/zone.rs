@@ -82,6 +82,17 @@ struct Visit {
     stage: Stage,
     /// Whether the series came from later times. `None` if it starts in the hour, and is then taken to run forward.
     is_descending: Option<bool>,
+    /// False if the series has several records for other times too, such as one for each metric.
+    may_pair: bool,
+    records: u32,
+}
+
+/// The latest record of a series.
+#[derive(Clone, Copy, Debug)]
+struct Latest {
+    micros: i64,
+    /// Whether the record before it had the same time.
+    is_repeat: bool,
 }
 
 impl Visit {
@@ -102,13 +113,14 @@ impl Visit {
             (Stage::OneRecord, Ordering::Less) if self.is_descending.is_none() => Stage::Turned,
             (Stage::OneRecord | Stage::FirstPass, Ordering::Less) => Stage::SecondPass,
             (Stage::Turned | Stage::SecondPass, Ordering::Greater) => Stage::SecondPass,
-            (Stage::OneRecord | Stage::PairOpen, Ordering::Equal) => Stage::PairClosed,
+            (Stage::OneRecord | Stage::PairOpen, Ordering::Equal) if self.may_pair => Stage::PairClosed,
             (Stage::PairClosed, Ordering::Greater) => Stage::PairOpen,
             _ => return None,
         };
         Some(Visit {
             last: local,
             stage,
+            records: self.records.saturating_add(1),
             ..self
         })
     }
@@ -123,7 +135,9 @@ impl Visit {
     fn is_complete(&self, next: Option<DateTime>) -> bool {
         match (self.stage, next) {
             (Stage::Turned | Stage::SecondPass | Stage::PairClosed, Some(next)) => self.step(next).is_gt(),
-            (Stage::SecondPass | Stage::PairClosed, None) => true,
+            // Three records alone, such as 02:30 02:00 02:30, fit both directions.
+            (Stage::SecondPass, None) => self.is_descending.is_some() || self.records > 3,
+            (Stage::PairClosed, None) => true,
             _ => false,
         }
     }
@@ -138,8 +152,8 @@ pub(super) struct Zone {
     is_ordered: bool,
     assumed_utc: bool,
     used_order: bool,
-    /// The microseconds of the latest record of each series.
-    latest: HashMap<u64, i64>,
+    trusts_pairs: bool,
+    latest: HashMap<u64, Latest>,
     /// The series whose latest record is in a repeated hour.
     visits: HashMap<u64, Visit>,
     doubts: Doubts,
@@ -152,6 +166,7 @@ impl Zone {
             is_ordered,
             assumed_utc: false,
             used_order: false,
+            trusts_pairs: true,
             latest: HashMap::new(),
             visits: HashMap::new(),
             doubts: Doubts::default(),
@@ -168,6 +183,10 @@ impl Zone {
 
     pub(super) fn follows_order(&self) -> bool {
         !self.latest.is_empty()
+    }
+
+    pub(super) fn distrust_pairs(&mut self) {
+        self.trusts_pairs = false;
     }
 
     pub(super) fn take_doubts(&mut self) -> Doubts {
@@ -222,7 +241,9 @@ impl Zone {
             }
         };
         if is_followed {
-            self.latest.insert(key, (nanos / 1_000) as i64);
+            let micros = (nanos / 1_000) as i64;
+            let is_repeat = self.latest.get(&key).is_some_and(|latest| latest.micros == micros);
+            self.latest.insert(key, Latest { micros, is_repeat });
         }
         Ok(nanos)
     }
@@ -241,7 +262,9 @@ impl Zone {
                 Some(Visit {
                     last: local,
                     stage: Stage::OneRecord,
-                    is_descending: latest.map(|micros| i128::from(*micros) * 1_000 > later_nanos),
+                    is_descending: latest.map(|latest| i128::from(latest.micros) * 1_000 > later_nanos),
+                    may_pair: self.trusts_pairs && !latest.is_some_and(|latest| latest.is_repeat),
+                    records: 1,
                 })
             }
         };

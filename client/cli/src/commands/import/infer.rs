@@ -51,6 +51,8 @@ struct Evidence {
     wants_int64: bool,
     has_large_integers: bool,
     has_leading_zeros: bool,
+    /// Whether delimited text has a version such as `1.10`, which a numeric type would change.
+    has_versions: bool,
     /// Whether the file states that a value is a string.
     has_declared_strings: bool,
     /// Whether it states that a value is a bool, or bytes.
@@ -92,6 +94,24 @@ fn is_numeral_as_string(reading: &Reading<'_>) -> bool {
     };
     // A JSON export writes the numbers that are not finite as strings.
     str::from_utf8(&text).is_ok_and(|text| text.parse().is_ok_and(f64::is_finite) && !has_leading_zero(text))
+}
+
+/// Whether a field of delimited text is a version: by the name of its column, or in a registry by a zero as in `1.10`.
+fn is_version(reading: &Reading<'_>, is_undated: bool) -> bool {
+    const NAMES: [&str; 6] = [
+        "fw",
+        "firmware",
+        "version",
+        "fw_version",
+        "firmware_version",
+        "firmware version",
+    ];
+    if reading.notation != Notation::Local {
+        return false;
+    }
+    let name = reading.name.rsplit(|byte| *byte == b':').next().unwrap_or_default();
+    let has_zero = is_undated && matches!(reading.text.as_bytes(), [.., b'0'..=b'9', b'.', b'1'..=b'9', b'0']);
+    has_zero || NAMES.iter().any(|known| known.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// Whether a word certainly stands for no reading, as `?` and `#DIV/0!` do. `OFF`, `<0.5` and `(3.25)` are readings.
@@ -206,6 +226,7 @@ impl Evidence {
         Ok(match self.given {
             Some(given) => given,
             None if self.has_binary => ValueType::Bytes,
+            None if self.has_versions => ValueType::String,
             None if self.is_exported && (self.words > 0 || is_mixed) => ValueType::String,
             None if is_mixed || (self.has_declared_strings && others > 0) => {
                 return Err(ask_for_type("values of several types"));
@@ -265,7 +286,11 @@ impl FamilyEvidence {
     fn family(&self, name: &str, is_main: bool) -> Result<Family> {
         let is_text = |evidence: &&Evidence| match evidence.given {
             Some(given) => given == ValueType::String,
-            None => evidence.words > evidence.numbers + evidence.booleans || evidence.has_leading_zeros,
+            None => {
+                evidence.words > evidence.numbers + evidence.booleans
+                    || evidence.has_leading_zeros
+                    || evidence.has_versions
+            }
         };
         let texts = self.columns.values().filter(is_text).count();
         let is_mostly_text = texts > 0 && texts * 2 >= self.columns.len();
@@ -386,6 +411,7 @@ impl<'a> Inference<'a> {
         {
             let added = self.evidence(&reading, source.is_undated(record)).and_then(|evidence| {
                 evidence.has_numerals_as_strings |= record.is_exported && is_numeral_as_string(&reading);
+                evidence.has_versions = evidence.has_versions || is_version(&reading, source.is_undated(record));
                 evidence.add(&reading, numbers)
             });
             added.map_err(|error| source.locate(error.context(&reading.place()), record.line))?;
@@ -462,7 +488,10 @@ impl<'a> Inference<'a> {
             |evidence, _| evidence.numbers + evidence.booleans + evidence.words == 0 && !evidence.has_non_finite,
         );
         let codes = note("columns of numbers with leading zeros are strings", Evidence::has_codes);
-        empty.into_iter().chain(codes).collect()
+        let versions = note("columns of versions are strings", |evidence, _| {
+            evidence.has_versions && evidence.numbers > 0
+        });
+        empty.into_iter().chain(codes).chain(versions).collect()
     }
 
     /// The families of a table for the readings.

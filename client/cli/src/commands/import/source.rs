@@ -146,8 +146,8 @@ impl Source {
     /// The flags, each with a name, that have matched nothing so far.
     pub(super) fn unmatched(&self) -> Vec<String> {
         let mut names: Vec<String> = self.columns.unmatched().map(String::from).collect();
-        if let Some(json) = self.json() {
-            names.extend(json.unmatched().map(String::from));
+        if let Parser::Text(_, format) = &self.opened.format {
+            names.extend(format.unmatched().into_iter().map(String::from));
         }
         names
     }

@@ -9,7 +9,7 @@ use std::hash::Hash;
 const DEVICES: &str = "device sensor station meter machine asset host node serial tag equipment logger gateway mac \
                        imei eui deveui ean mpan topic entity thing vehicle turbine inverter uuid gerät zähler";
 /// These name a device only if their value changes within the file.
-const PLACES: &str = "name site location room plant building source channel";
+const PLACES: &str = "name site location room plant building source channel anlage messstelle messpunkt fqn";
 const ID_SUFFIXES: [&str; 8] = ["id", "name", "no", "nr", "number", "key", "code", "address"];
 /// A column of more consecutive integers than this numbers the records.
 const COUNTER_RECORDS_MIN: usize = 10;
@@ -33,7 +33,7 @@ pub(super) fn check_none(columns: &[Sampled<'_>], times: &[String], stem: Option
     let mut candidates = Vec::new();
     let mut keys = Vec::new();
     for column in columns.iter().filter(|column| column.has_labels(stem)) {
-        if column.is_named_like_a_device() || column.has_numbered_labels() {
+        if column.is_named_like_a_device() || column.has_numbered_labels() || column.takes_turns() {
             candidates.push(column);
         } else if has_shared_times && (column.has_text() || repeats(&column.values)) && column.separates(times) {
             keys.push(column);
@@ -130,10 +130,23 @@ impl Sampled<'_> {
         is_word && self.may_vary() && self.filled().all(is_numbered)
     }
 
+    /// Whether some words follow each other in a fixed cycle, as the devices of a poller do.
+    fn takes_turns(&self) -> bool {
+        let Some(position) = self.values.iter().skip(1).position(|value| *value == self.values[0]) else {
+            return false;
+        };
+        let cycle = position + 1;
+        let mut pairs = self.values.iter().zip(&self.values[cycle..]);
+        let is_cycle = cycle > 1 && self.values.len() >= 2 * cycle && pairs.all(|(value, later)| value == later);
+        is_cycle && self.has_text() && !self.values.contains(&"")
+    }
+
     /// Whether a template can name the column, and no reading is lost in the key. Integers in `meter` may be readings.
     fn is_certainly_a_label(&self) -> bool {
         let is_plain = self.name != "file" && !self.name.contains(['{', '}', '|', '\'', '$', '@', '#']);
-        is_plain && (self.is_named_id() || self.has_text())
+        let name = self.name.to_lowercase();
+        let is_identifier = name.starts_with("serial") || ID_SUFFIXES.iter().any(|end| name.ends_with(end));
+        is_plain && (is_identifier || self.has_text())
     }
 
     /// Whether every record has a value, and no two records have the same value and time.

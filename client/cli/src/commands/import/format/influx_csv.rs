@@ -81,7 +81,8 @@ pub(super) fn open(stem: Option<&str>, options: &ReadOptions) -> Result<Opened> 
                 .row
                 .as_deref()
                 .map(|row| Template::new(row, stem))
-                .transpose()?,
+                .transpose()?
+                .map(|row| row.watched_as_row(&options.mapping)),
             stored_tags: StoredTags::new(&options.mapping),
             time_column: options.mapping.time_column.first().cloned(),
             annotations: Default::default(),
@@ -225,6 +226,10 @@ impl InfluxCsv {
 }
 
 impl Format for InfluxCsv {
+    fn unmatched(&self) -> Vec<&str> {
+        self.row.iter().flat_map(Template::unmatched).collect()
+    }
+
     fn next(&mut self, lines: &mut Lines, times: &mut TimeReader, record: &mut Record) -> Result<bool> {
         while let Some(line) = lines.next()? {
             if line.text.starts_with('#') {

@@ -221,6 +221,10 @@ fn check_no_device(mut sample: Lines, mut times: TimeReader, stem: &str, options
 }
 
 impl Format for Json {
+    fn unmatched(&self) -> Vec<&str> {
+        self.reader.unmatched().collect()
+    }
+
     fn json(&self) -> Option<&JsonReader> {
         Some(&self.reader)
     }

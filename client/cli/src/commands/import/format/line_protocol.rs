@@ -88,6 +88,10 @@ impl LineProtocol {
 }
 
 impl Format for LineProtocol {
+    fn unmatched(&self) -> Vec<&str> {
+        self.points.unmatched().collect()
+    }
+
     fn next(&mut self, lines: &mut Lines, times: &mut TimeReader, record: &mut Record) -> Result<bool> {
         while let Some(line) = lines.next()? {
             if line.is_blank() || line.text.trim_start().starts_with('#') || is_statement(&line) {

@@ -26,6 +26,11 @@ pub(super) trait Format {
     fn json(&self) -> Option<&JsonReader> {
         None
     }
+
+    /// The names in the flags of this format that have matched nothing so far.
+    fn unmatched(&self) -> Vec<&str> {
+        Vec::new()
+    }
 }
 
 /// A column that a header or a schema names.

@@ -2,6 +2,7 @@
 
 use super::Opened;
 use super::delimited::columns::{Columns, Form, joined};
+use super::delimited::time_parts::time_reader;
 use crate::commands::import::options::{ReadOptions, ask, excerpt, invalid};
 use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
@@ -145,7 +146,7 @@ pub(in crate::commands::import) fn open(
         return Err(Failure::usage(message).hint("omit them, or choose another field with --time-column"));
     }
     Ok(Opened {
-        times: TimeReader::detect(&options.mapping, &joined(&sample, &columns.time))?,
+        times: time_reader(&columns, &sample, &[], &options)?,
         numbers: options.numbers(),
         header: long.is_none().then(|| columns.header()),
         description: format!("Parquet, {}", columns.describe_time()),

@@ -2,8 +2,8 @@
 
 use super::brackets::ArrayCutter;
 use super::pipe::Pipe;
-use crate::commands::import::options::{ask, fatal, invalid};
-use crate::failure::Result;
+use crate::commands::import::options::{fatal, invalid};
+use crate::failure::{Failure, Result};
 use encoding_rs::{Encoding, UTF_8};
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
@@ -39,9 +39,9 @@ impl Line {
     pub(crate) fn check_encoding(&self) -> Result<()> {
         match self.invalid_in {
             None => Ok(()),
-            Some(encoding) if encoding == UTF_8 => Err(ask(
-                "the text is not UTF-8; name its encoding with --encoding",
-                &["--encoding", "latin1"],
+            // Any bytes are valid in latin1, so a wrong suggestion would store garbled names without an error.
+            Some(encoding) if encoding == UTF_8 => Err(Failure::usage("the text is not UTF-8").hint(
+                "name its encoding, such as --encoding latin1 for Western Europe, windows-1251, shift_jis or gbk",
             )),
             Some(encoding) => Err(invalid(format!("the text is not valid {}", encoding.name()))),
         }

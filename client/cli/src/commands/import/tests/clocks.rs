@@ -71,12 +71,25 @@ fn an_hour_that_the_order_does_not_resolve_is_refused_whole() {
         // Neither a late record nor a duplicate starts the second pass.
         ("a 02:10,a 02:20,a 02:19,a 02:30,a 03:00", "? ? ? ? 02:00"),
         ("a 02:00,a 02:00,a 02:30,a 03:00", "? ? ? 02:00"),
+        ("a 01:30,a 01:30,a 02:00,a 02:00,a 03:00", "23:30 23:30 ? ? 02:00"),
+        ("a 02:30,a 02:00,a 02:30", "? ? ?"),
         ("a 02:00,a 02:00,a 01:00", "? ? 23:00"),
         ("a 02:00,b 02:00,a 02:00", "00:00 ? 01:00"),
     ] {
         let records: Vec<&str> = records.split(',').collect();
         assert_eq!(placed(&records).join(" "), expected, "{records:?}");
     }
+}
+
+#[test]
+fn a_column_of_zones_is_not_overruled_by_the_order() {
+    let file = |first, second| format!("time,TZ,v\n2023-10-29 02:00,{first},2\n2023-10-29 02:00,{second},1\n");
+    let flags = ["--timezone=Europe/Berlin", "--row=r"];
+    assert!(read(file("CET", "CEST"), &flags).concat().contains("occurs twice"));
+    assert_lines(
+        &read(file("+01:00", "+02:00"), &BERLIN),
+        &["T01:00:00Z v=2", "T00:00:00Z v=1"],
+    );
 }
 
 #[test]

@@ -117,3 +117,28 @@ fn a_tag_can_become_an_attribute() {
         );
     }
 }
+
+#[test]
+fn an_optional_part_and_a_skip_rule_must_match_something() {
+    let json = "{\"id\":\"a\",\"channel\":1,\"type\":\"data\",\"time\":\"2024-05-01T10:00:00Z\"}\n";
+    let points = "m,id=a,channel=1 v=1 1714557600000000000\n";
+    let influx = "name,tags,time,v\nm,\"id=a,channel=1\",1714557600000000000,1\n";
+    let unmatched = |text: &str, flag: &str| {
+        let (_, mut source) = open(text.as_bytes(), &["--row={id}", flag]).unwrap();
+        assert!(source.next(&mut Record::default()).unwrap());
+        source.unmatched().join(", ")
+    };
+    for text in [json, points, influx] {
+        assert_eq!(unmatched(text, "--row={id}{'/'?chanel}"), "--row chanel");
+        assert_eq!(unmatched(text, "--row={id}{'/'?channel}"), "");
+    }
+    assert_eq!(unmatched(json, "--skip=type=ping and typ=ping"), "--skip typ");
+}
+
+#[test]
+fn json_without_a_time_gets_the_advice_that_fits() {
+    let record = r#"{"time":"2024-05-01T10:00:00Z","v":1}"#;
+    assert_asks(format!(r#"{{"context":"x","value":[{record}]}}"#), "--records value");
+    let error = format!("{:?}", open(record.as_bytes(), &["--time-column", "tme"]).err());
+    assert!(error.contains("--time-column tme matches nothing"), "{error}");
+}

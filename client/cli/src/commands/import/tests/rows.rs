@@ -140,3 +140,33 @@ fn an_export_with_an_added_column_is_still_an_export() {
     let wide = "row,timestamp,m:pressure,remarks\n\\x3dr,2026-03-14T08:00:00Z,4.2,C:\\x64\n";
     assert_lines(&read(wide, &[]), &[cell, "remarks=C:\\x64"]);
 }
+
+#[test]
+fn versions_stay_text() {
+    for (text, name, expected) in [
+        ("row,time,fw\na,2026-03-01,1.10\n", "fw", ValueType::String),
+        ("row,release\na,1.10\nb,1.1\n", "release", ValueType::String),
+        ("row,lat\na,59.910\nb,18.5\n", "lat", ValueType::Float64),
+        ("row,time,level\na,2026-03-01,1.10\n", "level", ValueType::Float64),
+    ] {
+        assert_eq!(
+            inferred(text, &[]).unwrap()[0].types.of(name.as_bytes()),
+            expected,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn words_that_take_turns_are_devices() {
+    let text = "time,wo,v\n2026-03-01,Keller,1\n2026-03-02,Dach,20\n2026-03-03,Keller,2\n2026-03-04,Dach,21\n";
+    assert_asks(text, "--row '{wo}'");
+}
+
+#[test]
+fn a_duplicate_line_does_not_give_a_registry_a_time() {
+    assert_asks(
+        "row,install_date\na,2020-01-15\nb,2021-03-20\nb,2021-03-20\n",
+        "--record-time",
+    );
+}

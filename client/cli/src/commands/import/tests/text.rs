@@ -108,7 +108,10 @@ fn a_real_delimiter_wins_over_whitespace() {
     for name in ["Time (CET)", "Date (UTC)", "time (UTC+00:00)", "Time CET"] {
         for delimiter in [",", ";", "|"] {
             let text = format!("{name},v\n2024-05-01 10:00:00,1\n2024-05-02 11:00:00,2\n").replace(',', delimiter);
-            assert_lines(&read(text, &[]), &["T10:00:00Z v=1", "T11:00:00Z v=2"]);
+            assert_lines(
+                &read(text, &["--timezone", "UTC"]),
+                &["T10:00:00Z v=1", "T11:00:00Z v=2"],
+            );
         }
     }
     assert_eq!(read("time v\n2024-01-05 1,5\n2024-01-06 2,0\n", &[])[0], TWO[0]);

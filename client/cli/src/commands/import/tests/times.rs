@@ -179,3 +179,42 @@ fn an_offset_in_the_header_is_not_ignored() {
         &["T05:00:00Z"],
     );
 }
+
+#[test]
+fn a_zone_that_the_file_states_is_not_read_as_utc() {
+    for (text, expected) in [
+        (
+            "Time (Europe/Berlin),v\n2023-06-14 07:00,1\n",
+            "--timezone Europe/Berlin",
+        ),
+        ("Time (EST),v\n2023-06-14 07:00,1\n", "in EST"),
+        ("# Timezone: UTC+02:00\nTime,v\n2023-06-14 07:00,1\n", "+02:00"),
+        ("Date,Time,TZ\n2023-06-14,07:00,CEST\n", "gives the times a zone"),
+    ] {
+        assert_asks(text, expected);
+        assert_lines(&read(text, &["--timezone", "Europe/Berlin"]), &["T05:00:00Z"]);
+    }
+}
+
+#[test]
+fn no_part_of_a_time_is_taken_for_a_reading() {
+    for (columns, values) in [
+        ("Date,Time,AM/PM", "06/14/2023,01:15:00,PM"),
+        ("time,half", "2023-06-14 1:15,pm"),
+        ("time,utc_offset", "2023-06-14 15:15,+02:00"),
+        ("Date,Time", "2023-06-14 00:00:00,13:15:00"),
+    ] {
+        let lines = read(format!("{columns},v\n{values},1\n"), &[]);
+        assert_eq!(lines, ["f 2023-06-14T13:15:00Z v=1"], "{columns}");
+    }
+    assert_asks(
+        "Date,Time,Millisecond,v\n2023-06-14,07:00:00,100,1\n",
+        "fraction of a second",
+    );
+    let part_of_day = "Date,Time,v\n2023-06-14,0.25,1\n";
+    assert_asks(part_of_day, "--time-format spreadsheet");
+    assert_lines(
+        &read(part_of_day, &["--time-format", "spreadsheet"]),
+        &["2023-06-14T06:00:00Z"],
+    );
+}

@@ -236,3 +236,12 @@ fn the_minus_signs_of_spreadsheets_make_numbers() {
         &["v=a\u{2013}b", "v=1\u{2013}2"],
     );
 }
+
+#[test]
+fn a_point_that_may_separate_thousands_is_asked_for() {
+    let text = file(&["998", "1.002"]);
+    assert_asks(&text, "--thousands .");
+    assert_lines(&read(&text, &["--thousands", "."]), &["v=998", "v=1002"]);
+    assert_lines(&read(file(&["0.998", "1.002"]), &[]), &["v=0.998", "v=1.002"]);
+    assert_lines(&read("time,v\n2024-01-05,1.002\n", &[]), &["v=1.002"]);
+}

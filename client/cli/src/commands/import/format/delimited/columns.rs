@@ -1,5 +1,6 @@
 //! Assigns the columns of a delimited or Parquet file to the time, the row key and the readings.
 
+use super::time_parts;
 use crate::commands::import::format::ColumnName;
 use crate::commands::import::format::devices::{self, Sampled};
 use crate::commands::import::options::{ReadOptions, ask, excerpt};
@@ -56,7 +57,8 @@ impl Columns {
         if options.mapping.columns.is_empty() {
             check_unique(&names, 0..names.len())?;
         }
-        let time = find_time(&names, sample, form, options)?;
+        let mut time = find_time(&names, sample, form, options)?;
+        time_parts::complete(&mut time, &names, sample, options);
         let template = match (&options.mapping.row, &names[..]) {
             (Some(given), _) => given.as_str(),
             _ if names.iter().any(|name| name == "row") => "{row}",
@@ -120,14 +122,15 @@ impl Columns {
             return Ok(false);
         }
         let keys: HashSet<String> = joined(sample, &self.row_fields).into_iter().collect();
-        let has_unique_rows = !self.row_fields.is_empty() && keys.len() == sample.len();
+        let records: HashSet<&Vec<String>> = sample.iter().collect();
+        let has_unique_rows = !self.row_fields.is_empty() && keys.len() == records.len();
         if let [date] = self.time[..]
-            && has_unique_rows
+            && keys.len() * 2 > records.len()
             && sample.len() > 1
             && !joined(sample, &[date]).iter().any(|text| text.contains(':'))
         {
             let name = excerpt(&self.names[date]);
-            let message = format!("each row has one record, so {name} may be an attribute instead of the time");
+            let message = format!("most rows have one record, so {name} may be an attribute instead of the time");
             return Err(Failure::usage(message).hint("name it with --time-column, or add --record-time to store it"));
         }
         if !self.time.is_empty() {
@@ -198,7 +201,9 @@ fn find_time(names: &[String], sample: &[Vec<String>], form: Form, options: &Rea
         // The dates in such a file are attributes, such as that of the installation.
         Ok(Vec::new())
     } else {
-        Ok(find_time_columns(names, |set| joined(sample, set))?)
+        let time = find_time_columns(names, |set| joined(sample, set))?;
+        time_parts::check_no_fraction(&time, names, sample)?;
+        Ok(time)
     }
 }
 

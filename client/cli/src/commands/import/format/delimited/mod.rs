@@ -1,15 +1,17 @@
 //! Delimited text with one header: the files of instruments and spreadsheets, and the CSV that `export` writes.
 //!
-//! `split` parses fields, `shape` finds the delimiter and the header, and `columns` gives each field its role. An
-//! export is read verbatim: nothing in it is trimmed, taken for a comment, or given another decimal mark.
+//! `split` parses fields, `shape` finds the delimiter and the header, `columns` gives each field its role, and
+//! `time_parts` completes the time. An export is read verbatim: nothing in it is trimmed, taken for a comment, or given
+//! another decimal mark.
 
 pub(super) mod columns;
 mod shape;
 mod split;
+pub(super) mod time_parts;
 
 pub(crate) use self::split::Splitter;
 
-use self::columns::{Columns, Form, has_family, joined};
+use self::columns::{Columns, Form, has_family};
 use self::shape::Shape;
 use super::{Format, Opened};
 use crate::commands::import::delimiter::Delimiter;
@@ -52,8 +54,16 @@ impl Body {
             {
                 return Ok(true);
             }
+            let is_short = count < self.columns;
             let (count, columns) = (counted(count as u64, "field"), counted(self.columns as u64, "column"));
-            return Err(invalid(format!("the record has {count}, but the file has {columns}")));
+            let error = invalid(format!("the record has {count}, but the file has {columns}"));
+            if !is_short {
+                return Err(error);
+            }
+            return Err(error.hint(
+                "if its last fields are empty, append their delimiters and rerun with --resume; if it is cut off or no \
+                 record, add --on-error skip",
+            ));
         }
         Ok(false)
     }
@@ -124,6 +134,10 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     let is_export = export.is_some();
     let shape = export.map_or_else(|| shape::detect(sample, options), Ok)?;
     let mut notes = skipped_lines(sample, &shape);
+    let head = sample.iter().take_while(|line| line.number <= shape.body_after);
+    let header_line = shape.header.as_ref().map(|(number, _)| *number);
+    let others = head.filter(|line| Some(line.number) != header_line);
+    let before: Vec<String> = others.map(|line| line.text.clone()).collect();
     lines.skip_through(shape.body_after)?;
 
     let header = shape.header.map(|(_, fields)| fields).unwrap_or_default();
@@ -156,7 +170,7 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     if is_exported && (options.decimal.is_some() || options.thousands.is_some()) {
         return Err(Failure::usage("--decimal and --thousands do not apply to an export").hint("omit them"));
     }
-    let times = detect_times(&columns, &sample, options)?;
+    let times = time_parts::time_reader(&columns, &sample, &before, options)?;
     notes.extend(columns.time_note());
     if let Some(long) = long {
         positions.push(long.value);
@@ -168,7 +182,16 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     }
     let values = sample.iter().filter(|_| !is_exported);
     let values = values.flat_map(|fields| positions.iter().filter_map(|at| Some(fields.get(*at)?.as_str())));
-    let mut numbers = options.numbers().detect(values)?;
+    let mut numbers = options.numbers().detect(values.clone())?;
+    // Both are usual where the comma is the decimal mark.
+    let first_time = sample
+        .first()
+        .zip(columns.time.first())
+        .and_then(|(fields, at)| fields.get(*at));
+    let has_dotted_dates = first_time.is_some_and(|text| matches!(text.as_bytes(), [_, _, b'.', _, _, b'.', ..]));
+    if shape.delimiter == Delimiter::Byte(b';') || has_dotted_dates {
+        numbers.check_points(values)?;
+    }
     if is_campbell {
         numbers.add_marker("NAN");
     }
@@ -199,39 +222,6 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         description,
         notes,
     })
-}
-
-/// The reader of the times. Asks for their zone if only the header states it, as in `Date Time, GMT-05:00`.
-fn detect_times(columns: &Columns, sample: &[Vec<String>], options: &ReadOptions) -> Result<TimeReader> {
-    let texts = joined(sample, &columns.time);
-    let offset = columns.time.iter().find_map(|at| stated_offset(&columns.names[*at]));
-    if let Some(offset) = offset
-        && let Some(first) = texts.first()
-    {
-        let mut probe = TimeReader::detect(&options.mapping, &texts)?;
-        if probe.read(first, &[]).is_ok() && probe.assumed_utc() {
-            let message =
-                format!("the header puts the times at {offset}; confirm that, or name a zone with --timezone");
-            return Err(ask(message, &["--timezone", &offset]));
-        }
-    }
-    Ok(TimeReader::detect(&options.mapping, &texts)?)
-}
-
-/// The offset after `GMT` or `UTC` in a name, unless it is zero.
-fn stated_offset(name: &str) -> Option<String> {
-    let (_, rest) = name.split_once("GMT").or_else(|| name.split_once("UTC"))?;
-    let (sign, rest) = rest.trim_start().split_at_checked(1)?;
-    let digits = rest.split(|c: char| !c.is_ascii_digit() && c != ':').next()?;
-    let (hours, minutes) = match digits.split_once(':') {
-        Some(parts) => parts,
-        None if digits.len() == 4 => digits.split_at(2),
-        None => (digits, "0"),
-    };
-    let hours: u8 = hours.parse().ok()?;
-    let minutes: u8 = minutes.parse().ok()?;
-    let is_offset = matches!(sign, "+" | "-") && (hours > 0 || minutes > 0);
-    is_offset.then(|| format!("{sign}{hours:02}:{minutes:02}"))
 }
 
 /// Whether these are the columns of a wide export, to which someone may have added columns without a family.

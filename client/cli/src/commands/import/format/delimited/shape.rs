@@ -307,8 +307,10 @@ pub(super) fn detect(sample: &[Line], options: &ReadOptions) -> Result<Shape> {
     let best = best
         .filter(|best| best.rank != (false, false, false) || options.delimiter.is_some())
         .ok_or_else(|| {
-            Failure::usage("the lines have no common delimiter")
-                .hint("give it with --delimiter, the length of a preamble with --skip-lines, or another --format")
+            Failure::usage("the lines have no common delimiter").hint(
+                "give it with --delimiter, the length of a preamble with --skip-lines, or another --format; remove \
+                 long text after the records, such as a signature",
+            )
         })?;
     let header_width = best.shape.header.as_ref().map_or(0, |(_, names)| names.len());
     check_width(best.shape.width.max(header_width))?;
