@@ -211,6 +211,15 @@ fn a_name_is_reported_until_it_matches() {
 }
 
 #[test]
+fn an_optional_part_of_a_point_is_reported_until_it_matches() {
+    let mut mapper = automatic(&["--mapping", "telegraf", "--record-time", "--row", "{id}{'/'?channel}"]);
+    map(&mut mapper, "m,id=a v=1", RECORD);
+    assert_eq!(mapper.unmatched_names().collect::<Vec<_>>(), ["--row channel"]);
+    map(&mut mapper, "m,id=a,channel=2 v=1", RECORD);
+    assert_eq!(mapper.unmatched_names().count(), 0);
+}
+
+#[test]
 fn a_renamed_tag_is_stored_apart_from_the_readings() {
     let flags = "--mapping telegraf --record-time --row {serial} --rename site=meta:site";
     let expected = ["u1 +60000 load=20.0", "u1 +60000 meta:site='07'", "u2 +60000 load=1.0"];

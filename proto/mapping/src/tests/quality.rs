@@ -101,9 +101,12 @@ fn a_value_in_another_unit_has_its_own_column() {
         {"bu":"kWh","n":"e","v":2,"s":9}]"#;
     let cells = ["d +0 t=20.0", "d +1000 t.K=293.0", "d +0 e.kWh=2.0 e.kWh.sum=9.0"];
     stores("--mapping senml", "", pack, &cells);
-    let sensor = r#"{"Time":"2024-05-01T10:00:00Z","B":{"Temperature":68,"Humidity":40,"Pressure":760},
+    let sensor = r#"{"Time":"2024-05-01T10:00:00Z","B":{"OBJTMP":90,"Temperature":68,"Humidity":40,"Pressure":760},
         "PressureUnit":"mmHg","TempUnit":"F"}"#;
-    let cells = ["k +0 B.Temperature.F=68.0 B.Humidity=40.0 B.Pressure.mmHg=760.0 PressureUnit='mmHg' TempUnit='F'"];
+    let cells = [
+        "k +0 B.OBJTMP.F=90.0 B.Temperature.F=68.0 B.Humidity=40.0 B.Pressure.mmHg=760.0 \
+         PressureUnit='mmHg' TempUnit='F'",
+    ];
     stores("--mapping tasmota", "k", sensor, &cells);
 }
 

@@ -145,7 +145,9 @@ impl Sampled<'_> {
     fn is_certainly_a_label(&self) -> bool {
         let is_plain = self.name != "file" && !self.name.contains(['{', '}', '|', '\'', '$', '@', '#']);
         let name = self.name.to_lowercase();
-        let is_identifier = name.starts_with("serial") || ID_SUFFIXES.iter().any(|end| name.ends_with(end));
+        let is_identifier = self.is_named_id()
+            || name.starts_with("serial")
+            || (self.is_named(DEVICES) && ID_SUFFIXES.iter().any(|end| name.ends_with(end)));
         is_plain && (is_identifier || self.has_text())
     }
 

@@ -1,5 +1,5 @@
-//! The parts of a time that a file states elsewhere: AM or PM, a fraction of a second, and the zone. A time that is read
-//! without them looks right and is wrong.
+//! The parts of a time that a file states elsewhere: AM or PM, a fraction of a second, and the zone. A time that is
+//! read without them looks right and is wrong.
 
 use super::columns::{Columns, joined};
 use crate::commands::import::options::{ReadOptions, ask, excerpt};
@@ -100,8 +100,8 @@ pub(super) fn check_no_fraction(time: &[usize], names: &[String], sample: &[Vec<
     Ok(())
 }
 
-/// The reader of the times. Asks for `--timezone` if they are local, and the file states another zone than UTC: in their
-/// header, in a column, or in one of the lines `before` the records.
+/// The reader of the times. Asks for `--timezone` if they are local, and the file states another zone than UTC: in
+/// their header, in a column, or in one of the lines `before` the records.
 pub(in crate::commands::import) fn time_reader(
     columns: &Columns,
     sample: &[Vec<String>],
