@@ -62,7 +62,7 @@ pub(crate) fn execute(arguments: &[String], context: &Context) -> Result<()> {
     }
     let error = replace_process(&mut command);
     if error.kind() == io::ErrorKind::NotFound {
-        let message = format!("{PROGRAM} is neither in the directory of tidemark nor on the PATH");
+        let message = format!("{PROGRAM} is neither in the directory of this program nor on the PATH");
         return Err(Failure::new(ExitStatus::Usage, message).hint("install it: ./x install --archive"));
     }
     Err(Failure::from(error).context(&format!("cannot run {PROGRAM}")))
