@@ -1,14 +1,13 @@
 //! Reads and expands a request body within the size limit and the listener's memory budget (INV-66).
 
+use crate::memory::Memory;
 use crate::response::HttpError;
 use flate2::read::MultiGzDecoder;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use std::io::Read;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_listener::Request;
 
 /// Time for a whole body to arrive.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -16,47 +15,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory is reserved for this much expanded data at a time.
 const EXPANSION_STEP_BYTES: usize = 256 << 10;
-
-/// A request's part of the listener's memory budget.
-pub(crate) struct Memory {
-    request: Arc<Request>,
-    reserved: usize,
-    /// The most that the listener gives to one request, even if it has no others.
-    limit: usize,
-    /// Alive while the caller waits.
-    caller: Weak<()>,
-}
-
-impl Memory {
-    pub(crate) fn new(request: Arc<Request>, limit: usize, caller: &Arc<()>) -> Memory {
-        Memory {
-            request,
-            reserved: 0,
-            limit,
-            caller: Arc::downgrade(caller),
-        }
-    }
-
-    /// Reserves memory until the request ends. Also fails once the caller has left, which stops the mapping thread.
-    pub(crate) fn reserve(&mut self, bytes: usize) -> Result<(), HttpError> {
-        if self.caller.strong_count() == 0 {
-            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the caller has left"));
-        }
-        // After a 429, such a request would be retried forever.
-        if self.reserved + bytes > self.limit {
-            let message = "the body needs more memory than a request may use; nothing was written, so send fewer \
-                           lines, or split a large JSON message into an array of smaller ones";
-            return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
-        }
-        if !self.request.try_reserve(bytes) {
-            let message =
-                "the requests in flight have used up this node's memory for line protocol; retry after the delay";
-            return Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, message));
-        }
-        self.reserved += bytes;
-        Ok(())
-    }
-}
 
 /// Reads the whole body, so that a truncated one writes nothing.
 pub(crate) async fn read(body: &mut Incoming, memory: &mut Memory, bytes_max: usize) -> Result<Vec<u8>, HttpError> {

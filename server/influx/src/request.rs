@@ -50,6 +50,13 @@ pub(crate) fn wrong_mapping(error: MappingError) -> HttpError {
     HttpError::new(StatusCode::NOT_FOUND, for_http(&error.to_string()))
 }
 
+/// The mapping's error lists only its own names, but a misspelled one may be the endpoint's.
+fn wrong_parameter(error: MappingError) -> HttpError {
+    let mut error = wrong_mapping(error);
+    error.message += &format!("; the endpoint also takes {}", OWN.join(", "));
+    error
+}
+
 /// Names this endpoint's parameters instead of flags.
 pub(crate) fn for_http(cause: &str) -> String {
     let cause = cause
@@ -102,7 +109,7 @@ impl Parameters {
         Ok(Parameters {
             table: table.to_owned(),
             mapping: find(query, "mapping"),
-            options: options.over(others.map_err(wrong_mapping)?),
+            options: options.over(others.map_err(wrong_parameter)?),
             key: find(query, "key"),
             is_json: content_type.is_some_and(|name| name.to_ascii_lowercase().contains("json")),
             is_gzip,
@@ -205,6 +212,12 @@ mod tests {
             let error = Parameters::of(query, &header(CONTENT_ENCODING, encoding)).unwrap_err();
             assert_eq!(error.status, status, "{query}");
         }
+    }
+
+    #[test]
+    fn a_misspelled_parameter_gets_the_names_of_the_endpoint_too() {
+        let error = mapping("bucket=t&precison=s", "").unwrap_err();
+        assert!(error.message.contains("precison") && error.message.contains(" precision,"));
     }
 
     #[test]

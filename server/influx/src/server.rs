@@ -1,6 +1,7 @@
 //! Serves HTTP/1 on the connections of the line protocol listener.
 
 use crate::body;
+use crate::memory::Turn;
 use crate::response::{HttpError, Sender, json_response, no_content};
 use crate::write::{Outcome, write};
 use bytes::Bytes;
@@ -45,6 +46,7 @@ pub struct Influx {
     pub(crate) body_bytes_max: usize,
     /// The limit on all the memory of one request.
     pub(crate) request_bytes_max: usize,
+    pub(crate) turn: Arc<Turn>,
     requests: CounterFamily,
     cells: Counter,
     rejected_lines: Counter,
@@ -72,6 +74,7 @@ impl Influx {
             body_bytes_max: (memory_bytes / BUDGET_PER_BODY_BYTE).min(BODY_BYTES_MAX),
             // The listener gives one connection up to 3/4 of its budget, some of which is for its buffers.
             request_bytes_max: memory_bytes / 10 * 7,
+            turn: Turn::new(),
             requests: metrics.counter(
                 "tidemark_influx_writes",
                 "Line protocol write requests, by HTTP status",

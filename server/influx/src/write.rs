@@ -1,6 +1,7 @@
 //! `POST /api/v2/write` and `POST /write`: maps the records of a request to cells and writes them.
 
-use crate::body::{self, Memory};
+use crate::body;
+use crate::memory::Memory;
 use crate::request::{Parameters, authorization, for_http, wrong_mapping};
 use crate::response::HttpError;
 use crate::server::Influx;
@@ -104,8 +105,12 @@ pub(crate) async fn write(
         return Err(HttpError::new(StatusCode::LENGTH_REQUIRED, message));
     }
     let waiting = Arc::new(());
-    let mut memory = Memory::new(open.clone(), influx.request_bytes_max, &waiting);
+    // `open` lasts until the rest of a refused body has been discarded, and others need the memory sooner.
+    let holder = open.connection().begin_request();
+    let mut memory = Memory::new(holder.clone(), influx.request_bytes_max, &waiting, influx.turn.clone());
     let payload = body::read(incoming, &mut memory, bytes_max).await?;
+    // The listener must not take the time of the mapping for a slow client.
+    holder.set_received();
     // A body may arrive long after its headers.
     access.authorize(&caller, Permission::Write, table, ACTION).await?;
 
@@ -116,7 +121,7 @@ pub(crate) async fn write(
     let mappings = influx.mappings.clone();
     let headers = head.headers.clone();
     let mapping = spawn_blocking(move || {
-        let mut reserve = |bytes: usize| memory.reserve(bytes);
+        let mut reserve = |bytes: usize| memory.reserve_or_wait(bytes);
         let payload = if parameters.is_gzip && !payload.is_empty() {
             body::expand(&payload, bytes_max, &mut reserve)?
         } else {
@@ -138,7 +143,6 @@ pub(crate) async fn write(
     let packed = mapping
         .await
         .map_err(|_| Error::internal("the request handler failed; see the server log"))??;
-    open.set_received();
     if packed.uses_server_time {
         clock_check?;
     }
@@ -233,20 +237,25 @@ struct Packer<R> {
     /// The rows in `batcher`.
     rows: usize,
     reserve: R,
-    /// The reservations for mapping one line and for writing one batch. Each serves all lines or batches in turn.
-    mapping_bytes: usize,
-    writing_bytes: usize,
+    /// The memory of the batch that is being filled.
+    open_bytes: usize,
+    /// The reservation for the mapping and that batch. Once both are gone, it serves the writes of all batches in turn.
+    scratch_bytes: usize,
     refusal: Option<HttpError>,
 }
 
 impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
     /// Whether mapping may continue with `bytes` of memory.
     fn admit(&mut self, bytes: usize) -> bool {
-        if bytes > self.mapping_bytes {
-            self.charge(bytes - self.mapping_bytes);
-            self.mapping_bytes = bytes;
-        }
+        self.grow_scratch(self.open_bytes + bytes);
         self.refusal.is_none()
+    }
+
+    fn grow_scratch(&mut self, bytes: usize) {
+        if bytes > self.scratch_bytes {
+            self.charge(bytes - self.scratch_bytes);
+            self.scratch_bytes = bytes;
+        }
     }
 
     fn charge(&mut self, bytes: usize) {
@@ -279,8 +288,8 @@ impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
     fn keep(&mut self, batch: NumberedBatch) {
         // Writing splits a copy of the batch by tablet.
         let writing = batch.bytes_len() + std::mem::take(&mut self.rows) * WRITING_ROW_BYTES;
-        self.charge(batch.bytes_len() + writing.saturating_sub(self.writing_bytes));
-        self.writing_bytes = self.writing_bytes.max(writing);
+        self.charge(batch.bytes_len());
+        self.grow_scratch(writing);
         self.packed.batches.push(batch);
     }
 }
@@ -300,9 +309,8 @@ fn pack(
         batcher: Batcher::default(),
         rows: 0,
         reserve,
-        mapping_bytes: 0,
-        // No batch is open any more when the first is written.
-        writing_bytes: open_bytes,
+        open_bytes,
+        scratch_bytes: open_bytes,
         refusal: None,
     });
     let admit = |bytes| packer.borrow_mut().admit(bytes);
@@ -388,6 +396,21 @@ mod tests {
         let (batches, short) = charged(&"t a=1\n".repeat(BATCH_ROWS_MAX + 1));
         assert!(batches == 2 && short > BATCH_ROWS_MAX * WRITING_ROW_BYTES, "{short}");
         assert!(charged("t a=1").1 < 4 << 10);
+    }
+
+    #[test]
+    fn the_batch_that_influxdb_recommends_fits_the_smallest_node() {
+        let fields = Vec::from_iter((0..10).map(|field| format!("f{field}=42.5"))).join(",");
+        let lines = (0..5_000).map(|device| format!("pump,id={device} {fields} 1700000000000000000\n"));
+        let payload = String::from_iter(lines);
+        let mut total = payload.len();
+        let count = |bytes| {
+            total += bytes;
+            Ok(())
+        };
+        packed(&payload, count).unwrap();
+        // A node with 256 MiB has a budget of 16 MiB.
+        assert!(total <= (16 << 20) / 10 * 7, "{total}");
     }
 
     #[test]
