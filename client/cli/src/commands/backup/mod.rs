@@ -511,8 +511,17 @@ fn require_intact(results: &[backups::Verified]) -> Result<()> {
         .find_map(|result| Some((&result.id, result.problems.first()?)));
     let Some((id, problem)) = damaged else { return Ok(()) };
     let message = format!("backup {id} cannot be restored: {problem}");
-    Err(Failure::new(ExitStatus::Rejected, message)
-        .hint("replace the file from a copy, or take a new backup with tidemark backup create --full"))
+    let has_successor = results.iter().any(|later| {
+        let is_intact = later.problems.is_empty() && later.offline.is_none();
+        is_intact && later.id.table() == id.table() && later.id.started_ms() > id.started_ms()
+    });
+    let hint = if has_successor {
+        "a later backup is intact; replace the file from a copy, or remove the damaged backups with tidemark backup \
+         prune --from URL --backup ID"
+    } else {
+        "replace the file from a copy, or take a new backup with tidemark backup create --full"
+    };
+    Err(Failure::new(ExitStatus::Rejected, message).hint(hint))
 }
 
 impl Prune {
@@ -585,6 +594,8 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
             eprintln!("note: {id} and its chain stay: the immutable container still protects some of its files");
         } else if backup.state == State::Running || backup.is_being_restored {
             eprintln!("note: {id} and its chain stay: it was being taken or restored in the last 15 minutes");
+        } else if backup.manifest.is_none() && backup.state != State::Incomplete && !backup.is_opaque() {
+            eprintln!("note: {id} and its chain stay until you name it with --backup: its manifest is unreadable");
         } else if precedes_rollback(&all, backup) {
             eprintln!("note: {id} stays: it is the last backup from before a rollback or a rebuild of its region");
         }
