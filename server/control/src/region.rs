@@ -117,11 +117,11 @@ pub struct NodeHealth {
 /// The signs that a node lacks CPU. What is unknown is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuPressure {
-    /// The share of the last minute's scheduling periods in which its cgroup stopped it.
+    /// The share of the recent scheduling periods in which its cgroup stopped it.
     pub throttled_percent: u32,
     /// Its cores, or the limit of its cgroup if that is lower.
     pub limit_millicores: u32,
-    /// What it used in the last minute.
+    /// What it used in those periods.
     pub used_millicores: u32,
     /// See [`tidemark_runtime::RunQueue::delay`].
     pub run_queue_delay: Duration,

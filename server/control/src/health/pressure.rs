@@ -52,7 +52,7 @@ fn overloaded(node: NodeId, cpu: &CpuPressure) -> Option<Finding> {
     // A node that uses little of the limit shares its cgroup with whatever exhausts it.
     if cpu.throttled_percent > THROTTLED_PERCENT_MAX && cpu.used_millicores >= cpu.limit_millicores / 2 {
         let mut message = format!(
-            "{node} is throttled: its cgroup's CPU limit of {} cores stopped it in {} % of the last minute's periods",
+            "{node} is throttled: its cgroup's CPU limit of {} cores stopped it in {} % of the recent periods",
             f64::from(cpu.limit_millicores) / 1_000.0,
             cpu.throttled_percent
         );

@@ -191,7 +191,7 @@ impl NodeMetrics {
             ),
             throttled: metrics.gauge(
                 "tidemark_cpu_throttled_ratio",
-                "Share of the last minute's scheduling periods in which the cgroup's CPU limit stopped the node",
+                "Share of the scheduling periods of the last 10 s in which the cgroup's CPU limit stopped the node",
                 &[],
             ),
             run_queue_delay: metrics.gauge(

@@ -35,6 +35,12 @@ const QUIESCENT_MEASURE_SECS: u64 = 10;
 /// How long after its start a node waits for its tablets' leaders before it is ready without them.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);
 
+/// Short, because pings are slow as soon as the throttling begins, and health would blame the links meanwhile.
+const THROTTLING_WINDOW: Duration = Duration::from_secs(10);
+/// From these values on, a slow write is put down to a lack of CPU.
+const SCARCE_THROTTLED_PERCENT: u32 = 25;
+const SCARCE_DELAY: Duration = Duration::from_millis(50);
+
 /// A ping names only the most urgent outage budgets, because a node may have thousands of tables.
 const PING_BUDGETS_MAX: usize = 32;
 const PING_WRITE_STOPS_MAX: usize = 16;
@@ -191,7 +197,7 @@ impl NodeStatus {
 
     /// The signs that this node lacks CPU.
     pub(crate) fn cpu_pressure(&self) -> CpuPressure {
-        let usage = self.usage.lock().report(self.clock.monotonic());
+        let usage = self.usage.lock().report_for(self.clock.monotonic(), THROTTLING_WINDOW);
         CpuPressure {
             throttled_percent: (usage.cpu_throttled_ratio.unwrap_or(0.0) * 100.0).round() as u32,
             limit_millicores: (usage.cpu_limit_cores.unwrap_or(0.0) * 1_000.0).round() as u32,
@@ -570,6 +576,11 @@ impl NodeInfo for NodeStatus {
 }
 
 impl DiskGuard for NodeStatus {
+    fn lacks_cpu(&self) -> bool {
+        let cpu = self.cpu_pressure();
+        cpu.throttled_percent >= SCARCE_THROTTLED_PERCENT || cpu.pause.max(cpu.run_queue_delay) >= SCARCE_DELAY
+    }
+
     fn run_queue_delay(&self) -> Duration {
         self.run_queue.delay()
     }

@@ -59,7 +59,12 @@ impl Usage {
     }
 
     pub(super) fn report(&self, now: Duration) -> ResourceUsage {
-        let first = self.samples.iter().find(|sample| sample.at + WINDOW >= now);
+        self.report_for(now, WINDOW)
+    }
+
+    /// The usage within a shorter `window` than the minute.
+    pub(super) fn report_for(&self, now: Duration, window: Duration) -> ResourceUsage {
+        let first = self.samples.iter().find(|sample| sample.at + window >= now);
         let ends = first.zip(self.samples.back());
         ends.map(|(first, last)| last.since(first)).unwrap_or_default()
     }

@@ -160,7 +160,7 @@ impl<'a> WriteStream<'a> {
         // The stream's deadline does not apply to individual requests.
         let requested = (request.timeout_ms > 0).then(|| Duration::from_millis(request.timeout_ms.into()));
         let call = Call::with_timeout(&self.context.clock, &self.metadata, requested, DATA_TIMEOUT);
-        let plan = match allowed {
+        let plan = match allowed.and_then(|()| self.context.admission.check_load(&call, bytes)) {
             Ok(()) => plan(self.context, &request.write.unwrap_or_default()).await,
             Err(denial) => Err(denial.into()),
         };

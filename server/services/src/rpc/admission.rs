@@ -10,6 +10,7 @@ use crate::rpc::decoding::Decoding;
 use crate::rpc::registry::Registry;
 use crate::rpc::slots::Slots;
 use crate::rpc::throttle::Throttle;
+use crate::rpc::write_backlog::{Tracked, WriteBacklog};
 use crate::rpc::write_shares::{Held, Scope, WriteShares};
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
@@ -43,6 +44,8 @@ const READ_WAIT: Duration = Duration::from_millis(500);
 const SCAN_WAIT: Duration = Duration::from_secs(2);
 /// Retry delay for `BUSY`: about the time that a full write budget takes to drain at disk speed.
 const RETRY: Duration = Duration::from_millis(100);
+/// Retry delay while the node lacks CPU. Even a refusal costs it the transfer of the request.
+const RETRY_OVERLOADED: Duration = Duration::from_secs(1);
 /// A shorter delay is added to that of the next write.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// Retry delay while the disk is full, which an operator must resolve.
@@ -66,6 +69,10 @@ pub trait DiskGuard: Send + Sync {
     /// See [`tidemark_runtime::RunQueue::delay`].
     fn run_queue_delay(&self) -> Duration {
         Duration::ZERO
+    }
+    /// True while the node's threads noticeably wait for a core, or are stopped by a limit.
+    fn lacks_cpu(&self) -> bool {
+        false
     }
 }
 
@@ -110,6 +117,7 @@ pub struct Admission {
     limits: Limits,
     write_bytes: ByteBudget,
     write_shares: WriteShares,
+    write_backlog: Arc<WriteBacklog>,
     throttle: parking_lot::Mutex<Throttle>,
     scans: Slots,
     large_scans: Slots,
@@ -128,6 +136,7 @@ pub struct WritePermit {
     // The bytes are released first, so that the write which the share wakes finds them free.
     _bytes: tidemark_runtime::Permit,
     _share: Held,
+    _tracked: Tracked,
 }
 
 /// The permit of one scan, aggregate, count or digest request, shared by the parts that are currently reading.
@@ -159,6 +168,7 @@ impl Admission {
             change_waits: Semaphore::new(CHANGE_WAITS_MAX),
             write_bytes: ByteBudget::new(limits.write_bytes),
             write_shares: WriteShares::default(),
+            write_backlog: WriteBacklog::new(guard.clone()),
             throttle: parking_lot::Mutex::default(),
             scans: Slots::new(limits.scans),
             large_scans: Slots::new(limits.large_cell_bytes / LARGE_SLOT_BYTES),
@@ -173,28 +183,28 @@ impl Admission {
 
     /// Reserves write budget for a request, or fails with `BUSY`.
     pub fn write(&self, call: &Call, bytes: usize) -> Result<WritePermit> {
-        self.check_cpu_for(call)?;
+        self.check_load(call, bytes)?;
         let share = self
             .write_shares
             .try_take(Scope::Node, call, bytes, self.share_bytes_max());
         Ok(WritePermit {
             _share: share.ok_or_else(|| share_exhausted("this node"))?,
             _bytes: self.write_bytes(bytes)?,
+            _tracked: self.write_backlog.track(call, bytes),
         })
     }
 
-    /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe.
+    /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe. They call
+    /// [`Admission::check_load`] earlier.
     pub async fn write_with_timeout(&self, call: &Call, bytes: usize, timeout: Duration) -> Result<WritePermit> {
         let acquiring = async {
-            while self.check_cpu_for(call).is_err() {
-                tokio::time::sleep(RETRY).await;
-            }
             let share = self
                 .write_shares
                 .take(Scope::Node, call, bytes, || self.share_bytes_max());
             Some(WritePermit {
                 _share: share.await,
                 _bytes: self.write_bytes.acquire(self.write_charge(bytes)).await.ok()?,
+                _tracked: self.write_backlog.track(call, bytes),
             })
         };
         match tokio::time::timeout(timeout, acquiring).await {
@@ -203,9 +213,19 @@ impl Admission {
         }
     }
 
-    /// Refusing a forwarded write would waste what the other node has done, and that node slows down as it waits.
-    fn check_cpu_for(&self, call: &Call) -> Result<()> {
-        if call.forwarded { Ok(()) } else { self.check_cpu() }
+    /// Fails with `BUSY` if the node lacks the CPU to finish another write in time. Call it before parsing the write.
+    pub(crate) fn check_load(&self, call: &Call, bytes: usize) -> Result<()> {
+        // A refusal would waste what the other node has done, and that node admits less as its writes take longer.
+        if call.forwarded {
+            return Ok(());
+        }
+        self.check_cpu()?;
+        let in_flight = self.write_bytes.used();
+        if self.write_backlog.has_room(call, bytes, in_flight) {
+            return Ok(());
+        }
+        let message = format!("this node lacks the CPU to finish more than its {in_flight} bytes of writes in time");
+        Err(busy(message).retry_after(RETRY_OVERLOADED))
     }
 
     /// Fails with `BUSY` while more work would only delay the requests that are running, and Raft.
@@ -218,7 +238,7 @@ impl Admission {
             "this node lacks CPU: its tasks wait {} ms for a core",
             delay.as_millis()
         );
-        Err(busy(message).retry_after(OVERLOAD_DELAY))
+        Err(busy(message).retry_after(RETRY_OVERLOADED))
     }
 
     fn write_bytes(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
@@ -564,8 +584,7 @@ pub(crate) mod tests {
         let clock = tidemark_runtime::ManualClock::new(0).shared();
         let mut call = Call::of_principal(&clock, Bytes::new(), RETRY);
         let error = admission.write(&call, 1).unwrap_err();
-        assert_eq!((error.kind(), error.delay()), (ErrorKind::Busy, Some(OVERLOAD_DELAY)));
-        assert!(admission.write_with_timeout(&call, 1, SCAN_WAIT).await.is_err());
+        assert_eq!((error.kind(), error.delay()), (ErrorKind::Busy, Some(RETRY_OVERLOADED)));
         assert!(admission.scan(&ADA, false).await.is_err());
         assert!(admission.scan(&ADA, true).await.is_ok());
         call.forwarded = true;

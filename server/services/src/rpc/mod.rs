@@ -21,6 +21,7 @@ pub mod running;
 mod service;
 pub(crate) mod slots;
 mod throttle;
+mod write_backlog;
 mod write_shares;
 
 /// The path prefix of the Arrow Flight service, which the `flight` crate implements. Its descriptors are not ours.
