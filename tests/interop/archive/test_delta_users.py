@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pyarrow.parquet as pq
-from conftest import Archiver, archive, cli, count_records, in_duckdb, in_spark, in_table, succeed, wait_for
+from conftest import Archiver, archive, backfill, cli, count_records, in_duckdb, in_spark, in_table, succeed, wait_for
 from test_archive import change, create, fill
 from test_files import make_older
 
@@ -57,6 +57,7 @@ def test_a_restore_takes_back_a_mistake_and_loses_no_reading(node, spawn, spark,
     url = tmp_path / "archive"
     create(node, "restored")
     archiver = Archiver(spawn, node.address, "restored", url).catch_up()
+    backfill(node, "restored", url, "--daily-from", "now")
     fill(node, "restored", 1, range(5))
     archiver.catch_up().stop()
     version = newest_version(url)
@@ -78,9 +79,15 @@ def test_a_restore_takes_back_a_mistake_and_loses_no_reading(node, spawn, spark,
 
     spark.sql(f"RESTORE TABLE delta.`{url}` TO VERSION AS OF {version}")
     spark.sql(f"VACUUM delta.`{url}` RETAIN 0 HOURS")
-    assert "no snapshot replaces a gap" in archive("maintain", url).stderr
+    replay = ["changes", "restored", "--archive", url, "--from", "-1h", "--until", "now", "--address", node.address]
+    lost_days = "readings of day 2026-02-28 to day 2026-03-02"
+    for command in (replay, ["maintain", url], replay):
+        assert lost_days in archive(*command).stderr
     archiver = Archiver(spawn, node.address, "restored", url, create=False).catch_up()
     assert archiver.metric("permanent_gap_timestamp_seconds") > 0
+    assert "has added 2000 records" in backfill(node, "restored", url)
+    assert "has added 0 records" in backfill(node, "restored", url)
+    assert in_duckdb(url) == in_table(node, "restored")
 
 
 def test_a_running_archiver_notices_that_its_storage_has_gone_back(node, spawn, tmp_path):

@@ -8,6 +8,7 @@ import time
 from conftest import (
     BIN_DIR,
     Archiver,
+    archive,
     backfill,
     cli,
     environment,
@@ -38,6 +39,8 @@ def test_rows_without_an_archiver_are_reported(node, spawn, tmp_path):
     second = Archiver(spawn, node.address, "divided", url, "--start", "d2").catch_up()
     wait_for("the end of the report", lambda: first.metric("uncovered_ranges") == 0)
     assert second.metric("backfill_pending") == 1
+    replay = ["changes", "divided", "--archive", url, "--from", "-1h", "--until", "now", "--address", node.address]
+    assert "replay each new range" in archive(*replay).stderr
 
 
 def test_readings_that_expire_before_the_backfill_are_reported(node, spawn, tmp_path):

@@ -11,6 +11,7 @@ from conftest import (
     BIN_DIR,
     Archiver,
     archive,
+    backfill,
     cli,
     connect_duckdb,
     count_records,
@@ -156,3 +157,19 @@ def test_the_maintenance_expires_only_the_days_that_have_ended_long_enough_ago(n
     assert len(in_duckdb(url)) == 4
     succeed("maintain", url, "--expire-after", "10d")
     assert in_duckdb(url) == in_table(node, "aged")[2:]
+
+
+def test_the_maintenance_keeps_one_of_the_deletes_that_each_step_of_a_backfill_repeats(node, spawn, tmp_path):
+    url = tmp_path / "archive"
+    create(node, "repeated")
+    cli(node, "table", "alter", "repeated", "--history", "1h")
+    for row in ("d1", "d2", "d3"):
+        cli(node, "put", "repeated", row, "m:v=1", "--timestamp", "-1h")
+    cli(node, "delete", "repeated", "d1")
+    cli(node, "delete", "repeated", "--prefix", "d2", "--yes")
+    Archiver(spawn, node.address, "repeated", url).catch_up().stop()
+    backfill(node, "repeated", url, "--daily-from", "-1d")
+    # The steps are the future, two days, and all older cells.
+    assert 2 < count_records(url, "kind = 'deletes'") <= 2 * 4
+    succeed("maintain", url)
+    assert count_records(url, "kind = 'deletes'") == 2 and in_duckdb(url) == in_table(node, "repeated")

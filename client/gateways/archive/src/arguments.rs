@@ -101,8 +101,8 @@ pub struct Backfill {
     /// The number of days to archive at a time. Each takes a core and a buffer
     #[arg(long, value_name = "N", default_value = "2")]
     pub parallel: NonZeroUsize,
-    /// Go day by day from this time on, and archive all older cells in one last step [default: the longest TTL before
-    /// the archive began, or 30 days]
+    /// Go day by day from this time on, or in thirtieths of a TTL below 30 days, and archive all older cells in one
+    /// last step [default: the longest TTL before the archive began, or 30 days]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time_arg)]
     pub daily_from: Option<Timestamp>,
 }

@@ -3,9 +3,12 @@
 //! The past is divided into *steps* by the cells' timestamps, usually one for each day. The oldest step comes first,
 //! because its readings are the first to expire. Each step is a job with its own token, so any process in any region
 //! can continue the step. The archiver has its own stream, which a backfill therefore cannot delay (INV-164).
+//!
+//! If a RESTORE has removed readings for good, the command then archives their days again, in steps of their own.
 
 use crate::arguments::Backfill;
-use crate::delta::{Archive, Job, PermanentGap, Progress};
+use crate::buffer::DAY_MAX;
+use crate::delta::{Archive, Job, Loss, PermanentGap, Progress};
 use crate::error::{ArchiveError, Result};
 use crate::expiry::{expired_before_archived, hull};
 use crate::limits::{BACKFILL_FAILURES_MAX, BACKFILL_STEPS_MAX, BACKFILL_STEPS_MIN, BACKOFF, PROGRESS_INTERVAL};
@@ -13,6 +16,7 @@ use crate::metrics::Metrics;
 use crate::record::DAY_MICROS;
 use crate::threads::in_threads;
 use crate::transfer::{Goal, Transfer};
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,6 +35,8 @@ struct Work<'a> {
     /// The progress of the archiver that follows these rows.
     archiver: Progress,
     table: TableInfo,
+    /// The parent of the steps' jobs.
+    job: Job,
     steps: Vec<Range<i64>>,
     next_step: AtomicUsize,
     steps_done: Arc<AtomicUsize>,
@@ -56,42 +62,27 @@ pub async fn backfill(arguments: &Backfill, options: ClientOptions) -> Result<()
                        archiver, or first run: tidemark archive run --create";
         return Err(ArchiveError::Refused(message.to_owned()));
     };
-    if let Some(backfill) = archive.backfill_of(&version).await? {
-        return report_success(0, &backfill);
-    }
-    let work = Work {
+    let mut work = Work {
         steps: plan(arguments, &table, archiver.started_micros),
         arguments,
         options,
         archive,
         archiver,
         table,
+        job,
         next_step: AtomicUsize::new(0),
         steps_done: Arc::default(),
         metrics: Arc::default(),
         stop: tidemark_serving::stop_on_signal().map_err(anyhow::Error::from)?,
     };
-    tokio::spawn(report(work.metrics.clone(), work.steps_done.clone(), work.steps.len()));
-    let mut expired = Vec::new();
-    for result in in_threads(arguments.parallel, || work.take_steps()) {
-        expired.extend(result?);
+    let backfill = match work.archive.backfill_of(&version).await? {
+        Some(backfill) => backfill,
+        None => work.run().await?,
+    };
+    if let Some(loss) = work.archive.loss(&version).await? {
+        work.repair(&loss).await?;
     }
-    let done = work.steps_done.load(Ordering::Relaxed);
-    if done < work.steps.len() {
-        let message = format!(
-            "stopped after {done} of {} steps; run the same command to continue",
-            work.steps.len()
-        );
-        return Err(ArchiveError::Refused(message));
-    }
-    let base = work.archive.latest(&job.backfilled()).await?;
-    let mut progress = work.archiver.clone();
-    progress.permanent_gap = None;
-    if let Some(span) = expired.into_iter().reduce(hull) {
-        progress.permanent_gap = Some(PermanentGap::now(describe_expiry(&span)));
-    }
-    work.archive.commit(&base, &[], progress.clone()).await?;
-    report_success(work.metrics.records.get(), &progress)
+    report_success(work.metrics.records.get(), &backfill)
 }
 
 fn report_success(records: u64, backfill: &Progress) -> Result<()> {
@@ -118,12 +109,13 @@ fn plan(arguments: &Backfill, table: &TableInfo, started_micros: i64) -> Vec<Ran
     // A drill adds such a family, which must not change the steps of a backfill that has begun.
     let families = table.families.iter().filter(|family| !family.name.starts_with('_'));
     let longest_ttl = families.filter_map(|family| family.ttl).max();
+    let ttl_micros = longest_ttl.map_or(30 * DAY_MICROS, micros);
     let oldest = match arguments.daily_from {
         Some(time) => time.as_micros().min(started_micros),
-        None => started_micros - longest_ttl.map_or(30 * DAY_MICROS, micros),
+        None => started_micros - ttl_micros,
     };
     let span = started_micros - oldest.max(0);
-    let seconds = (span / BACKFILL_STEPS_MIN / SECOND_MICROS).max(1);
+    let seconds = (span.max(ttl_micros) / BACKFILL_STEPS_MIN / SECOND_MICROS).max(1);
     let length = if seconds * SECOND_MICROS < DAY_MICROS {
         seconds * SECOND_MICROS
     } else {
@@ -147,6 +139,58 @@ fn plan(arguments: &Backfill, table: &TableInfo, started_micros: i64) -> Vec<Ran
 }
 
 impl Work<'_> {
+    /// Completes all steps, and commits that they are complete.
+    async fn run(&self) -> Result<Progress> {
+        let reporter = tokio::spawn(report(self.metrics.clone(), self.steps_done.clone(), self.steps.len()));
+        let results = in_threads(self.arguments.parallel, || self.take_steps());
+        reporter.abort();
+        let mut expired = Vec::new();
+        for result in results {
+            expired.extend(result?);
+        }
+        let done = self.steps_done.load(Ordering::Relaxed);
+        if done < self.steps.len() {
+            let message = format!(
+                "stopped after {done} of {} steps; run the same command to continue",
+                self.steps.len()
+            );
+            return Err(ArchiveError::Refused(message));
+        }
+        let base = self.archive.latest(&self.job.backfilled()).await?;
+        let mut progress = self.archiver.clone();
+        progress.permanent_gap = None;
+        if let Some(span) = expired.into_iter().reduce(hull) {
+            progress.permanent_gap = Some(PermanentGap::now(describe_expiry(&span)));
+        }
+        self.archive.commit(&base, &[], progress.clone()).await?;
+        Ok(progress)
+    }
+
+    /// Archives the days of `loss` again, unless an earlier run has done so.
+    async fn repair(&mut self, loss: &Loss) -> Result<()> {
+        self.job = self.job.child(format!("repair-{}", loss.found_micros));
+        if self.archive.latest(&self.job.backfilled()).await?.progress.is_some() {
+            return Ok(());
+        }
+        tracing::info!("archiving again what a RESTORE has removed, as far as the table still has it");
+        self.steps.clear();
+        if loss.may_be_any_day {
+            self.steps = plan(self.arguments, &self.table, loss.found_micros);
+        } else {
+            for &day in &loss.days {
+                let start = i64::from(day) * DAY_MICROS;
+                let end = if day == DAY_MAX { i64::MAX } else { start + DAY_MICROS };
+                self.steps.push(start..end);
+            }
+        }
+        self.next_step = AtomicUsize::new(0);
+        self.steps_done = Arc::default();
+        // The region must have the writes from before the loss. What has expired is part of the loss's own gap.
+        self.archiver.started_micros = loss.found_micros;
+        self.archiver.oldest_micros = Some(BTreeMap::new());
+        self.run().await.map(drop)
+    }
+
     /// Returns the spans of timestamps in which these steps came too late.
     async fn take_steps(&self) -> Result<Vec<Range<i64>>> {
         let mut expired = Vec::new();
@@ -167,7 +211,7 @@ impl Work<'_> {
     /// Returns the progress of the complete step.
     async fn complete(&self, step: &Range<i64>) -> Result<Option<Progress>> {
         let name = format!("backfill-{}-{}", step.start / SECOND_MICROS, step.end / SECOND_MICROS);
-        let job = Job::following(&self.arguments.source.rows).child(name);
+        let job = self.job.child(name);
         let mut failures = 0;
         let mut backoff = BACKOFF;
         while !self.stop.is_cancelled() {

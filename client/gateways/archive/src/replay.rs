@@ -30,6 +30,15 @@ pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
     if let Some(backfill) = archive.backfill_of(&version).await? {
         backfill.warn_of_gap();
     }
+    archive.warn_of_rollbacks(&version).await?;
+    let rows = arguments.rows.range();
+    let followed = archive.followed_rows(&version, arguments.from.as_micros()).await?;
+    if followed.iter().any(|other| *other != rows && other.overlaps(&rows)) {
+        tracing::warn!(
+            "an archiver of another range has also archived these rows, so their changes repeat; after a division, \
+             replay each new range with its --prefix, --start and --end"
+        );
+    }
     if arguments.from.as_micros() < progress.started_micros {
         tracing::warn!("--from is before the archive began; of that time, it has only what a backfill has found");
     }
@@ -39,7 +48,6 @@ pub async fn replay(arguments: &Changes, options: ClientOptions) -> Result<()> {
         Expression::column(["hlc"]).le(lit(signed(commits.end.0))),
     );
     let mut output = BufWriter::new(std::io::stdout().lock());
-    let rows = arguments.rows.range();
     let is_wanted = |record: &Record| commits.contains(&record.commit.hlc) && overlaps(record, &rows);
     let mut files = archive.files(&version, Some(files))?;
     loop {

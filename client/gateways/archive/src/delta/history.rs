@@ -10,7 +10,8 @@
 //! ```
 
 use super::progress::APPLICATION_ID;
-use super::{Archive, PendingFile, PermanentGap};
+use super::read::key_of;
+use super::{Archive, Loss, PendingFile, Version};
 use crate::error::{ArchiveError, Result, cannot};
 use crate::limits::{FIRST_CHECK_COMMITS, LOG_READS_MAX};
 use delta_kernel::SnapshotRef;
@@ -25,17 +26,12 @@ use tidemark_client::Timestamp;
 /// The value of this transaction ID is the last version that has been checked for a RESTORE.
 pub(super) const CHECKED_ID: &str = "tidemark-archive:checked";
 
-/// The value of this one is the time at which a check last found that readings are lost. Every archiver reports it,
-/// whichever process has made that check.
-pub(super) const LOST_ID: &str = "tidemark-archive:lost";
-const LOSS: &str = "a RESTORE may have removed readings, and their files or their log entries have been deleted since";
-
 /// What the next commit must do about rollbacks.
 #[derive(Default)]
 pub(super) struct Repair {
     pub(super) files: Vec<PendingFile>,
-    /// The time of this check, if some of the removed readings cannot be added again.
-    pub(super) lost_micros: Option<i64>,
+    /// Set if some of the removed readings cannot be added again.
+    pub(super) loss: Option<Loss>,
 }
 
 #[derive(Default)]
@@ -112,33 +108,47 @@ impl Archive {
                 None => checked.is_none(),
             };
             if !is_known {
-                repair.lost_micros = Some(Timestamp::now().as_micros());
+                repair.loss.get_or_insert_default().add(None);
             }
         }
-        if lost.is_empty() {
-            return Ok(repair);
-        }
-        for file in self.scan_files(snapshot, None).map_err(cannot("read the Delta log"))? {
-            lost.remove(&file.path);
+        if !lost.is_empty() {
+            for file in self.scan_files(snapshot, None).map_err(cannot("read the Delta log"))? {
+                lost.remove(&file.path);
+            }
         }
         for file in lost.values() {
             match self.location.objects.head(&self.path_of(file)?).await {
                 Ok(_) => repair.files.push(self.existing_file(snapshot, file)?),
-                Err(object_store::Error::NotFound { .. }) => repair.lost_micros = Some(Timestamp::now().as_micros()),
+                Err(object_store::Error::NotFound { .. }) => {
+                    let day = key_of(file).and_then(|key| key.day);
+                    repair.loss.get_or_insert_default().add(day);
+                }
                 Err(error) => return Err(cannot("look for a Parquet file")(error)),
+            }
+        }
+        if let Some(loss) = &mut repair.loss {
+            loss.found_micros = Timestamp::now().as_micros();
+            if let Some(earlier) = self.read_loss(snapshot).await? {
+                loss.days.extend(earlier.days);
+                loss.may_be_any_day |= earlier.may_be_any_day;
             }
         }
         Ok(repair)
     }
 
-    /// The last loss that this check or an earlier one has found.
-    pub(super) fn last_loss(&self, snapshot: &SnapshotRef, repair: &Repair) -> Result<Option<PermanentGap>> {
-        let earlier = snapshot.get_app_id_version(LOST_ID, &*self.engine);
-        let found_micros = repair.lost_micros.or(earlier.map_err(cannot("read the Delta log"))?);
-        Ok(found_micros.map(|found_micros| PermanentGap {
-            found_micros,
-            cause: LOSS.to_owned(),
-        }))
+    /// Logs what a reader of `version` lacks because of a RESTORE, even if no archiver has run since.
+    pub async fn warn_of_rollbacks(&self, version: &Version) -> Result<()> {
+        let repair = self.repair_of(&version.snapshot).await?;
+        if !repair.files.is_empty() {
+            tracing::warn!("a RESTORE has removed readings; to add them again, run: tidemark archive maintain");
+        }
+        let reported = version.progress.as_ref().and_then(|it| it.permanent_gap.as_ref());
+        if let Some(loss) = repair.loss.or(self.loss(version).await?)
+            && reported.is_none_or(|gap| gap.found_micros != loss.found_micros)
+        {
+            tracing::warn!("the archive has a gap: {}", loss.gap().cause);
+        }
+        Ok(())
     }
 
     /// Adds to `lost` the files that were appended after the version that commit `number` has restored. Returns false
@@ -203,8 +213,8 @@ impl Repair {
                 self.files.len()
             );
         }
-        if self.lost_micros.is_some() {
-            tracing::error!("no snapshot replaces a gap: {LOSS}");
+        if let Some(loss) = &self.loss {
+            tracing::error!("no snapshot replaces a gap: {}", loss.gap().cause);
         }
     }
 }

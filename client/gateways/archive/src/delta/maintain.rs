@@ -96,7 +96,7 @@ impl Archive {
         for _ in 0..COMMIT_ATTEMPTS_MAX {
             let snapshot = self.newest_snapshot()?;
             let repair = self.repair_of(&snapshot).await?;
-            if self.append(&snapshot, &[], Some(&repair), None)? {
+            if self.append(&snapshot, &[], Some(&repair), None).await? {
                 repair.log();
                 return Ok(());
             }

@@ -3,6 +3,7 @@
 //! ```text
 //! _delta_log/                                  commits and checkpoints
 //! _tidemark/NUMBER.json                        a progress object: see `progress`
+//! _tidemark/lost/NUMBER.json                   what a RESTORE has removed for good: see `loss`
 //! kind=readings/day=2026-03-01/NAME.parquet    the puts with timestamps of that day
 //! kind=deletes/day=.../NAME.parquet            all other records; their day is null
 //! ```
@@ -12,6 +13,7 @@
 mod columns;
 mod encode;
 mod history;
+mod loss;
 mod maintain;
 mod progress;
 mod read;
@@ -19,6 +21,7 @@ mod sort;
 mod vacuum;
 mod write;
 
+pub use loss::Loss;
 pub use progress::{Conversion, Job, PermanentGap, Progress};
 pub use write::{Outcome, PendingFile};
 

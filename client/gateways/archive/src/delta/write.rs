@@ -5,7 +5,8 @@
 
 use super::columns::physical_row_hex;
 use super::encode::{Encoder, count_statistics};
-use super::history::{CHECKED_ID, LOST_ID, Repair};
+use super::history::{CHECKED_ID, Repair};
+use super::loss::{LOST_ID, Loss};
 use super::read::key_of;
 use super::{Archive, COMMIT_DAY_COLUMN, DAY_COLUMN, ENGINE_INFO, Job, KIND_COLUMN};
 use super::{Progress, Version, format_of};
@@ -140,13 +141,15 @@ impl Archive {
             if job.is_following() {
                 let found = self.repair_of(&snapshot).await?;
                 let gaps = progress.permanent_gap.take().into_iter();
-                let gaps = gaps.chain(self.last_loss(&snapshot, &found)?);
+                let earlier = self.read_loss(&snapshot).await?;
+                let gaps = gaps.chain(found.loss.as_ref().or(earlier.as_ref()).map(Loss::gap));
                 progress.permanent_gap = gaps.max_by_key(|gap| gap.found_micros);
                 repair = Some(found);
             }
             let version = snapshot.version() + 1;
             let number = self.write_progress(job, version, &progress).await?;
-            self.append(&snapshot, files, repair.as_ref(), Some((job, number)))?;
+            self.append(&snapshot, files, repair.as_ref(), Some((job, number)))
+                .await?;
             // Only the log tells who has won: a request that the store's client repeats conflicts with itself.
             let next = Snapshot::builder_from(snapshot)
                 .at_version(version)
@@ -171,7 +174,7 @@ impl Archive {
     }
 
     /// Commits on top of `snapshot`, with the new transaction ID of a job. Returns false after a conflict.
-    pub(super) fn append(
+    pub(super) async fn append(
         &self,
         snapshot: &SnapshotRef,
         files: &[PendingFile],
@@ -186,8 +189,9 @@ impl Archive {
         if repair.is_some() {
             transaction = transaction.with_transaction_id(CHECKED_ID.to_owned(), snapshot.version() as i64 + 1);
         }
-        if let Some(micros) = repair.and_then(|repair| repair.lost_micros) {
-            transaction = transaction.with_transaction_id(LOST_ID.to_owned(), micros);
+        if let Some(loss) = repair.and_then(|repair| repair.loss.as_ref()) {
+            self.write_loss(loss).await?;
+            transaction = transaction.with_transaction_id(LOST_ID.to_owned(), loss.found_micros);
         }
         for file in files {
             transaction.add_files(Box::new(ArrowEngineData::new(file.action.clone())));

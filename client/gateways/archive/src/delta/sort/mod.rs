@@ -5,11 +5,13 @@
 //!     merge the step's files, and commit the result in their place
 //! ```
 //!
-//! Each step keeps every record, with the columns that users have added (INV-189). An interruption loses one step.
+//! Each step keeps every record but the repeats of a delete, with the columns that users have added (INV-189). An
+//! interruption loses one step.
 
 mod merge;
 mod output;
 mod plan;
+mod repeats;
 
 pub use plan::Sizes;
 
@@ -28,6 +30,7 @@ use delta_kernel::{KernelResult, Snapshot, SnapshotRef};
 use merge::{Batches, Merge, Merged};
 use output::Output;
 use plan::{File, Span, Step, next_step};
+use repeats::without_repeated_deletes;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -122,15 +125,23 @@ impl Sorter<'_> {
         };
         let mut merge = Merge::new(&step.files, &open);
         let mut output = Output::new(self.archive, scan.snapshot(), key, self.sizes.file_bytes)?;
+        let mut dropped = 0;
         while let Some(merged) = merge.advance().map_err(cannot("read a Parquet file"))? {
             match merged {
-                Merged::Records(batch) => output.write(&batch, step.final_before.as_deref()).await?,
+                Merged::Records(mut batch) => {
+                    if key.day.is_none() {
+                        let unique = without_repeated_deletes(&batch).map_err(cannot("read a Parquet file"))?;
+                        dropped += (batch.num_rows() - unique.num_rows()) as u64;
+                        batch = unique;
+                    }
+                    output.write(&batch, step.final_before.as_deref()).await?;
+                }
                 Merged::NextRun => output.end_file().await?,
             }
         }
         output.end_file().await?;
         // INV-189: the vacuum would make a mistake final.
-        let written: u64 = output.files.iter().map(|file| file.records).sum();
+        let written = dropped + output.files.iter().map(|file| file.records).sum::<u64>();
         let read: Option<u64> = step.files.iter().map(File::records).sum();
         if let Some(read) = read.filter(|read| *read != written) {
             let message = format!("files of {key} have {written} records, not {read} as the log says; restore them");
