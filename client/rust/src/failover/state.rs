@@ -233,8 +233,9 @@ impl Failover {
                 let (was_unable, was_unserved) = (state.unable_since.is_some(), state.unserved_since.is_some());
                 let lost = report.health == Health::Lost;
                 state.record_probe(started, report, now);
+                // A probe waits for a dead node until its timeout, but the other nodes have responded at its start.
                 let failed = (was_unable && has_elapsed(state.unable_since, timeouts.failover_after, now))
-                    || (was_unserved && has_elapsed(state.unserved_since, timeouts.stalled_after, now));
+                    || (was_unserved && has_elapsed(state.unserved_since, timeouts.stalled_after, started));
                 state.failed = failed;
                 let serving = self.can_serve(region, now);
                 let since = &mut self.regions[region].serving_since;

@@ -127,6 +127,21 @@ fn an_election_gets_stalled_after_to_finish() {
     assert_eq!(replay(Serving, &probes), [EAST; 4]);
 }
 
+/// INV-198.
+#[test]
+fn the_wait_for_a_dead_node_does_not_count_as_part_of_an_election() {
+    let mut rig = Rig::new();
+    for (started_ms, expected) in [(0, EAST), (3_200, EAST), (6_400, WEST)] {
+        let ended_ms = started_ms + 3_200;
+        rig.probe(ended_ms, WEST, Serving);
+        let event = Event::Probed {
+            started: rig.at(started_ms),
+            report: Report::of(Electing, &[]),
+        };
+        assert_eq!(rig.apply(ended_ms, EAST, event), expected, "at {ended_ms} ms");
+    }
+}
+
 #[test]
 fn only_a_lost_region_is_left_for_one_that_cannot_serve() {
     assert_eq!(replay(Unable, &[(0, Unable), (900, Unable)]), [EAST; 2]);
