@@ -196,7 +196,7 @@ impl Admin {
             mode: wire_mode(Some(mode)),
         };
         let set = |t: Target, r| async move { Ok(t.dr().set_mode(t.request(r)).await?.into_inner()) };
-        let response = self.execute(Idempotency::Idempotent, request, set).await?;
+        let response = self.execute_across_regions(request, set).await?;
         Ok(required(response.ownership)?.into())
     }
 

@@ -297,7 +297,7 @@ impl Admin {
         };
         let disable =
             |t: Target, r| async move { Ok(t.replication().disable_replication(t.request(r)).await?.into_inner()) };
-        self.execute(Idempotency::Idempotent, request, disable)
+        self.execute_across_regions(request, disable)
             .await
             .map(|_| DisableOutcome)
     }
@@ -440,6 +440,26 @@ impl Admin {
         Fut: Future<Output = std::result::Result<T, Failure>> + Send,
     {
         self.execute_longer(Duration::ZERO, idempotency, request, rpc).await
+    }
+
+    /// Runs a request like [`Admin::execute`] that takes dozens of round trips in and between the regions. On slow
+    /// links, attempts of the usual length would each be cancelled shortly before their end.
+    async fn execute_across_regions<R, T, F, Fut>(&self, request: R, rpc: F) -> Result<T>
+    where
+        R: Clone + Sync,
+        T: Send,
+        F: Fn(Target, R) -> Fut + Sync,
+        Fut: Future<Output = std::result::Result<T, Failure>> + Send,
+    {
+        let call = Call {
+            table: None,
+            row: None,
+            idempotency: Idempotency::Idempotent,
+            region: self.region,
+            timeout: self.shared.options.request_timeout * 6,
+            deadline: self.shared.deadline(),
+        };
+        self.execute_call(call, request, rpc).await
     }
 
     /// Runs a request like [`Admin::execute`], but gives the request the extra time `longer`.

@@ -103,7 +103,7 @@ impl Admin {
         };
         let enable =
             |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
-        self.execute(Idempotency::Idempotent, request, enable).await
+        self.execute_across_regions(request, enable).await
     }
 
     /// Returns what [`Admin::resync_replication`] would do, without changing anything.
@@ -129,7 +129,7 @@ impl Admin {
         };
         let resync =
             |t: Target, r| async move { Ok(t.replication().resync_replication(t.request(r)).await?.into_inner()) };
-        self.pinned().execute(Idempotency::Idempotent, request, resync).await
+        self.pinned().execute_across_regions(request, resync).await
     }
 
     /// Changes the settings of a link. A running copy adopts a new rate.
