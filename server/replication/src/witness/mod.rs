@@ -62,10 +62,10 @@ const DOUBT_AFTER: Duration = Duration::from_millis(750);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this and the peer's slack, the next poll goes to another node of the peer.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most that a slow peer adds to the timeout of a poll, and to the silence that makes it suspect.
-const SLACK_MAX: Duration = Duration::from_secs(4);
+/// The most that a slow peer adds to the silence that makes it suspect. A poll takes up to four round trips.
+const SLACK_MAX: Duration = Duration::from_secs(8);
 /// The timeout of the extra poll that follows a timeout. Its response reveals a peer that has become slow.
-const PATIENT_POLL_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(SLACK_MAX);
+const PATIENT_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's part in the automatic failover of all tables.
 pub(crate) struct Protector {
@@ -94,14 +94,16 @@ impl Protector {
     }
 
     /// How much longer a peer may be silent because it is slow. Silence counts from a request, and polls follow each
-    /// other, so it reaches two response times. INV-197: the slack delays suspicion, and extends no lease.
+    /// other, so it reaches two response times, and the next poll may be slower than the latest.
+    ///
+    /// INV-197: the slack delays suspicion, and extends no lease.
     fn slack(&self, peer: &str) -> Duration {
         let took = self.poll_times.lock().get(peer).copied().unwrap_or_default();
-        (took * 2).min(SLACK_MAX)
+        (took * 3).min(SLACK_MAX)
     }
 
     fn poll_timeout(&self, peer: &str) -> Duration {
-        POLL_TIMEOUT + self.slack(peer)
+        PATIENT_POLL_TIMEOUT.min(POLL_TIMEOUT + self.slack(peer))
     }
 
     /// Asks a peer for its state of all tables. Returns `None` after an error or a timeout.
