@@ -108,6 +108,9 @@ impl Driver {
         })?;
         self.progress.borrow_mut().acknowledged_at = Some(time::elapsed());
         self.until("the split", |progress| progress.has_split)?;
+        // The children elect their leaders first. Two outages in a row would rightly move the client to the standby.
+        let enough = self.progress.borrow().sent + 2;
+        self.until("writes after the split", |progress| progress.acknowledged >= enough)?;
         self.replace_leader_and_send_snapshot()?;
         self.progress.borrow_mut().is_quiet = true;
         self.until("the standby to get every row", |progress| progress.is_replicated)?;
