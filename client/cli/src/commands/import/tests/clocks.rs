@@ -84,8 +84,7 @@ fn an_hour_that_the_order_does_not_resolve_is_refused_whole() {
 #[test]
 fn a_column_of_zones_is_not_overruled_by_the_order() {
     let file = |first, second| format!("time,TZ,v\n2023-10-29 02:00,{first},2\n2023-10-29 02:00,{second},1\n");
-    let flags = ["--timezone=Europe/Berlin", "--row=r"];
-    assert!(read(file("CET", "CEST"), &flags).concat().contains("occurs twice"));
+    assert!(read(file("CET", "CEST"), &BERLIN).concat().contains("occurs twice"));
     assert_lines(
         &read(file("+01:00", "+02:00"), &BERLIN),
         &["T01:00:00Z v=2", "T00:00:00Z v=1"],

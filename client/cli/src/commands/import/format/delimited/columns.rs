@@ -210,6 +210,10 @@ fn find_time(names: &[String], sample: &[Vec<String>], form: Form, options: &Rea
 fn check_no_device(names: &[String], sample: &[Vec<String>], time: &[usize], stem: Option<&str>) -> Result<()> {
     let mut columns = Vec::new();
     for (at, name) in names.iter().enumerate().filter(|(at, _)| !time.contains(at)) {
+        // A zone tells the two passes through a repeated hour apart, and not two devices.
+        if time_parts::is_zone_name(name) {
+            continue;
+        }
         let values = sample.iter().map(|fields| fields.get(at).map_or("", String::as_str));
         let values = values.collect();
         columns.push(Sampled { name, values });

@@ -21,6 +21,10 @@ fn is_named(name: &str, names: &str) -> bool {
     names.split(' ').any(|other| other == name)
 }
 
+pub(super) fn is_zone_name(name: &str) -> bool {
+    is_named(name, ZONES)
+}
+
 /// Appends a column of AM and PM, and a column of UTC offsets, to the columns of a time that lacks them.
 pub(super) fn complete(time: &mut Vec<usize>, names: &[String], sample: &[Vec<String>], options: &ReadOptions) {
     let Some(last) = time.last().copied() else { return };
@@ -46,7 +50,7 @@ pub(super) fn complete(time: &mut Vec<usize>, names: &[String], sample: &[Vec<St
     } else if allows(['z', 'z'])
         && let Some(at) = others
             .iter()
-            .find(|at| is_named(&names[**at], ZONES) && holds(**at, is_offset))
+            .find(|at| is_zone_name(&names[**at]) && holds(**at, is_offset))
     {
         time.push(*at);
     }
@@ -109,7 +113,7 @@ pub(in crate::commands::import) fn time_reader(
     options: &ReadOptions,
 ) -> Result<TimeReader> {
     let texts = joined(sample, &columns.time);
-    let zone_column = (0..columns.names.len()).find(|at| is_named(&columns.names[*at], ZONES));
+    let zone_column = (0..columns.names.len()).find(|at| is_zone_name(&columns.names[*at]));
     let mut probe = TimeReader::detect(&options.mapping, &texts)?;
     if texts.first().is_some_and(|first| probe.read(first, &[]).is_ok()) && probe.assumed_utc() {
         for at in &columns.time {
