@@ -14,24 +14,28 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 const THROTTLED_PERCENT_MAX: u32 = 25;
 /// A busy kernel delays a thread by far less.
 const PAUSE_MAX: Duration = Duration::from_millis(150);
+/// A ping waits in a node's run queue about this often.
+const TASKS_PER_PING: u32 = 10;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     // A node without CPU responds late over any link, so its links are not judged.
-    let mut round_trips = BTreeMap::new();
+    let mut reports = BTreeMap::new();
     for node in inputs.view.nodes.keys() {
         let Some(pong) = inputs.observed.pong(*node) else {
             continue;
         };
         match overloaded(*node, &pong.health.cpu) {
             Some(finding) => findings.push(finding),
-            None => _ = round_trips.insert(*node, &pong.health.round_trips),
+            None => _ = reports.insert(*node, &pong.health),
         }
     }
     let mut links: BTreeMap<[NodeId; 2], Duration> = BTreeMap::new();
-    for (from, measured) in &round_trips {
-        for (to, round_trip) in measured.iter() {
-            if *round_trip >= ROUND_TRIP_MAX && round_trips.contains_key(to) {
+    for (from, ours) in &reports {
+        for (to, round_trip) in &ours.round_trips {
+            let Some(theirs) = reports.get(to) else { continue };
+            let queued = (ours.cpu.run_queue_delay + theirs.cpu.run_queue_delay) * TASKS_PER_PING;
+            if *round_trip >= ROUND_TRIP_MAX + queued {
                 let slowest = links.entry([*from.min(to), *from.max(to)]).or_default();
                 *slowest = (*slowest).max(*round_trip);
             }

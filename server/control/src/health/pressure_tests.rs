@@ -28,6 +28,8 @@ fn a_slow_link_is_named_once_unless_one_of_its_nodes_lacks_cpu() {
     set_round_trip(&mut region, 3, 1, 141);
     assert_eq!(region.kinds(), [Kind::NodeLinkSlow]);
     region.assert_says(Kind::NodeLinkSlow, &["n1 and n3", "141 ms", "h1:1 and h3:1"]);
+    region.pong(3).health.cpu.run_queue_delay = Duration::from_millis(20);
+    assert_eq!(region.kinds(), [], "the pings wait for a core");
     region.pong(3).health.cpu = THROTTLED;
     assert_eq!(region.kinds(), [Kind::NodeOverloaded]);
 }
