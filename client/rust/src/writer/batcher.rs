@@ -14,7 +14,7 @@
 //! smallest and greatest key, and no other writes. Retries are therefore divided only by tablet, and never merged.
 //!
 //! **Deadlines.** A write that waits for its first attempt is only queued behind others. Its deadline therefore starts
-//! again whenever its tablet completes a batch.
+//! again whenever its tablet completes a batch. So is a write that a busy node refuses while other batches succeed.
 //!
 //! **Cost.** Pushing a write and polling take constant time. Tablets are scanned only when a batch may be due, and
 //! rows only when a deadline may have passed.
@@ -41,6 +41,9 @@ use tokio::time::Instant;
 
 /// The minimum time between two scans for expired writes. During an outage, deadlines pass continuously.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// After this many attempts, a busy node no longer postpones a write's deadline. Its tablet may be stuck.
+const BUSY_ATTEMPTS_MAX: u32 = 60;
 
 /// Writes that share a request ID and are retried together. Their rows stay busy.
 #[derive(Debug)]
@@ -80,6 +83,8 @@ pub(crate) struct Batcher {
     send_at: Option<Instant>,
     /// When to scan for expired writes.
     expire_at: Option<Instant>,
+    /// When the last batch was acknowledged.
+    progress_at: Option<Instant>,
     /// Whether the routing view needs a refresh.
     stale: bool,
     /// Why the table's owner is unavailable. It is the error of every write that expires in the meantime.
@@ -102,6 +107,7 @@ impl Batcher {
             durable: Vec::new(),
             send_at: None,
             expire_at: None,
+            progress_at: None,
             stale: false,
             outage: None,
         }
@@ -222,6 +228,7 @@ impl Batcher {
         let written = result.rows.iter().find(|(_, outcome)| outcome.is_ok());
         if let Some((pending, _)) = written {
             self.outage = None;
+            self.progress_at = Some(now);
             self.rows
                 .record_progress(pending.mutation.row(), now + self.retry.deadline);
         }
@@ -253,6 +260,9 @@ impl Batcher {
                     if decision == RetryDecision::Retry {
                         backoff = backoff.max(pause_after(&error, &mut pending.backoffs, &self.retry, jitter));
                         self.record_obstacle(&error);
+                        if error.reason() == Reason::NodeBusy {
+                            self.postpone_refused(&mut pending);
+                        }
                         self.expire_at = earliest(self.expire_at, Some(pending.deadline));
                         pending.last_error = Some(error);
                         rows.push(pending);
@@ -277,6 +287,19 @@ impl Batcher {
             self.retries.push(Retry { at, request_id, rows });
         }
         self.finish(finished);
+    }
+
+    /// A saturated node refuses the batches that it cannot finish in time, mostly because of this writer's others. The
+    /// deadlines of a refused write, and of those that wait for its tablet, therefore count from the last success.
+    fn postpone_refused(&mut self, pending: &mut PendingWrite) {
+        let Some(progress_at) = self.progress_at else { return };
+        // A server remembers the request ID of an attempt that it has applied only for a while.
+        if pending.uncertain || pending.attempts > BUSY_ATTEMPTS_MAX {
+            return;
+        }
+        let deadline = progress_at + self.retry.deadline;
+        pending.deadline = pending.deadline.max(deadline);
+        self.rows.record_progress(pending.mutation.row(), deadline);
     }
 
     /// Takes the writes that wait for the peers. Each must be passed to [`Batcher::finish`].

@@ -107,12 +107,18 @@ impl Harness {
         self.batcher.poll(now)
     }
 
-    /// Completes a batch with one outcome per row: `+` written, `?` lost, `~` busy, `!` not encoded, `-` rejected.
+    /// Completes a batch with one outcome per row: `+` written, `?` lost, `~` busy, `!` not encoded, `-` rejected,
+    /// `#` refused by an overloaded node.
     fn complete_batch(&mut self, batch: Batch, outcomes: &str) {
         let outcome = |c: char| match c {
             '+' => Ok("east".into()),
             '?' => Err(failure(Delivery::Lost, ErrorKind::Unavailable)),
             '~' => Err(failure(Delivery::Responded, ErrorKind::Busy)),
+            '#' => Err(Failure {
+                error: ClientError::new(ErrorKind::Busy, Reason::NodeBusy, "x"),
+                delivery: Delivery::Responded,
+                leader: None,
+            }),
             '!' => Err(Failure::local(family_not_found("t", "n"))),
             _ => Err(failure(Delivery::Responded, ErrorKind::InvalidArgument)),
         };
@@ -521,4 +527,21 @@ fn writes_after_a_pending_flush_still_linger() {
     harness.write("b1");
     assert!(harness.poll_at(4).is_empty());
     assert_eq!(rows(&harness.poll_at(5)), ["b"]);
+}
+
+#[test]
+fn a_refused_write_outlasts_its_deadline_only_while_others_succeed() {
+    for (other, expected) in [("+++", "..."), ("---", "---")] {
+        let mut harness = Harness::new();
+        harness.write("a1 b1 c1");
+        // The harness gives a write 30 s.
+        for second in (0..40).step_by(4) {
+            harness.write("x1 y1 z1");
+            for batch in harness.poll_at(second * 1_000) {
+                let outcomes = if batch.tablet == 0 { "###" } else { other };
+                harness.complete_batch(batch, outcomes);
+            }
+        }
+        assert_eq!(&harness.results()[..3], expected);
+    }
 }

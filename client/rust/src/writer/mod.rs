@@ -205,7 +205,8 @@ impl Writer {
     /// Queues a mutation, waiting for buffer space if necessary. Returns a ticket that resolves to the write's result.
     ///
     /// The retry deadline starts when the mutation is queued. Until its first attempt, it starts again whenever the
-    /// row's tablet completes a batch, so a writer that is merely saturated fails no writes.
+    /// row's tablet completes a batch, so a writer that is merely saturated fails no writes. For up to 60 attempts that
+    /// a node refuses with `NODE_BUSY`, it counts from the writer's last acknowledged batch.
     ///
     /// # Errors
     ///
