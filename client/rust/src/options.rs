@@ -296,7 +296,7 @@ impl ClientOptionsBuilder {
     }
 
     /// The maximum replication lag at which the client fails back. Range: 10 ms to 24 h. The default is 1 s, and 5 s
-    /// once the lag has stayed below that for a minute, because the lag of a slow link never falls to 1 s.
+    /// once the lag has stayed below that for 20 s, because the lag of a slow link never falls to 1 s.
     ///
     /// Before it fails back, the client pauses its writes until they have all been replicated, so it reads its own
     /// writes. The pause lasts up to about two seconds, or longer on a slow link. Other clients' most recent writes,

@@ -26,10 +26,12 @@ use tokio::time::Instant;
 /// nodes of a region that is busy shipping its backlog, and many clients poll it.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The timeout of a status request. The region itself waits two seconds for an unresponsive node.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest interval while a region has nearly caught up. Its lag varies, and rare polls would miss the low points.
+const NEAR_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a status request. The region itself waits two seconds for a node, and up to eight if it is slow.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A lag that has stayed small for this long is the link's own, and no backlog.
-const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+const OVERDUE_AFTER: Duration = Duration::from_secs(20);
 /// How long writes may be paused on a fast link; see [`pause_max`].
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The polling interval while writes are paused.
@@ -69,9 +71,11 @@ pub(crate) async fn run(client: Weak<Shared>) {
     while let Some(shared) = client.upgrade() {
         let blocker = try_failback(&shared, &mut small_lags).await;
         let blocker = blocker.or(try_readmit(&shared, &mut small_lags).await);
-        if blocker.is_none() {
-            small_lags.0.clear();
-        }
+        shared.read_failover(|failover, now| {
+            small_lags
+                .0
+                .retain(|region, _| *region != failover.active() && !failover.is_down(*region, now));
+        });
         drop(shared);
         let next = match &blocker {
             None => POLL_INTERVAL,
@@ -81,7 +85,12 @@ pub(crate) async fn run(client: Weak<Shared>) {
             warned_at = Some(Instant::now());
             tracing::warn!("a preferred region is healthy again, but failback is delayed: {blocker}");
         }
-        tokio::time::sleep(with_jitter(interval, jitter())).await;
+        let pause = if small_lags.0.is_empty() {
+            interval
+        } else {
+            interval.min(NEAR_POLL_INTERVAL)
+        };
+        tokio::time::sleep(with_jitter(pause, jitter())).await;
         interval = next;
     }
 }
@@ -103,6 +112,8 @@ async fn try_failback(shared: &Shared, small_lags: &mut SmallLags) -> Option<Str
         let lag_max = small_lags.lag_max(shared, &links, region);
         match lag(shared, &links, region, lag_max) {
             Ok(lag) => {
+                // If the switch fails, the polls back off, because each attempt pauses the writes.
+                small_lags.0.remove(&region);
                 let until = Instant::now() + pause_max(lag, requested_at.elapsed());
                 shared.update_failover(|failover, _| failover.pause_writes(Some(until)));
                 let switched = tokio::time::timeout_at(until, switch(shared, active, region, lag, lag_max)).await;
