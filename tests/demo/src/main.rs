@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,6 +19,14 @@ const TAIL_LINES: usize = 8;
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
+    // In a log, only the client's warnings say why it has left a region or stays away.
+    if !std::io::stderr().is_terminal() {
+        tracing_subscriber::fmt()
+            .with_env_filter("tidemark_client=warn")
+            .with_ansi(false)
+            .with_writer(std::io::stderr)
+            .init();
+    }
     match run_and_report(&options).await {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
