@@ -26,8 +26,10 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::{Instant as _, TokioInstant};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::NodeId;
 
 /// For how many timeouts a group may be silent while its leader's node is live.
@@ -46,6 +48,7 @@ struct Contact {
     leader: RaftVote,
     /// The tick at which its last message arrived.
     heard_at: u64,
+    heard_time: TokioInstant,
     /// The leader has said since that it does not lead, or its node has refused a connection.
     is_gone: bool,
     /// The leader has begun a transfer. That ends its leadership, although it still replicates its last entries.
@@ -65,6 +68,7 @@ impl LeaderContact {
         let contact = followed.map(|vote| Contact {
             leader: types::raft_vote(&vote),
             heard_at: tick,
+            heard_time: TokioInstant::now(),
             is_gone: false,
             is_leaving: false,
         });
@@ -95,6 +99,7 @@ impl GroupInner {
             *last = Some(Contact {
                 leader,
                 heard_at: self.liveness.now(),
+                heard_time: TokioInstant::now(),
                 is_gone: false,
                 is_leaving,
             });
@@ -130,11 +135,17 @@ impl GroupInner {
         silent_ticks > timeout_ticks * u64::from(STALL_TIMEOUTS) + to_ticks(self.transport.slack(), &self.settings)
     }
 
+    /// True if the leader's node is dead and `timeout` has passed. The ticks of a busy follower are far slower.
+    fn has_died(&self, contact: &Contact, timeout: Duration) -> bool {
+        contact.heard_time.elapsed() > timeout && self.liveness.is_dead(contact.node())
+    }
+
     /// True if this replica follows no leader, or has lost it for an election timeout.
     pub(super) fn needs_leader(&self) -> bool {
         let timeout_ticks = election_ticks(&self.settings);
+        let (timeout, _) = self.settings.election_timeout_range();
         self.followed()
-            .is_none_or(|contact| self.is_lost(&contact, timeout_ticks))
+            .is_none_or(|contact| self.is_lost(&contact, timeout_ticks) || self.has_died(&contact, timeout))
     }
 
     /// True from a leader's first message until this replica votes in a later election.
@@ -145,7 +156,9 @@ impl GroupInner {
     /// The leader to which this replica's promise still holds (INV-193).
     fn leased_leader(&self) -> Option<Contact> {
         let timeout_ticks = lease_ticks(&self.settings);
-        self.followed().filter(|contact| !self.is_lost(contact, timeout_ticks))
+        let lease = self.settings.lease();
+        self.followed()
+            .filter(|contact| !self.is_lost(contact, timeout_ticks) && !self.has_died(contact, lease))
     }
 
     /// Ends openraft's lease on this follower, as a leader transfer to another node does.

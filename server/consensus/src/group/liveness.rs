@@ -8,13 +8,15 @@
 //! a leader that no longer exists.
 //!
 //! Timeouts count ticks (a third of the heartbeat interval), so neither a pause nor an overload of the receiver
-//! expires them. A node whose heartbeats have come late in the last minute gets a margin on top.
+//! expires them. A node whose heartbeats have come late in the last minute gets a margin on top. A node that refuses
+//! connections is not slow but dead, so finding that out does not wait for ticks.
 
 use crate::codec;
 use crate::group::leader_contact::STALL_TIMEOUTS;
 use crate::settings::ConsensusSettings;
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
+use openraft::{Instant as _, TokioInstant};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -57,6 +59,17 @@ pub(super) struct LastHeartbeat {
     pub(super) at: u64,
     /// The tick at which the node's margin will have decayed to nothing.
     margin_ends_at: u64,
+    /// When it was received, on the clock of openraft's leases.
+    time: TokioInstant,
+    probe: Probe,
+}
+
+/// The attempt to reach a node since its last heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Probe {
+    NotSent,
+    Sent,
+    Refused,
 }
 
 /// A node and its liveness epoch, encoded as `node u64 | epoch u64`.
@@ -111,12 +124,16 @@ impl NodeLiveness {
             epoch: sender.epoch,
             at: now,
             margin_ends_at: 0,
+            time: TokioInstant::now(),
+            probe: Probe::NotSent,
         };
         // Bounded by the number of nodes: the sender's ID is checked before its message gets here.
         let mut heard = self.heard.lock();
         let last = heard.entry(sender.node).or_insert(first);
         let gap = now.saturating_sub(last.at);
         last.at = last.at.max(now);
+        last.time = first.time;
+        last.probe = Probe::NotSent;
         if last.epoch != sender.epoch {
             last.epoch = sender.epoch;
             self.has_new_epoch.store(true, Ordering::SeqCst);
@@ -136,14 +153,18 @@ impl NodeLiveness {
         })
     }
 
-    /// Sends an empty vote check to each node that only its margin keeps live from this tick on. A node that refuses
-    /// the connection is not slow but dead, and loses its margin.
+    /// True if the node has refused a connection since its last heartbeat.
+    pub(super) fn is_dead(&self, node: NodeId) -> bool {
+        self.last_heard(node).is_some_and(|heard| heard.probe == Probe::Refused)
+    }
+
+    /// Sends one empty vote check to each node that has been silent for a lease. A node that refuses it counts as dead,
+    /// and loses its margin.
     pub(crate) fn probe_overdue(self: &Arc<Self>, transport: &dyn Transport, settings: &ConsensusSettings) {
-        let now = self.now();
-        let timeout = to_ticks(settings.lease(), settings);
         let mut overdue = Vec::new();
-        for (node, heard) in self.heard.lock().iter() {
-            if heard.at + timeout == now && heard.margin_ends_at > now {
+        for (node, heard) in self.heard.lock().iter_mut() {
+            if heard.probe == Probe::NotSent && heard.time.elapsed() >= settings.lease() {
+                heard.probe = Probe::Sent;
                 overdue.push(*node);
             }
         }
@@ -158,7 +179,10 @@ impl NodeLiveness {
             tokio::spawn(async move {
                 if let Err(TransportError::Unreachable(_)) = asking.await {
                     let mut heard = liveness.heard.lock();
-                    heard.entry(node).and_modify(|last| last.margin_ends_at = 0);
+                    if let Some(last) = heard.get_mut(&node).filter(|last| last.probe == Probe::Sent) {
+                        last.probe = Probe::Refused;
+                        last.margin_ends_at = 0;
+                    }
                 }
             });
         }

@@ -144,6 +144,22 @@ async fn a_quiescent_leader_that_was_late_and_is_killed_is_replaced_within_a_sec
     cluster.stop().await;
 }
 
+/// A busy executor runs the host's tick only once in each of its rounds.
+#[tokio::test(start_paused = true)]
+async fn busy_followers_notice_a_killed_leader_before_their_ticks_add_up() {
+    let (mut cluster, leader) = start(0, never_quiescing()).await;
+    sleep(Duration::from_secs(1)).await;
+    let before = leader.status();
+    cluster.kill(before.node).await;
+    // An election timeout has 12 ticks.
+    for _ in 0..7 {
+        tokio::time::advance(Duration::from_millis(400)).await;
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert!(cluster.running(G).iter().any(|one| one.status().term > before.term));
+    cluster.stop().await;
+}
+
 /// INV-193. A follower that has once lost its leader has ended openraft's lease for the rest of the term.
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_hears_its_leader_again_refuses_candidates_again() {
