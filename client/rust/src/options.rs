@@ -279,7 +279,8 @@ impl ClientOptionsBuilder {
 
     /// How long a tablet that has a quorum may be without a working leader, or the active region may reject every
     /// request, before the client fails over. It should exceed the duration of an election, and `failover_after`
-    /// applies if that is longer. Default: 6 s; range: 50 ms to 24 h.
+    /// applies if that is longer. A region that responds slowly gets up to twice as long. Default: 6 s; range: 50 ms to
+    /// 24 h.
     pub fn failover_stalled_after(mut self, duration: Duration) -> Self {
         self.options.failover_stalled_after = duration;
         self

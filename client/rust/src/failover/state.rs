@@ -23,6 +23,8 @@ use tokio::time::Instant;
 
 /// How long a probe qualifies a region as a failover target.
 const PROBE_VALID_FOR: Duration = Duration::from_secs(5);
+/// About how many probes' time it takes to detect a lost leader, elect another, and find it.
+const LATENCIES_PER_ELECTION: u32 = 10;
 
 /// An observation about a region, from a request or a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +107,8 @@ struct Region {
     /// The start of the first of the consecutive probes that found the region electing, unable or lost.
     unserved_since: Option<Instant>,
     serving_since: Option<Instant>,
+    /// The recent peak of the time that a probe took to find the region serving.
+    latency: Duration,
     stalled_since: Option<Instant>,
     stalled_at: Option<Instant>,
     /// The client left the region because of a failure, and has not returned.
@@ -124,7 +128,15 @@ impl Region {
         (now.duration_since(*at) < PROBE_VALID_FOR).then_some(report)
     }
 
+    /// How long the region may stall. A slow region needs longer for an election, and gets up to twice `configured`.
+    fn stall_max(&self, configured: Duration) -> Duration {
+        configured + configured.min(self.latency * LATENCIES_PER_ELECTION)
+    }
+
     fn record_probe(&mut self, started: Instant, report: Report, now: Instant) {
+        if report.health == Health::Serving {
+            self.latency = now.duration_since(started).max(self.latency * 3 / 4);
+        }
         let unable = matches!(report.health, Health::Unable | Health::Lost);
         let unserved = unable || report.health == Health::Electing;
         self.unable_since = unable.then(|| self.unable_since.unwrap_or(started));
@@ -215,6 +227,7 @@ impl Failover {
         }
         let timeouts = self.timeouts;
         let state = &mut self.regions[region];
+        let stall_max = state.stall_max(timeouts.stalled_after);
         match event {
             Event::Served => state.stalled_since = None,
             Event::Stalled => {
@@ -224,7 +237,7 @@ impl Failover {
                 }
                 state.stalled_at = Some(now);
                 state.stalled_since.get_or_insert(now);
-                if region == self.active && has_elapsed(state.stalled_since, timeouts.stalled_after, now) {
+                if region == self.active && has_elapsed(state.stalled_since, stall_max, now) {
                     self.fail_over(false, now);
                 }
             }
@@ -235,7 +248,7 @@ impl Failover {
                 state.record_probe(started, report, now);
                 // A probe waits for a dead node until its timeout, but the other nodes have responded at its start.
                 let failed = (was_unable && has_elapsed(state.unable_since, timeouts.failover_after, now))
-                    || (was_unserved && has_elapsed(state.unserved_since, timeouts.stalled_after, started));
+                    || (was_unserved && has_elapsed(state.unserved_since, stall_max, started));
                 state.failed = failed;
                 let serving = self.can_serve(region, now);
                 let since = &mut self.regions[region].serving_since;
@@ -289,7 +302,8 @@ impl Failover {
 
     /// Whether the client would leave the region if it were the active one.
     pub(crate) fn is_down(&self, region: usize, now: Instant) -> bool {
-        let (state, wait) = (&self.regions[region], self.timeouts.stalled_after);
+        let state = &self.regions[region];
+        let wait = state.stall_max(self.timeouts.stalled_after);
         let is_stalled = |at| has_elapsed(state.stalled_since, wait, at) && !has_elapsed(Some(at), wait, now);
         state.failed || state.stalled_at.is_some_and(is_stalled)
     }

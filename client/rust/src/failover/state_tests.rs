@@ -143,6 +143,22 @@ fn the_wait_for_a_dead_node_does_not_count_as_part_of_an_election() {
 }
 
 #[test]
+fn a_slow_region_gets_up_to_twice_as_long_for_an_election() {
+    for (latency_ms, limit_ms) in [(100, 5_000), (900, 8_000)] {
+        let mut rig = Rig::new();
+        let event = Event::Probed {
+            started: rig.at(1_000 - latency_ms),
+            report: Report::of(Serving, &[]),
+        };
+        rig.apply(1_000, EAST, event);
+        rig.probe(1_000, EAST, Electing);
+        rig.probe(limit_ms, WEST, Serving);
+        let probes = [(limit_ms + 999, Electing), (limit_ms + 1_000, Electing)];
+        assert_eq!(rig.probes(&probes), [EAST, WEST], "{latency_ms} ms");
+    }
+}
+
+#[test]
 fn only_a_lost_region_is_left_for_one_that_cannot_serve() {
     assert_eq!(replay(Unable, &[(0, Unable), (900, Unable)]), [EAST; 2]);
     assert_eq!(replay(Unable, &[(0, Lost), (900, Lost)]), [EAST, WEST]);
