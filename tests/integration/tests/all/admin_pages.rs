@@ -85,7 +85,15 @@ async fn check_cells(reader: Visitor<'_>) -> Result<()> {
     assert_eq!(reader.json(CELL_PAGES[1]).await?["cells"], json!([newest]));
     let buckets = reader.json(CELL_PAGES[2]).await?["buckets"].take();
     assert_eq!(buckets.as_array().map(Vec::len), Some(360));
-    let second = json!({"micros": 2 * HOUR_MICROS, "cells": 2, "min": 2.0, "mean": 2.5, "max": 3.0});
+    let second = json!({
+        "micros": 2 * HOUR_MICROS,
+        "first_micros": 2 * HOUR_MICROS,
+        "last_micros": 3 * HOUR_MICROS,
+        "cells": 2,
+        "min": 2.0,
+        "mean": 2.5,
+        "max": 3.0,
+    });
     assert_eq!(buckets[1], second);
     reader.get("/api/rows?table=other&prefix=", 403).await.map(drop)
 }
