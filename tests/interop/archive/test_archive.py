@@ -139,6 +139,7 @@ def test_a_heal_sends_only_the_gap_and_expired_readings_stay(node, spawn, spark,
 def test_a_gap_whose_deletes_may_be_forgotten_is_reported(node, spawn, tmp_path):
     url = tmp_path / "archive"
     create(node, "forgetful", changes="1s")
+    cli(node, "table", "alter", "forgetful", "--history", "none", "--yes")
     Archiver(spawn, node.address, "forgetful", url).catch_up().stop()
     cli(node, "put", "forgetful", "d1", "m:v=1")
     wait_for_gap(node, "forgetful", url)

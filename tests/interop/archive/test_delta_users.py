@@ -1,6 +1,7 @@
 """What the users of Spark and Databricks do to the Delta table, while an archiver runs."""
 
 import shutil
+import signal
 from pathlib import Path
 
 import pyarrow.parquet as pq
@@ -62,11 +63,14 @@ def test_a_restore_takes_back_a_mistake_and_loses_no_reading(node, spawn, spark,
     archiver.catch_up().stop()
     version = newest_version(url)
     spark.sql(f"DELETE FROM delta.`{url}` WHERE row = cast('d1' AS binary)")
-    archiver = Archiver(spawn, node.address, "restored", url, create=False, interval="5s")
+    archiver = Archiver(spawn, node.address, "restored", url, create=False)
     fill(node, "restored", 2, range(5, 10))
     archiver.catch_up()
     succeed("maintain", url)
+    # Spark's RESTORE fails if anyone commits while it runs.
+    archiver.process.send_signal(signal.SIGSTOP)
     spark.sql(f"RESTORE TABLE delta.`{url}` TO VERSION AS OF {version}")
+    archiver.process.send_signal(signal.SIGCONT)
     wait_for("the warning", lambda: archiver.is_running() and "RESTORE" in archiver.process.log.read_text())
     assert archiver.metric("permanent_gap_timestamp_seconds") == 0
     archiver.stop()

@@ -33,7 +33,7 @@ pub async fn statement(view: &View) -> String {
         Dialect::Spark => ("TEMPORARY VIEW", format!("delta.`{}`", view.from.replace('`', "``"))),
     };
     let layout = layout_of(view).await;
-    let query = QUERY.replace("{puts}", &puts(layout.row_hex, view.dialect));
+    let query = QUERY.replace("{puts}", &puts(layout.row_hex));
     let query = match layout.format {
         Format::ByDay => query
             .replace("{is_put}", "kind = 'readings'")
@@ -49,14 +49,16 @@ pub async fn statement(view: &View) -> String {
 }
 
 /// Engines skip files only by the stored `row_hex`, but a condition on it must also find the records without one.
-/// Spark skips files by `IS NULL` too. DuckDB does not, so it gets the second branch only if the archive needs it.
-fn puts(row_hex: RowHex, dialect: Dialect) -> String {
+/// The branch for those records opens every file, so the view has it only if the archive needs it.
+fn puts(row_hex: RowHex) -> String {
     let stored = format!("SELECT {{day}}{COLUMNS}, row_hex\n    FROM {{archive}} WHERE {{is_put}}");
     let computed = format!("SELECT {{day}}{COLUMNS}, hex(row) AS row_hex\n    FROM {{archive}} a WHERE {{is_put}}");
-    match (row_hex, dialect) {
-        (RowHex::None, _) => computed,
-        (RowHex::All, Dialect::Duckdb) => stored,
-        _ => format!("{stored} AND row_hex IS NOT NULL\n    UNION ALL\n    {computed} AND a.row_hex IS NULL"),
+    match row_hex {
+        RowHex::None => computed,
+        RowHex::All => stored,
+        RowHex::Some => {
+            format!("{stored} AND row_hex IS NOT NULL\n    UNION ALL\n    {computed} AND a.row_hex IS NULL")
+        }
     }
 }
 
@@ -68,7 +70,7 @@ async fn layout_of(view: &View) -> Layout {
     }
     tracing::warn!(
         "cannot read an archive at this URL; the view is for an archive that release 0.4 has created or maintained, \
-         and DuckDB opens all files of a day"
+         and a query opens all files of a day"
     );
     Layout {
         format: Format::ByDay,
