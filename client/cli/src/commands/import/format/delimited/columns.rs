@@ -166,8 +166,11 @@ impl Columns {
 
     /// What the user should know about a file without a time.
     pub(crate) fn time_note(&self) -> Option<String> {
+        if !self.time.is_empty() {
+            return None;
+        }
         let time = crate::syntax::time::format_time(self.default_time?.micros);
-        Some(format!("there is no time column, so all cells get the time {time}")).filter(|_| self.time.is_empty())
+        Some(format!("there is no time column, so all cells get the time {time}"))
     }
 
     /// The names that flags such as `--exclude` may use.

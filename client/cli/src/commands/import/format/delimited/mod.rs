@@ -114,13 +114,15 @@ struct CellFields {
 
 impl CellFields {
     fn of(names: &[String]) -> Option<CellFields> {
+        if !is_long(names) {
+            return None;
+        }
         let [_, family, qualifier, _, value] = CELL_COLUMNS.map(|column| names.iter().position(|name| name == column));
-        let fields = CellFields {
+        Some(CellFields {
             family: family?,
             qualifier: qualifier?,
             value: value?,
-        };
-        Some(fields).filter(|_| is_long(names))
+        })
     }
 }
 
