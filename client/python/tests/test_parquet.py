@@ -18,7 +18,7 @@ from conftest import BIN_DIR, LIMIT, Node, cli, environment, wait_for
 
 READINGS = """\
 row,timestamp,temperature,starts,on,state,raw
-a,2024-02-29T23:59:59.999999Z,21.5,9007199254740993,true,idle,\\xff
+a,2024-02-29T23:59:59.999999Z,21.5,9007199254740993,true,idle,
 a,2024-03-01T00:00:00Z,22.5,,,,
 b,2024-03-01T12:00:00Z,-1,3,false,busy,x
 """
@@ -29,6 +29,8 @@ def source(node: Node) -> str:
     family = "m:layout=series,type=float64,type.starts=int64,type.on=bool,type.state=string,type.raw=bytes"
     cli(node, "table", "create", "source", "--family", family)
     cli(node, "import", "-", "--table", "source", input=READINGS)
+    # A backslash in a file is text, unless the file is an export.
+    cli(node, "put", "source", "a", "m:raw=\\xff", "--timestamp", "2024-02-29T23:59:59.999999Z")
     return "source"
 
 
